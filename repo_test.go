@@ -1,5 +1,6 @@
-// Package millrace_test checks rules for the whole repository: the directions of imports, the size of the public
-// API, that every package says what it decides, and that no test waits by sleeping.
+// Package millrace_test checks rules that apply to the whole repository. Imports must follow the layers, the
+// public API must stay small, every package comment must say what the package decides, and no test may wait by
+// sleeping.
 package millrace_test
 
 import (
@@ -24,7 +25,7 @@ import (
 
 const module = "github.com/millrace/millrace/"
 
-// pkg is what the go command says about a package.
+// pkg is the output of "go list" for one package.
 type pkg struct {
 	ImportPath string
 	Doc        string
@@ -34,7 +35,7 @@ type pkg struct {
 	Deps       []string
 }
 
-// goList runs the go command once for all tests, because it takes seconds.
+// goList runs "go list" only once for all tests, because the command takes seconds.
 var goList = sync.OnceValues(exec.Command("go", "list", "-json=ImportPath,Doc,Name,GoFiles,Imports,Deps", "./...").Output)
 
 func list(t *testing.T) []pkg {
@@ -56,7 +57,7 @@ func list(t *testing.T) []pkg {
 	}
 }
 
-// Pure packages only decide. They get time, randomness and I/O results as arguments.
+// Pure packages only make decisions. They get the time, random numbers and the results of I/O as arguments.
 func TestPurePackagesTouchNothing(t *testing.T) {
 	impure := []string{
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
@@ -83,8 +84,8 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 	}
 }
 
-// clockUses lists uses of the clock. Using the types and units of package time is allowed, but reading the current
-// time is not.
+// clockUses lists the places in a package that use the clock. The types and units of package time are allowed, but
+// reading the current time is not.
 func clockUses(t *testing.T, dir string) []string {
 	t.Helper()
 	clock := []string{"Now", "Since", "Until", "Sleep", "After", "AfterFunc", "NewTimer", "NewTicker", "Tick"}
@@ -99,7 +100,7 @@ func clockUses(t *testing.T, dir string) []string {
 	return uses
 }
 
-// The coordinator never looks into data: it links no engine and no file format.
+// The coordinator never parses data, so it must not depend on the engine or on any file format.
 func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 	banned := []string{"duckdb", "arrow-go", "parquet", "doublestar"}
 	for _, p := range list(t) {
@@ -133,7 +134,8 @@ var mayImport = map[string][]string{
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog", "internal/holder"}, base...),
 	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
-	// The interface of steps is the lowest layer of the engine, and the text reader can be used on its own.
+	// The package that defines the interface of steps is the engine's lowest layer. The text reader must be usable
+	// on its own.
 	"internal/engine/processor": {"internal/needs", "internal/placeholder", "internal/sqlname", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
@@ -176,7 +178,8 @@ var mayImport = map[string][]string{
 
 var (
 	base = []string{"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
-	// contract lists the packages that may be imported wherever api may be.
+	// contract lists the packages that count as part of api here: any package that may import api may import them
+	// too.
 	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
@@ -209,7 +212,7 @@ func TestImportDirections(t *testing.T) {
 	}
 }
 
-// The engine handles data. Leases and gRPC are the worker's business.
+// The engine only handles data. It must not depend on leases or gRPC, which belong to the worker.
 func TestEngineKnowsNoLeases(t *testing.T) {
 	for _, path := range goFiles(t, "internal/engine", shipped) {
 		inspect(t, path, func(n ast.Node) {
@@ -285,7 +288,7 @@ func TestTheReferenceHasEveryNameOfTheAPI(t *testing.T) {
 	}
 }
 
-// Examples show what a user's module can do.
+// Examples must import only public packages, because a user's module can import nothing else.
 func TestExamplesImportOnlyPublicPackages(t *testing.T) {
 	for _, p := range list(t) {
 		for _, imported := range p.Imports {
@@ -369,10 +372,12 @@ func TestNoTestSleeps(t *testing.T) {
 	}
 }
 
-// Workers open a job's files through package roots, which stays within the data roots and never blocks on a pipe.
+// Workers must open a job's files through package roots. That package stays within the data roots, and never
+// blocks on a named pipe.
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
-	exempt := []string{ // these open only the worker's own files
+	// These are exempt because they open only the worker's own files.
+	exempt := []string{
 		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
@@ -434,7 +439,7 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 
 // Code must not compare proto enums by order, because a new value gets the next number regardless of its meaning.
 func TestEnumsHaveNoOrder(t *testing.T) {
-	// Package plan has short names for two enums.
+	// The pattern also matches the short names that package plan defines for two enums.
 	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|plan\.(Kind|Class)[A-Z]\w*)$`)
 	for _, path := range goFiles(t, ".", func(name string) bool { return !strings.HasSuffix(name, ".pb.go") }) {
 		inspect(t, path, func(n ast.Node) {

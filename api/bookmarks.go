@@ -33,8 +33,8 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 	}
 }
 
-// RemoveBookmark deletes a bookmark, along with the jobs that were kept because of their dead letters. It doesn't
-// delete the output that those jobs wrote.
+// RemoveBookmark deletes a bookmark. It also deletes the bookmark's ended jobs, which were kept for their dead
+// letters. The output of those jobs is not deleted.
 func (c *Client) RemoveBookmark(ctx context.Context, id string) error {
 	_, err := c.jobs.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
 	return clientError(err)

@@ -16,7 +16,8 @@ type Client struct {
 	fleet  pb.FleetServiceClient
 	conn   grpc.ClientConnInterface
 	leader *leaderConn // nil if the caller owns conn
-	stale  bool        // see AllowStale
+	// stale is true if the leader may answer from memory. See AllowStale.
+	stale bool
 }
 
 // NewClient returns a client that uses conn. The caller closes conn.
@@ -73,8 +74,8 @@ func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.List
 	return response, clientError(err)
 }
 
-// Inspect returns an overview of the cluster, and the jobs and workers that the request asks for.
-// The leader answers from memory, as for AllowStale.
+// Inspect returns an overview of the cluster, plus the requested jobs and workers. The leader answers from memory,
+// so the answer may be outdated around a failover (see AllowStale).
 func (c *Client) Inspect(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	response, err := pb.NewInspectServiceClient(c.conn).Inspect(ctx, request)
 	return response, clientError(err)
@@ -111,7 +112,7 @@ func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, er
 }
 
 // RetryWith is like Retry, but also applies changes to the job. It fills in the missing hashes of
-// request.Programs. If the returned job is waiting for uploads, call Upload with those programs.
+// request.Programs. If the returned job is waiting for uploads, pass request.Programs to Upload.
 func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	if err := hashUploads(ctx, request.GetPrograms()); err != nil {
 		return nil, clientError(err)
@@ -126,8 +127,8 @@ func (c *Client) Remove(ctx context.Context, id string) error {
 	return clientError(err)
 }
 
-// clientError calls AsError and returns the result as an error. It keeps a nil *Error from becoming a non-nil
-// interface.
+// clientError is like AsError, but its result has the type error. If err is nil, it returns a nil interface, not
+// an interface that holds a nil *Error.
 func clientError(err error) error {
 	if err == nil {
 		return nil

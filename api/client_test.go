@@ -49,7 +49,7 @@ func (f *fakeCoordinator) ReadResult(_ *pb.ReadResultRequest, s grpc.ServerStrea
 	return f.err
 }
 
-// client serves the fake and dials it.
+// client starts a server for the fake coordinator, and returns a client that is connected to it.
 func (f *fakeCoordinator) client(t *testing.T) *Client {
 	t.Helper()
 	listener := bufconn.Listen(1 << 16)
@@ -156,7 +156,7 @@ func TestWatchReconnects(t *testing.T) {
 	}
 }
 
-// Watch doesn't retry a coordinator that has never answered, or a permanent error.
+// Watch doesn't retry if the coordinator has never answered, or if the error is permanent.
 func TestWatchEndsWithAnError(t *testing.T) {
 	for _, c := range []codes.Code{codes.Unavailable, codes.NotFound} {
 		f := &fakeCoordinator{watch: func(int, grpc.ServerStreamingServer[pb.WatchJobResponse]) error {

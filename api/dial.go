@@ -12,7 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// Keepalive pings detect a frozen coordinator, whose connections stay open.
+// The client sends keepalive pings to detect a frozen coordinator, because such a coordinator keeps its
+// connections open.
 const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
 // Dial returns a client of the coordinator at addr ("host:port"). The client uses TLS if it gets
@@ -54,8 +55,8 @@ type DialOption struct {
 // WithGRPC passes options to gRPC, such as an interceptor or a dialer.
 func WithGRPC(options ...grpc.DialOption) DialOption { return DialOption{grpc: options} }
 
-// TLSFiles holds the paths of the PEM files that mutual TLS needs. The command millrace admin certs
-// creates them.
+// TLSFiles holds the paths of the PEM files for mutual TLS. The command "millrace admin certs" creates these
+// files.
 type TLSFiles struct {
 	// Cert is the client's certificate. Its roles decide which calls the client may make.
 	Cert string
@@ -81,7 +82,8 @@ func WithTLS(files TLSFiles) DialOption {
 	var lastValid atomic.Pointer[mtls.Keys]
 	lastValid.Store(keys)
 	reload := func() *mtls.Keys {
-		if keys, err := mtls.Files(files).Read(); err == nil { // on error, keep the old keys: a renewal may be half written
+		// If the files can't be read, keep the old keys: a renewed certificate may be only half written.
+		if keys, err := mtls.Files(files).Read(); err == nil {
 			lastValid.Store(keys)
 		}
 		return lastValid.Load()
@@ -89,6 +91,6 @@ func WithTLS(files TLSFiles) DialOption {
 	return WithGRPC(grpc.WithTransportCredentials(mtls.ClientCredentials(mtls.ClientConfig(reload, mtls.Coordinator))))
 }
 
-// WithPKI is [WithTLS] for a key folder that millrace admin certs has created. It uses the files ca.crt,
-// NAME.crt and NAME.key. Every such folder has the names "client" and "operator".
+// WithPKI is like [WithTLS], but takes a folder created by the command "millrace admin certs". It uses the files
+// ca.crt, NAME.crt and NAME.key in that folder. The names "client" and "operator" are always available.
 func WithPKI(folder, name string) DialOption { return WithTLS(TLSFiles(mtls.FilesIn(folder, name))) }

@@ -44,7 +44,8 @@ func TestTLSAcceptsOnlyACoordinatorOfTheCA(t *testing.T) {
 	otherKeys := t.TempDir()
 	check(identity.MakeCA(otherKeys, time.Hour))
 	issue(otherKeys, identity.Client)
-	// This server has the right host name, so checking only the host name would accept it.
+	// This server's certificate has the right host name but the wrong role. A client that checked only the host
+	// name would accept it.
 	worker := must(identity.Issue(keys, "impostor", []identity.Role{identity.Worker}, []string{"127.0.0.1"}, time.Hour))
 	impostor := serve(t, grpc.Creds(must(identity.Open(worker)).ServerCredentials()))
 

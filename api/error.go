@@ -28,12 +28,12 @@ const (
 	// Conflict means that the job's state doesn't allow the request, such as a second read of
 	// a result. Check the job before you retry.
 	Conflict
-	// Stale means that the work has been superseded, such as a reassigned lease or a restarted
-	// job. Discard it.
+	// Stale means that newer work has replaced the caller's work, for example because its lease was reassigned or
+	// its job was restarted. Discard the old work.
 	Stale
 	// Full means that a limit is reached for now. Retry after a pause.
 	Full
-	// NotLeader means that the coordinator is a standby. Ask Error.Leader.
+	// NotLeader means that the coordinator is a standby. Send the request to the address in Error.Leader.
 	NotLeader
 	// Unavailable means that the coordinator can't be reached. Retry.
 	Unavailable
@@ -43,13 +43,13 @@ const (
 	Cancelled
 	// Timeout means that the call's deadline passed.
 	Timeout
-	// Forbidden means that the caller's certificate doesn't permit the request. Use one with
-	// the role that the message names.
+	// Forbidden means that the caller's certificate doesn't permit the request. The error message names the
+	// required role; use a certificate that has this role.
 	Forbidden
 )
 
-// codeInfos maps each code to its name on the wire, and to the gRPC code that other clients
-// see.
+// codeInfos maps each Code to its name on the wire and to a standard gRPC code. Clients that don't use this
+// package see the gRPC code.
 var codeInfos = [...]struct {
 	name string
 	grpc codes.Code
@@ -198,8 +198,8 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 	e.Leader, e.Answered = info.GetMetadata()["leader"], true
 }
 
-// statusCode returns the Code for a gRPC status that lacks Millrace's details, because it comes from gRPC itself
-// or from another server. If several Codes map to the same gRPC code, it returns the first.
+// statusCode maps a gRPC code to a Code. It is used for a status without Millrace's error details, such as a
+// status from gRPC itself or from another server. If several Codes have this gRPC code, it returns the first.
 func statusCode(c codes.Code) Code {
 	switch c {
 	case codes.OutOfRange, codes.Unimplemented:

@@ -25,7 +25,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	result, err := client.Result(ctx, job.GetId()) // waits for the job
+	result, err := client.Result(ctx, job.GetId()) // Result waits for the job
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -60,7 +60,8 @@ stages: [{command: cat}]
 		if err != nil {
 			log.Fatal(err)
 		}
-		if api.Ended(job.GetState()) { // the earlier values show the progress
+		// Print only the final state. The earlier states show the job's progress.
+		if api.Ended(job.GetState()) {
 			fmt.Println(job.GetState(), "after", job.GetStats().GetBatchesDone(), "batches")
 		}
 	}
@@ -89,7 +90,7 @@ func ExampleClient_Submit() {
 	// Output: true
 }
 
-// Connect with a certificate from the key folder that millrace admin certs has created.
+// Connect with a certificate from a key folder created by the command "millrace admin certs".
 func ExampleWithPKI() {
 	addr, keyFolder, stop := startCoordinatorWithTLS()
 	defer stop()
@@ -107,7 +108,7 @@ func ExampleWithPKI() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println("the job belongs to", job.GetUser()) // the name in the certificate
+	fmt.Println("the job belongs to", job.GetUser()) // the user is the name in the certificate
 	// Output: the job belongs to client
 }
 

@@ -20,14 +20,15 @@ func (c *Client) Fleet(ctx context.Context) (*pb.ListWorkersResponse, error) {
 	return c.FleetFor(ctx, nil)
 }
 
-// FleetFor is like Fleet, but the number of wanted workers covers only the given kind of worker.
+// FleetFor is like Fleet, but when it counts the workers that the jobs could use, it counts only workers of the
+// given kind.
 func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWorkersResponse, error) {
 	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale, Kind: kind})
 	return response, clientError(err)
 }
 
-// ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
-// should have. A report lasts for two minutes. The caller must be an operator.
+// ReportPool publishes a pool's state to the cluster's users, and returns how many workers the pool should have. A
+// report expires after two minutes. The caller must be an operator.
 func (c *Client) ReportPool(ctx context.Context, request *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	response, err := c.fleet.ReportPool(ctx, request)
 	return response, clientError(err)
@@ -64,8 +65,8 @@ func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinat
 	return response, clientError(err)
 }
 
-// Cordon stops granting leases to workers until Uncordon. It also applies to later workers
-// with the same names. It returns the selected workers.
+// Cordon stops granting leases to the selected workers until Uncordon is called, and returns those workers. A
+// worker that attaches later under one of their names is cordoned too.
 func (c *Client) Cordon(ctx context.Context, selector *pb.WorkerSelector) ([]*pb.Worker, error) {
 	response, err := c.fleet.CordonWorkers(ctx, &pb.CordonWorkersRequest{Workers: selector})
 	return response.GetWorkers(), clientError(err)

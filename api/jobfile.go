@@ -5,16 +5,18 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Fault is one validation error in a job. Path names the field, Problem describes the error, and Meant describes a
-// valid value or a fix. If the job comes from a file, File, Line and Column locate the field.
+// Fault is one validation error in a job. Its field Path names the invalid field of the job, Problem describes the
+// error, and Meant suggests a valid value or a fix. If the job comes from a file, the fields File, Line and Column
+// give the error's position.
 type Fault = jobspec.Fault
 
 // Faults is the error for a job that is invalid.
 type Faults = jobspec.Faults
 
-// ParseJob parses and validates a job file in YAML or JSON. The error has the type Faults, and uses name as the
-// file's name.
+// ParseJob parses and validates a job file in YAML or JSON. The argument name is the file name to show in errors.
+// The error has the type Faults.
 func ParseJob(data []byte, name string) (*pb.JobSpec, error) { return jobspec.ParseJob(data, name) }
 
-// Check returns the faults that can be found without reading any input. A job without faults can be submitted.
+// Check validates a job without reading any of its input, and returns the errors that it finds. If there are none,
+// the job can be submitted.
 func Check(spec *pb.JobSpec) Faults { return jobspec.CheckSubmitted(spec) }

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// leaderConn is a gRPC connection that follows the leader. Calls go to the current address. If that coordinator is
-// a standby or is unreachable, leaderConn switches to the leader's address if the error names it, and otherwise to
-// the next address in the list.
+// leaderConn is a gRPC connection that follows the leader. It sends calls to one coordinator until that
+// coordinator turns out to be a standby or unreachable. If the error names the leader, leaderConn then switches to
+// the leader. Otherwise it switches to the next address in its list.
 type leaderConn struct {
 	options  []grpc.DialOption
 	answered atomic.Bool // a coordinator has answered at least once
@@ -30,7 +30,8 @@ type leaderConn struct {
 	conns     map[string]*grpc.ClientConn
 }
 
-// newLeaderConn checks the comma-separated addresses. It doesn't connect.
+// newLeaderConn returns a leaderConn for a comma-separated list of addresses. It validates the addresses, but
+// doesn't connect.
 func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, error) {
 	l := &leaderConn{conns: make(map[string]*grpc.ClientConn)}
 	l.options = append(options, grpc.WithStatsHandler(&l.secured))
@@ -64,14 +65,16 @@ func (l *leaderConn) current() (*grpc.ClientConn, string) {
 	return l.conns[l.target], l.target
 }
 
-// failOver switches to another coordinator if err, which came from address, shows that this is necessary. It does
-// nothing if a concurrent call has already switched.
+// failOver handles an error from the coordinator at address, and switches to another coordinator if the error
+// requires it. It does nothing if a concurrent call has already switched.
 func (l *leaderConn) failOver(address string, err error) {
 	e := AsError(err)
 	if e.Code != NotLeader && e.Code != Unavailable {
 		return
 	}
-	if e.Code == NotLeader || e.Leader != "" { // the cluster has another coordinator, so waiting may help
+	// A standby's error counts as an answer. It shows that the cluster exists, so later failures are worth
+	// retrying.
+	if e.Code == NotLeader || e.Leader != "" {
 		l.answered.Store(true)
 	}
 	l.mu.Lock()
@@ -106,11 +109,11 @@ func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, opt
 	}
 }
 
-// retryable reports whether a retry could succeed. Once a coordinator has answered, an outage
-// is assumed to be a restart or a failover. Until then, each address gets one try.
+// retryable reports whether a retry could succeed. Once a coordinator has answered, an outage is assumed to be a
+// restart or a failover. Until then, each address gets one try.
 //
-// A connection that breaks after its TLS handshake is retried too. A new ban closes connections
-// without a reason, and only the next handshake reports it.
+// A call is also retried if its connection broke after the TLS handshake. When a client is banned, the server
+// closes its connections without giving a reason, and only the next handshake reports the ban.
 func (l *leaderConn) retryable(err error, r *backoff) bool {
 	switch e := AsError(err); e.Code {
 	case NotLeader:
@@ -139,7 +142,8 @@ func (*handshakes) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Cont
 
 func (*handshakes) HandleRPC(context.Context, stats.RPCStats) {}
 
-// NewStream opens a stream. If it fails, the next stream may go to another coordinator.
+// NewStream opens a stream to the current coordinator. If the stream fails, the next stream may go to another
+// coordinator.
 func (l *leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
 	conn, address := l.current()
 	stream, err := conn.NewStream(ctx, desc, method, options...)
@@ -182,7 +186,7 @@ func (l *leaderConn) Close() error {
 // callRetryTimeout limits the retries of a unary call. Streams retry until their context ends.
 const callRetryTimeout = 30 * time.Second
 
-// The range of the backoff.
+// minPause and maxPause are the shortest and the longest pause between retries.
 const minPause, maxPause = 50 * time.Millisecond, time.Second
 
 // backoff counts failed attempts and waits between them.
@@ -205,8 +209,8 @@ func (r *backoff) wait(ctx context.Context) bool {
 	}
 }
 
-// shouldReconnect reports whether to reopen a stream after an error, and backs off if so. The flag connected says
-// whether this stream or an earlier one has delivered data.
+// shouldReconnect reports whether a stream should be reopened after an error. If so, it waits for the backoff
+// before it returns. The argument connected says whether this stream or an earlier attempt has delivered data.
 func (c *Client) shouldReconnect(ctx context.Context, err error, connected bool, r *backoff) bool {
 	retryable := connected && CodeOf(err) == Unavailable || c.leader != nil && c.leader.retryable(err, r)
 	return retryable && r.wait(ctx)

@@ -23,10 +23,10 @@ type cluster struct {
 	pb.UnimplementedJobServiceServer
 	listeners     map[string]*bufconn.Listener
 	leader        string
-	nextLeader    string    // the next leader
-	takeover      time.Time // when it takes over
+	nextLeader    string    // the coordinator that takes over next
+	takeover      time.Time // when the next leader takes over
 	keys          []string
-	lostResponses int // submissions whose response is lost
+	lostResponses int // how many submissions lose their response
 	result        []*pb.ReadResultResponse
 	cut           int // how many result messages are sent before the connection breaks
 }
@@ -88,7 +88,8 @@ func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServe
 	}
 	for sent, m := range o.result[len(r.GetResumeToken()):] {
 		if sent == o.cut {
-			o.cut += 2 // each stream gets further
+			// Let the next stream send more messages before it breaks.
+			o.cut += 2
 			return status.Error(codes.Unavailable, "killed")
 		}
 		if err := s.Send(m); err != nil {
@@ -98,7 +99,7 @@ func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServe
 	return nil
 }
 
-// client serves all coordinators, and dials the given addresses.
+// client starts servers for all coordinators, and returns a client for the given addresses.
 func (s *cluster) client(t *testing.T, addresses string) *Client {
 	t.Helper()
 	s.listeners = make(map[string]*bufconn.Listener)
@@ -142,7 +143,7 @@ func TestCallsGoToTheLeader(t *testing.T) {
 	}
 }
 
-// The leader is gone, and the standby hasn't noticed yet.
+// The leader is gone, and the standby hasn't noticed yet. A call waits until the standby takes over.
 func TestCallsWaitForFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &cluster{leader: "gone", nextLeader: "b", takeover: time.Now().Add(time.Second)}

@@ -11,9 +11,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Result streams a job's result in source order, as one file. One goroutine reads it
-// once. If the connection breaks, Result reconnects and resumes until its
-// context ends. If the job was retried meanwhile, Result ends with an error of code Conflict.
+// Result streams a job's result in source order, as one file. It can be read only once, and is not safe for
+// concurrent use. If the connection breaks, Result reconnects and resumes until its context ends. If the job was
+// retried meanwhile, Result ends with an error of code Conflict.
 type Result struct {
 	client *Client
 	ctx    context.Context
@@ -23,9 +23,10 @@ type Result struct {
 
 	header *pb.ResultHeader // nil before the first message
 	data   []byte           // received but not yet read
-	token  []byte           // resume token for the position after data
-	err    error            // the error that ended the result; io.EOF at its normal end
-	retry  backoff
+	// token resumes the read at the first byte that follows the data field.
+	token []byte
+	err   error // the error that ended the result; io.EOF at its normal end
+	retry backoff
 }
 
 // Result opens the result of a job that has no file sink, and waits for its header. The caller

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// The examples have no *testing.T, so these helpers panic.
+// These helpers panic on errors, because the examples that use them have no *testing.T.
 
 // startCluster starts a coordinator and a worker in this process.
 func startCluster() (client *api.Client, stop func()) {
@@ -24,8 +24,8 @@ func startCluster() (client *api.Client, stop func()) {
 	return cluster.Client, func() { check(errors.Join(cluster.Close(), os.RemoveAll(folder))) }
 }
 
-// startCoordinatorWithTLS starts a coordinator on a free port. Its key folder has a certificate
-// named client. The coordinator's own certificate names no host.
+// startCoordinatorWithTLS starts a coordinator on a free port. The returned key folder has a client certificate
+// with the name "client". The coordinator's own certificate contains no host name.
 func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 	keyFolder = must(os.MkdirTemp("", "millrace-example-"))
 	check(identity.MakeCA(keyFolder, time.Hour))
@@ -41,7 +41,7 @@ func startCoordinatorWithTLS() (addr, keyFolder string, stop func()) {
 	}
 }
 
-// issue creates a certificate that is named after its role.
+// issue creates a certificate for a role, and uses the role as the certificate's name.
 func issue(keyFolder string, role identity.Role) identity.Files {
 	return must(identity.Issue(keyFolder, string(role), []identity.Role{role}, nil, time.Hour))
 }

@@ -12,13 +12,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// fullRetries is how often a watch is retried when the coordinator is full. Many watches that
-// start together, as after a failover, can fill it for a moment.
+// fullRetries is how many times a watch is retried after an error of code Full. The coordinator can briefly reach
+// its limit when many watches start together, for example after a failover.
 const fullRetries = 6
 
-// receive passes the messages of a stream to take, until take returns false or the stream ends. It
-// opens the stream again if the connection breaks, and up to whenFull times in a row if the
-// coordinator is full.
+// receive opens a stream and calls the function take for each message, until take returns false or the stream
+// ends. It reopens the stream if the connection breaks. It also reopens the stream after an error of code Full, at
+// most whenFull times in a row.
 func receive[M any](ctx context.Context, c *Client, whenFull int, open func(context.Context) (grpc.ServerStreamingClient[M], error), take func(*M) bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -57,13 +57,13 @@ func Finished(state pb.JobState) bool {
 	return state == pb.JobState_JOB_STATE_DONE || state == pb.JobState_JOB_STATE_PARTIAL
 }
 
-// HasResult reports whether a job has a result: either it has finished, or it had finished before a retry that
-// then failed or was cancelled.
+// HasResult reports whether a job has a result. A finished job has a result, and keeps it even if a later retry
+// fails or is cancelled.
 func HasResult(job *pb.Job) bool { return Finished(job.GetState()) || job.GetHasEarlierResult() }
 
-// Watch yields a job's current state, and then each change until the job ends. After the first
-// state, it reconnects until ctx ends. Each value is a full state, so a reconnect loses
-// nothing. The sequence ends with an ended job or an error.
+// Watch yields a job's current state, and then a new state after each change. The last value is the job's final
+// state or an error. Once the first state has arrived, Watch reconnects after broken connections until ctx ends.
+// Each value is a full state, so a reconnect loses nothing.
 func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error] {
 	return func(yield func(*pb.Job, error) bool) {
 		more := true
@@ -73,14 +73,15 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 			more = yield(m.GetJob(), nil) && !Ended(m.GetJob().GetState())
 			return more
 		})
-		if more { // the stream must not end before the job
+		// The stream has ended although the job has not, which is an error.
+		if more {
 			yield(nil, clientError(cmp.Or(err, io.EOF)))
 		}
 	}
 }
 
-// Logs returns the standard error of a job's programs, roughly in time order. With follow, it
-// continues until the job ends. An error ends the sequence.
+// Logs returns the standard error of a job's programs, roughly in time order. If follow is true, it keeps yielding
+// new pages until the job ends. An error ends the sequence.
 func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb.LogPage, error] {
 	return func(yield func(*pb.LogPage, error) bool) {
 		seen := map[string]bool{}

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// SubmitOption sets an option of a submission that is not part of the job's spec.
+// SubmitOption is an option of Submit. Options hold the settings that are not part of the job's spec.
 type SubmitOption func(*pb.SubmitJobRequest)
 
 // KeepFor keeps the job and its result for d after the job ends. The result can be read
@@ -26,12 +26,13 @@ func KeepFor(d time.Duration) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.KeepFor = durationpb.New(d) }
 }
 
-// ReadOnce streams the result to one reader while the job runs, and deletes it as it is read.
+// ReadOnce makes the job's result readable only once. The result is streamed to one reader while the job runs, and
+// each part is deleted after it has been read.
 func ReadOnce() SubmitOption { return KeepFor(0) }
 
-// Rereading declares that the reader of a ReadOnce result can discard the rows that it has
-// read. The job may then restart with wider column types after it has sent rows. The result
-// ends with an error of code Stale, and the reader opens it again.
+// Rereading declares that the reader of a ReadOnce result is able to discard the rows that it has read and start
+// over. This allows the job to restart with wider column types even after it has sent rows. After such a restart,
+// the read fails with the code Stale, and the reader must open the result again.
 func Rereading() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
 }
@@ -53,8 +54,8 @@ func FinishBy(t time.Time) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.FinishBy = timestamppb.New(t) }
 }
 
-// Replacing makes a stream replace another one. The new stream first rereads the old one's
-// input without producing results, and then continues from the old one's position.
+// Replacing makes the new stream replace the stream with the given ID. The new stream first rereads the old
+// stream's input without producing results, and then continues from the old stream's position.
 func Replacing(id string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Replaces = id }
 }
@@ -65,9 +66,9 @@ func InLocalTimeZone() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.LocalTimeZone = true }
 }
 
-// Submit adds a job. The key makes the call safe to repeat: the same key returns the existing job, and
-// retries it with the new limits if it is incomplete. An empty key is replaced with a random one, so that
-// internal retries never add a second job.
+// Submit adds a job. The key makes the call safe to repeat: if a job with this key exists, Submit returns that
+// job. If that job has ended without completing its work, Submit also retries it, with the limits in spec. An
+// empty key is replaced with a random key, so that the client's internal retries never add a second job.
 func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.Job, error) {
 	response, err := c.Ensure(ctx, spec, key, options...)
 	return response.GetJob(), err
@@ -108,11 +109,12 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	return response, clientError(err)
 }
 
-// maxSmallSubmission is the largest request for SubmitJob, in bytes. A valid job of this size stays
-// below that call's limit on list entries.
+// maxSmallSubmission is the size in bytes of the largest request that is sent with SubmitJob. Larger requests are
+// sent in pieces. SubmitJob also limits the number of list entries, but a valid job of this size can't reach that
+// limit.
 const maxSmallSubmission = 64 << 10
 
-// submitLarge sends a request in pieces. It retries as a unary call does.
+// submitLarge sends a request in pieces. It retries failures by the same rules as a unary call.
 func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	encoded, err := proto.Marshal(request)
 	if err != nil {
@@ -136,7 +138,8 @@ func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.SubmitJobR
 	err = stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
 	for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
 		if err != nil {
-			break // CloseAndRecv returns the cause
+			// Ignore the error from Send: CloseAndRecv below returns its real cause.
+			break
 		}
 		err = stream.Send(&pb.SubmitLargeJobRequest{Data: piece})
 	}

@@ -16,22 +16,22 @@ import (
 const (
 	// uploadsAtOnce is how many files of a job are sent at a time.
 	uploadsAtOnce = 16
-	// uploadChunkBytes is the most file data in one message.
+	// uploadChunkBytes is the maximum number of file bytes in one message.
 	uploadChunkBytes = 256 << 10
 	// maxHashedInput is how many bytes of a job's input files are hashed. Hashing reads
 	// a file an extra time, and delays the submission.
 	maxHashedInput = 256 << 20
 )
 
-// With declares files that the client uploads because workers can't read them. The job waits
-// until Upload is called. Submit sets a missing Sha256 for all programs, and for up to 256 MiB
-// of input files.
+// With declares files that workers can't read directly, so that the client must upload them. The job waits until
+// Upload is called. If a file has no Sha256, Submit computes it: always for programs, and for input files up to a
+// total of 256 MiB.
 func With(files []*pb.Upload) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Uploads = files }
 }
 
-// hashUploads sets the missing hashes of programs, and of the inputs that fit
-// into maxHashedInput.
+// hashUploads computes the missing hashes of the files. It hashes all programs, and input files up to a total of
+// maxHashedInput bytes.
 func hashUploads(ctx context.Context, files []*pb.Upload) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(uploadsAtOnce)
@@ -69,11 +69,11 @@ func hashUpload(ctx context.Context, u *pb.Upload) error {
 	return nil
 }
 
-// Upload sends the files that a job was submitted or retried with, and starts the job. It skips files
-// that the coordinator already has, and reconnects until ctx ends.
+// Upload sends the files that were declared when the job was submitted or retried, and then starts the job. It
+// skips files that the coordinator already has, and reconnects until ctx ends.
 //
-// If sent is not nil, several goroutines call it with increments of the bytes sent. An
-// increment is negative when a file must be sent again.
+// The callback sent reports progress, and may be nil. Several goroutines call it, each time with the number of
+// newly sent bytes. The number is negative when a file must be sent again.
 func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent func(bytes int64)) error {
 	if sent == nil {
 		sent = func(int64) {}
@@ -81,7 +81,9 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	group, sending := errgroup.WithContext(ctx)
 	group.SetLimit(uploadsAtOnce)
 	for i, file := range files {
-		if file.GetSameAs() == 0 || file.GetProgram() { // skip duplicates, but not programs: a retry may store them separately
+		// Skip a file that duplicates another upload, unless it is a program: a retry may store that program
+		// separately.
+		if file.GetSameAs() == 0 || file.GetProgram() {
 			group.Go(func() error {
 				u := upload{client: c, job: id, index: uint32(i), file: file, sent: sent}
 				return u.run(sending)
@@ -120,7 +122,8 @@ func (u *upload) run(ctx context.Context) error {
 		n, err := u.once(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
 		if err == nil {
 			u.sent(u.file.GetSizeBytes() - n)
-			return u.checkUnchanged(file) // it may have changed during the transfer
+			// Check the file again, because it may have changed during the transfer.
+			return u.checkUnchanged(file)
 		}
 		u.sent(-n)
 		if n > 0 {
@@ -132,7 +135,7 @@ func (u *upload) run(ctx context.Context) error {
 	}
 }
 
-// checkUnchanged compares the file's size and modification time with the submitted ones.
+// checkUnchanged returns an error if the file's size or modification time has changed since the job was submitted.
 func (u *upload) checkUnchanged(file *os.File) error {
 	info, err := file.Stat()
 	if err != nil {

@@ -14,15 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// Access says what a client may do with other users' jobs. It applies only with certificates.
-// Operators, and clients that share a group with the job's user, may do everything.
+// Access says what a client may do with other users' jobs. It applies only if the cluster uses certificates.
+// Operators may always do everything, and so may clients that share a group with the job's owner.
 type Access string
 
 // The kinds of access.
 const (
-	AccessOwn  Access = "own"  // list them, with their user, state and times
-	AccessRead Access = "read" // view them and read their results
-	AccessAll  Access = "all"  // everything
+	AccessOwn  Access = "own"  // list other users' jobs, and see only their user, state and times
+	AccessRead Access = "read" // view other users' jobs, and read their results
+	AccessAll  Access = "all"  // do everything with other users' jobs
 )
 
 func (a Access) check() error {
@@ -36,16 +36,16 @@ func (a Access) check() error {
 type action uint8
 
 const (
-	toRead   action = iota // view it
-	toTake                 // read its result, which consumes a read-once result
-	toChange               // cancel, pause, retry or remove it
+	toRead   action = iota // view the job
+	toTake                 // read the job's result, which consumes a read-once result
+	toChange               // cancel, pause, retry or remove the job
 )
 
 // ownership says who owns a job.
 type ownership struct {
 	user   string
 	groups []string
-	once   bool // its result can be read only once
+	once   bool // the job's result can be read only once
 }
 
 func ownershipOf(s *facts.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
@@ -62,7 +62,7 @@ func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(caller.Groups, g) })
 }
 
-// allows is Access.allows for a job in the ledger.
+// allows reports whether the caller may perform an action on a job in the ledger. See Access.allows.
 func (l *leader) allows(ctx context.Context, j *state.Job, act action) bool {
 	return l.c.config.Access.allows(ctx, ownershipOf(j.Settings), act)
 }

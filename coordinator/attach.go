@@ -23,7 +23,7 @@ const (
 	maxSlots        = 4_096
 	maxVersion      = 200
 	maxProcessors   = 1_000
-	maxProcessor    = 4_200 // a prefix and a path
+	maxProcessor    = 4_200 // room for a prefix and a file path
 	maxRoots        = 64
 	maxRoot         = 4_096
 	maxJobsReported = 1_000_000
@@ -34,7 +34,7 @@ type workerIntro struct {
 	incarnation uint64
 	version     string
 	roots       []string
-	peer        string // the address that its session comes from
+	peer        string // the remote address of the worker's session
 }
 
 func introOf(ctx context.Context, a *workpb.Attach) workerIntro {
@@ -76,8 +76,7 @@ func (c Config) checkStoreAccess(a *workpb.Attach) error {
 	return nil
 }
 
-// badNameRune reports whether a worker's name may not contain a rune. Names are used in file names,
-// addresses and logs.
+// badNameRune reports whether r is forbidden in a worker's name. Names are used in file names, addresses and logs.
 func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
 // checkProtocol returns an error unless the worker uses the coordinator's protocol version or the previous
@@ -107,7 +106,8 @@ func checkCapacity(a *workpb.Attach) error {
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersion:
 		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersion)
-	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune): // the host name is passed to a pool's launcher
+	// Restrict the host name, because it is later passed to a pool's launcher.
+	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune):
 		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostBytes)
 	case len(a.GetZone()) > maxName:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxName)
@@ -129,7 +129,7 @@ func checkLabels(a *workpb.Attach) error {
 	return nil
 }
 
-// bounded checks the number of entries in a list, and the length of each.
+// bounded returns an error if a list has too many entries, or if an entry is too long.
 func bounded(what string, list []string, most, bytes int) error {
 	if len(list) > most {
 		return fmt.Errorf("it has %d %s; at most %d are allowed", len(list), what, most)

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// attachOf returns a valid attach, with changes.
+// attachOf returns a valid Attach message, after applying the given changes to it.
 func attachOf(change ...func(*workpb.Attach)) *workpb.Attach {
 	a := &workpb.Attach{
 		Worker: "w", Session: 1, Slots: 2, Protocol: protocol.Version, Incarnation: 1, Version: "1.0.0", Zone: "z",
@@ -63,7 +63,7 @@ func TestAttachHasLimits(t *testing.T) {
 func TestVersionsMayDifferByOne(t *testing.T) {
 	for _, c := range []struct {
 		theirs, own uint32
-		upgrade     string // empty if the versions are compatible
+		upgrade     string // which side must be upgraded; empty if the versions are compatible
 	}{
 		{5, 5, ""},
 		{4, 5, ""},

@@ -44,8 +44,8 @@ func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb
 	})
 }
 
-// Confirm returns nil if this coordinator leads and the caller is not banned. Services
-// outside this package call it, since only the leader is sure to know all bans.
+// Confirm returns nil if this coordinator is the leader and the caller is not banned. Services outside this
+// package use it to check their callers. A standby can't make this check, because it may not know the latest bans.
 func (c *Coordinator) Confirm(ctx context.Context) error {
 	_, err := c.leading(ctx)
 	return err

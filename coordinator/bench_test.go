@@ -14,7 +14,7 @@ import (
 // reports all leases of a message in one reply.
 func BenchmarkLeases(b *testing.B) { benchmarkLeases(b, Config{}) }
 
-// BenchmarkLeasesWithLog adds a log in a folder, with fsync.
+// BenchmarkLeasesWithLog is like BenchmarkLeases, but the coordinator also writes a log to a folder, with fsync.
 func BenchmarkLeasesWithLog(b *testing.B) {
 	s, err := store.OpenFolder(b.TempDir())
 	if err != nil {
@@ -46,13 +46,15 @@ func benchmarkLeases(b *testing.B, config Config) {
 	}
 	b.StopTimer()
 	for range w.client.Watch(w.ctx, job.GetId()) {
-		continue // until the job ends
+		// Keep serving leases until the job ends.
+		continue
 	}
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "leases/s")
 	b.ReportMetric(float64(b.N)/float64(max(messages, 1)), "leases/message")
 }
 
-// emptyOutcomes reports leases as done, and gives credit for as many new ones.
+// emptyOutcomes returns a request that reports the leases as done, and gives credit for the same number of new
+// leases.
 func emptyOutcomes(leases []*workpb.Lease) *workpb.SessionRequest {
 	r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases))}}
 	elapsed, counters := durationpb.New(1e3), &pb.Counters{RecordsIn: 1}

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/store/remote"
 )
 
-// bookmarksPerPage limits ListBookmarksResponse.
+// bookmarksPerPage is the maximum number of bookmarks in one ListBookmarksResponse.
 const bookmarksPerPage = 500
 
 // ListBookmarks returns a page of the bookmarks that the caller may see.
@@ -37,7 +37,7 @@ func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksReque
 	return page, nil
 }
 
-// RemoveBookmark deletes a bookmark and the jobs that it keeps.
+// RemoveBookmark deletes a bookmark, along with the ended jobs that were kept for it.
 func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkRequest) (*pb.RemoveBookmarkResponse, error) {
 	l, err := s.c.leading(ctx)
 	if err == nil {
@@ -96,9 +96,9 @@ func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action)
 	return nil
 }
 
-// coversBookmark reports whether a lease of a running job allows an operation on a bookmark's object. It assumes
-// that the bookmark belongs to the job's owner. A planning lease may access all of that user's bookmarks, because
-// the planner first has to read the bookmark's ID from the output.
+// coversBookmark reports whether a lease of a running job allows an operation on one of a bookmark's objects. It
+// doesn't check who owns the bookmark; checkBookmarkOwner does. A planning lease may access all bookmarks of the
+// job's owner, because the bookmark's ID is unknown until the planner has read it from the output.
 func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
 	reads := op == remote.Read || op == remote.List
 	switch {
@@ -116,8 +116,8 @@ func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool
 	return reads || op == remote.Create && bookmark.IsData(object)
 }
 
-// checkBookmarkOwner returns an error if the bookmark and the job belong to different users. An output's marker
-// alone grants no access, because anyone who can write to the output can forge it.
+// checkBookmarkOwner returns an error if the bookmark and the job belong to different users. It is not enough that
+// the job's output has a marker that names the bookmark: anyone who can write to the output can forge a marker.
 func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job plan.JobID) error {
 	owner, known := l.bookmarkOwners.Load(id)
 	if !known {
@@ -133,7 +133,7 @@ func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job plan.Job
 	return nil
 }
 
-// bookmarkError converts an error of package bookmark for a caller.
+// bookmarkError converts an error from package bookmark into an API error.
 func bookmarkError(id string, err error) error {
 	switch {
 	case err == nil:

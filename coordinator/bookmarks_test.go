@@ -18,7 +18,8 @@ func incremental(s *pb.JobSpec) {
 	s.Incremental, s.Bookmark, s.Source = true, "daily", &pb.Source{Files: []string{"/in"}}
 }
 
-// runWithChange runs a first job of the bookmark "daily". Its first stage adds an object to the part "totals".
+// runWithChange runs the first job of the bookmark "daily". The job's first stage adds an object to the bookmark's
+// part "totals".
 func (w *world) runWithChange(f *fakeWorker, owner string) *pb.Job {
 	job, p := w.kept("", incremental), planOf(1)
 	p.Stages, p.LeavesInput = append(p.Stages, p.Stages[0]), true

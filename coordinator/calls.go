@@ -13,10 +13,12 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// routing says where calls go.
+// routing says whether this coordinator currently serves calls, rejects them, or makes them wait.
 type routing struct {
-	leader   *leader       // nil unless this coordinator leads
-	reject   error         // returned to calls if leader is nil; nil while the leader is unknown
+	leader *leader // nil unless this coordinator leads
+	// reject is the error that calls get if this coordinator doesn't lead. It is nil until the coordinator knows
+	// who leads.
+	reject   error
 	replaced chan struct{} // closed when a newer routing is set
 }
 
@@ -33,7 +35,9 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	for {
 		s := c.routing.Load()
 		if s.leader != nil || s.reject != nil {
-			caller, _ := identity.PeerOf(ctx) // the caller may have connected before its ban was read
+			// Check the bans on every call: the caller may have connected before this coordinator learned of its
+			// ban.
+			caller, _ := identity.PeerOf(ctx)
 			if err := c.config.Bans.Check(caller); err != nil {
 				return nil, err
 			}
@@ -53,12 +57,16 @@ const inboxItems = 4_096
 
 // inboxItem is a function for the owner goroutine to call.
 type inboxItem struct {
-	leader *leader // the item is dropped if this term has ended; nil for any term
+	// leader is the term in which the item was queued. The item is dropped if that term has ended. If leader is
+	// nil, the item runs in any term.
+	leader *leader
 	do     func()
-	caller string // the caller charged for it in queuedCalls; may be empty
+	// caller is the caller whose share of queuedCalls this item uses. It may be empty.
+	caller string
 }
 
-// post queues f for the owner, on a leader or a standby. It waits for room in the inbox.
+// post queues f to run in the owner goroutine, whether or not this coordinator leads. It blocks while the inbox is
+// full.
 func (c *Coordinator) post(f func()) {
 	select {
 	case c.inbox <- inboxItem{do: f}:
@@ -66,7 +74,8 @@ func (c *Coordinator) post(f func()) {
 	}
 }
 
-// inspect calls f in the owner's goroutine, on a leader or a standby. It doesn't wait for the log.
+// inspect runs f in the owner goroutine and returns its result, whether or not this coordinator leads. It doesn't
+// wait for facts to become durable.
 func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none T, err error) {
 	result := make(chan T, 1)
 	for inbox := c.inbox; ; inbox = nil {
@@ -85,7 +94,8 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 // maxQueuedCalls is how many client calls may be in the inbox. Clients share this number fairly.
 const maxQueuedCalls = 64
 
-// try queues f for the owner when the caller's share allows it. It fails if the inbox is full.
+// try queues f to run in the owner goroutine. It waits while the caller has too many queued calls, but fails at
+// once if the inbox is full.
 func (l *leader) try(ctx context.Context, f func()) error {
 	caller := admission.Caller(ctx)
 	err := l.c.queuedCalls.Take(ctx, caller, 1)
@@ -104,7 +114,7 @@ func (l *leader) try(ctx context.Context, f func()) error {
 	return err
 }
 
-// post queues f for the owner in this term. It waits for room in the inbox.
+// post queues f to run in the owner goroutine during this term. It blocks while the inbox is full.
 func (l *leader) post(ctx context.Context, f func()) error {
 	select {
 	case l.c.inbox <- inboxItem{leader: l, do: f}:
@@ -119,19 +129,20 @@ func (l *leader) post(ctx context.Context, f func()) error {
 // later is like post, but ignores cancellation. It is for cleanup that must run even after the gRPC call has
 // ended.
 func (l *leader) later(f func()) {
-	_ = l.post(context.Background(), f) // it fails only when the term is over
+	// Ignore the error: post fails only when the term is over.
+	_ = l.post(context.Background(), f)
 }
 
-// ask calls f in the owner's goroutine. It returns f's result when all facts so far are durable, or
-// an error when the store fails. See allowingStale for the exception.
+// ask calls f in the owner goroutine, and returns f's result once all facts so far are durable. It returns an
+// error if the store fails. If ctx allows stale answers (see allowingStale), ask doesn't wait for the facts.
 func ask[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return answered(ctx, l, l.try, f)
 }
 
 type staleKey struct{}
 
-// allowingStale returns the context for a call that changes nothing. If its caller allows stale
-// answers, the call writes no log entry, and waits for none.
+// allowingStale returns the context for a read-only call. If the argument allowed is true, the call may get a
+// stale answer: it neither writes a log entry nor waits for one.
 func allowingStale(ctx context.Context, allowed bool) context.Context {
 	return context.WithValue(ctx, staleKey{}, allowed)
 }
@@ -141,13 +152,14 @@ func allowsStale(ctx context.Context) bool {
 	return allowed
 }
 
-// askAgain is like ask, but waits instead of failing if the inbox is full. It is for streams that are already
+// askAgain is like ask, but waits instead of failing if the inbox is full. Streams use it after they have been
 // admitted.
 func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
 	return answered(ctx, l, l.post, f)
 }
 
-// askLeader finds the leader and calls ask. It is for calls that name no job.
+// askLeader is like ask, but first checks that this coordinator leads. It is for calls that are not about a
+// particular job.
 func askLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
 	l, err := c.leading(ctx)
 	if err != nil {
@@ -156,7 +168,7 @@ func askLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, e
 	return ask(ctx, l, func() (T, error) { return f(l) })
 }
 
-// askJob is ask for a call about a job. It fails if the ledger doesn't know the job.
+// askJob is like ask, but passes a job's state to f. It fails if the ledger doesn't know the job.
 func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.Job) (T, error)) (T, error) {
 	return ask(ctx, l, func() (none T, err error) {
 		if sj := l.ledger.State().Job(id); sj != nil {
@@ -166,7 +178,8 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 	})
 }
 
-// answered runs f in the owner goroutine and waits for its result, as described at ask. It uses send to queue f.
+// answered implements ask and askAgain. It queues f for the owner goroutine by calling send, and waits for f's
+// result.
 func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	var none, value T
 	var refusal error
@@ -196,7 +209,9 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		return value, refusal
 	case <-up.Done():
 		why := *api.AsError(context.Cause(up))
-		unsure := !errors.Is(context.Cause(up), context.Cause(l.ctx)) // the term goes on, and f's facts may still become durable
+		// If the term has not ended, the facts that f has recorded may still become durable, so the call's effect
+		// is unknown.
+		unsure := !errors.Is(context.Cause(up), context.Cause(l.ctx))
 		if unsure && !admission.ReadOnly(ctx) {
 			why.Message += "; the request may still take effect, so check before you repeat it"
 		}
@@ -206,14 +221,15 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 	}
 }
 
-// during returns a child of ctx that is also cancelled when period ends, with period's cause.
+// during returns a child of ctx that is also cancelled when the context period ends. In that case, the child gets
+// the cancellation cause of period.
 func during(ctx, period context.Context) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	detach := context.AfterFunc(period, func() { cancel(context.Cause(period)) })
 	return ctx, func() { detach(); cancel(nil) }
 }
 
-// clientError converts an error into the type that crosses processes.
+// clientError converts an error to an *api.Error, which can be sent to a client.
 func clientError(err error) error {
 	if err == nil {
 		return nil
@@ -221,7 +237,7 @@ func clientError(err error) error {
 	return api.AsError(err)
 }
 
-// gate tracks the goroutines of calls, so that Run can wait for them.
+// gate tracks the goroutines that serve calls, so that Run can wait for them.
 type gate struct {
 	mu     sync.Mutex
 	closed bool
@@ -246,10 +262,10 @@ func (g *gate) close() {
 	g.inside.Wait()
 }
 
-// serveCall runs each part of a stream's handler in its own goroutine. It returns as soon as any part returns, the
-// stream ends or the period ends. The handler must then return too, because nothing else unblocks a part that
-// waits in Send or Recv. For a worker's stream, period is the leader's term. For a client's stream, it is the
-// current healthyPeriod.
+// serveCall runs the parts of a stream's handler, each in its own goroutine. It returns as soon as a part returns,
+// or either of the contexts stream and period ends. The handler must then return too, because nothing else
+// unblocks a part that waits in Send or Recv. For a worker's stream, the context period lasts for the leader's
+// term. For a client's stream, it lasts for the current healthyPeriod.
 func (l *leader) serveCall(stream, period context.Context, parts ...func(ctx context.Context) error) error {
 	if period.Err() != nil {
 		return clientError(context.Cause(period))

@@ -26,12 +26,12 @@ import (
 // checksAtOnce is how many objects Check reads at a time.
 const checksAtOnce = 16
 
-// Check verifies the log, its snapshots, and the checksums of all other objects. It also checks that every object
-// that a job needs exists and has the expected size. It changes nothing. An error means that the store could not
-// be read.
+// Check verifies the log, its snapshots, and the checksums of all other objects. It also verifies that the jobs'
+// objects exist and have the expected sizes. It changes nothing. An error means that the store could not be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 	var logged *state.State
-	for range 3 { // a running coordinator may delete objects during the check
+	// If there are findings, try again: a running coordinator may have deleted objects during the check.
+	for range 3 {
 		if report, logged, err = replayLog(ctx, s); err == nil {
 			err = findMissing(ctx, s, logged.Jobs, &report)
 		}
@@ -51,10 +51,10 @@ func CheckLog(ctx context.Context, s store.Store) (log.Report, error) {
 	return report, err
 }
 
-// replayLog checks the log, and returns its state.
+// replayLog checks the log, and returns the ledger state that results from replaying it.
 func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, error) {
 	var replica dispatch.Replica
-	var replicaErr error // the first error of the replica
+	var replicaErr error // the first error from replaying the log into the replica
 	report, err := log.Check(ctx, s, func(n consensus.News) {
 		switch n := n.(type) {
 		case consensus.Restored:
@@ -68,7 +68,9 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, er
 	switch {
 	case err != nil:
 		return report, nil, err
-	case errors.Is(replicaErr, state.ErrNewer): // the store may be intact
+	// A newer version has written the log. The store may be intact, so return an error instead of reporting
+	// damage.
+	case errors.Is(replicaErr, state.ErrNewer):
 		return report, nil, replicaErr
 	case replicaErr != nil:
 		report.Readable = false
@@ -78,7 +80,8 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, er
 	return report, replica.State, nil
 }
 
-// findMissing reports the objects that jobs need, and that are gone or have the wrong size.
+// findMissing checks the objects that the jobs need. It adds a finding to the report for each object that is
+// missing or has the wrong size.
 func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
 	sizes := make(map[string]int64)
 	for object, err := range s.List(ctx, output.Root, "") {
@@ -89,7 +92,8 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	}
 	for _, job := range jobs {
 		uploads, err := neededUploads(ctx, s, job)
-		if err != nil && !errors.Is(err, store.ErrDamaged) { // findDamaged reports a damaged spec
+		// Ignore a damaged spec here, because findDamaged reports it.
+		if err != nil && !errors.Is(err, store.ErrDamaged) {
 			return fmt.Errorf("read the spec of job %d: %w", job.ID, err)
 		}
 		for _, o := range slices.AppendSeq(uploads, job.Objects()) {
@@ -106,7 +110,8 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	return nil
 }
 
-// findDamaged reads the probes and the objects of jobs, and reports those that are damaged.
+// findDamaged reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
+// object.
 func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
 	lists, reported := map[string]*workpb.FileList{}, map[string]bool{}
 	for _, job := range jobs {
@@ -146,7 +151,7 @@ func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *
 	return err
 }
 
-// problemOf returns how an object is damaged, or "" if it is intact or was deleted meanwhile.
+// problemOf describes the damage to an object. It returns "" if the object is intact or was deleted meanwhile.
 func problemOf(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) (string, error) {
 	err := verify(ctx, s, object, list)
 	damage, damaged := errors.AsType[*store.Damage](err)
@@ -162,11 +167,11 @@ func problemOf(ctx context.Context, s store.Store, object store.Object, list *wo
 	return "", err
 }
 
-// verify reads an object and checks it according to its kind. If the object is a plan's file list, list describes
-// it.
+// verify reads an object and checks it according to its kind. If the object is a plan's file list, the argument
+// list holds the plan's description of that list.
 func verify(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
 	switch name := object.Name; {
-	case strings.HasPrefix(name, probes): // its content is its name
+	case strings.HasPrefix(name, probes): // a store probe must contain its own name
 		_, err := store.ReadIntact(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
 		return err
 	case output.OverflowSum(name) != nil:
@@ -185,8 +190,8 @@ func verify(ctx context.Context, s store.Store, object store.Object, list *workp
 	}
 }
 
-// neededUploads returns the objects of the uploads that a job needs. A long list of uploads is read
-// from the job's stored spec.
+// neededUploads returns the store objects that hold a job's uploaded files. If the job has many uploads, it reads
+// their list from the job's spec in the store.
 func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects []*workpb.Output, err error) {
 	if !job.NeedsUploads() {
 		return nil, nil

@@ -29,7 +29,8 @@ func (w *world) wantFindings(when string, objects ...string) {
 
 func TestCheckFindsLostUploads(t *testing.T) {
 	short := filesOf(t, "first", "second")
-	long := append(slices.Clone(short), slices.Repeat(short[2:], 2_000)...) // this list is in the stored spec
+	// This list is so long that it is kept in the job's spec in the store.
+	long := append(slices.Clone(short), slices.Repeat(short[2:], 2_000)...)
 	for _, files := range [][]*pb.Upload{short, long} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, &network{}, lasting(store.NewMemory(), one))

@@ -43,15 +43,16 @@ const maxDeletions = 100_000
 
 // deletion names objects to delete.
 type deletion struct {
-	job     plan.JobID // the job whose retry must wait for it; 0 for none
-	prefix  string     // all objects with this prefix, unless it is empty
+	// job is the job that owns the objects, or 0. A retry of that job must wait for the deletion.
+	job     plan.JobID
+	prefix  string // if not empty, all objects with this prefix are deleted
 	objects []string
 }
 
 // jobCleanup counts the unfinished deletions of a job.
 type jobCleanup struct {
 	left int
-	done chan struct{} // closed after the last one
+	done chan struct{} // closed when the job's last deletion has finished
 }
 
 // cleanUp carries out an order to delete.
@@ -62,7 +63,8 @@ func (c *housekeeping) cleanUp(order ledger.Order) {
 	case ledger.DropStage:
 		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
 	case ledger.JobEnded:
-		if e.Drop { // its programs' logs stay
+		// Delete the job's outputs and uploads, but keep the logs of its programs.
+		if e.Drop {
 			c.remove(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
 			c.remove(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
 		}
@@ -132,7 +134,8 @@ func (c *housekeeping) deleting(id plan.JobID) <-chan struct{} {
 	return nil
 }
 
-// sweep calls review for every job that has objects in the store.
+// sweep repeats the deletions that an earlier leader may have missed. It calls review for every job that has
+// objects in the store.
 func (c *housekeeping) sweep() {
 	c.add(&c.deletions, storeOp{do: func(ctx context.Context) error {
 		for after := output.Root; ; {
@@ -148,8 +151,8 @@ func (c *housekeeping) sweep() {
 	}})
 }
 
-// jobAfter returns the job that owns the first object whose name sorts after name, or 0 if there is no such
-// object.
+// jobAfter finds the first object that sorts after the given name, and returns the number of the job that owns it.
+// It returns 0 if there is no such object.
 func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error) {
 	for object, err := range c.store.List(ctx, output.Root, name) {
 		if err != nil {

@@ -30,8 +30,8 @@ func (w *world) endedJob() string {
 	return id
 }
 
-// The leader's clock jumps ahead, and so does the standby's before it takes over. The third leader
-// has the right time.
+// The leader's clock jumps ahead. The standby's clock also jumps ahead, before the standby takes over. The third
+// leader has the right time. No job may expire early.
 func TestAClockThatJumpsAheadExpiresNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net, clock, standbyClock := store.NewMemory(), &network{}, &wrongClock{}, &wrongClock{}
@@ -88,7 +88,8 @@ func TestASuccessorIgnoresTheJumpOfThePreviousClock(t *testing.T) {
 	}
 }
 
-// The clock is wrong at the start. After it is corrected, a job's times are right, also under the next leader.
+// The wall clock is wrong at first. After it is corrected, a job's times are shown correctly, even under the next
+// leader.
 func TestTimesFollowTheCorrectedClock(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
 		synctest.Test(t, func(t *testing.T) {
@@ -108,7 +109,8 @@ func TestTimesFollowTheCorrectedClock(t *testing.T) {
 				}
 			}
 			check(first)
-			advance(20 * time.Minute) // the log has no record of this time
+			// Let time pass without any log entry, so that the next leader can't learn of it from the log.
+			advance(20 * time.Minute)
 			first.kill()
 			second := newWorld(t, net, lasting(s, one))
 			defer second.close()

@@ -19,11 +19,11 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Config holds a coordinator's settings. A zero field takes the default that its comment names.
+// Config holds a coordinator's settings. If a field is zero, the default in the field's comment applies.
 type Config struct {
-	// Logger gets a line for each state change of a job or a session, and a debug line for each
-	// lease. Nil logs nothing. A logger that blocks stops the coordinator, so a process uses
-	// a telemetry.LogQueue.
+	// Logger gets a line for each state change of a job or a session, and a debug line for each lease. If it is
+	// nil, nothing is logged. A logger that blocks would stall the coordinator, so real processes log through a
+	// telemetry.LogQueue.
 	Logger *slog.Logger
 	// Version is the program's version, or empty if it is unknown.
 	Version string
@@ -32,20 +32,22 @@ type Config struct {
 	Store store.Store
 	// StoreURL is where workers can open the store directly, or empty if they can't.
 	StoreURL string
-	// PrivateStore makes workers reach the store through the coordinator, and rejects workers that
-	// can read it at StoreURL.
+	// PrivateStore makes workers reach the store through the coordinator. A worker is rejected if it can read the
+	// store directly at StoreURL.
 	PrivateStore bool
-	// LeaseKeys returns the keys for sealing leases: the first seals, and all are accepted.
-	// It must be set with TLS. Leases are not sealed when it is nil.
+	// LeaseKeys returns the keys for sealing (signing) leases. New leases are sealed with the first key, and seals
+	// made with any of the keys are accepted. LeaseKeys must be set if TLS is used. If it is nil, leases are not
+	// sealed.
 	LeaseKeys func() [][]byte
-	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators
-	// that share the store elect a leader. Without it, promises don't wait.
+	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
+	// store elect a leader. If Lasting is false, there is no log, and answers are sent without waiting for a
+	// write.
 	Lasting bool
-	// Secured marks the log as that of a cluster with certificates.
+	// Secured records in the log that the cluster uses certificates.
 	Secured bool
 	// CertificateExpires returns the expiry time of this coordinator's certificate. It is nil without TLS.
 	CertificateExpires func() time.Time
-	// Address is this coordinator's advertised address, of at most 255 bytes. Lasting needs it.
+	// Address is this coordinator's advertised address, of at most 255 bytes. It is required if Lasting is set.
 	Address string
 	// Peers are the options for dialling another coordinator.
 	Peers []grpc.DialOption
@@ -55,14 +57,15 @@ type Config struct {
 	// Damaged is called when a damaged object blocks the log. The coordinator keeps running, because
 	// the object may be restored. It must not block.
 	Damaged func(error)
-	// Members returns the members that gossip currently knows. A hung leader can't process updates from Observe,
-	// so it uses Members to find its successor.
+	// Members returns the members that gossip currently knows. A hung leader can't process the updates from
+	// Observe, so its watchdog calls Members to find the new leader.
 	Members func() []gossip.Member
 
 	// Leave stops the process after an operator has drained this coordinator. It must not block.
 	Leave func()
 
-	// Bans is kept equal to the banned names in the log, on the leader and on standbys.
+	// Bans is the set of banned names. The coordinator keeps it in sync with the log, both as the leader and as a
+	// standby.
 	Bans *identity.Bans
 
 	// Lease is how long a lease lasts without a renewal. The default is 10 s.
@@ -88,14 +91,16 @@ type Config struct {
 	// h.
 	KeepFor time.Duration
 
-	// LoneWorker means that there is exactly one worker. Failures then omit its name.
+	// LoneWorker means that there is exactly one worker. Failure messages then omit the worker's name.
 	LoneWorker bool
-	// Planner and Cores are as in ledger.Config.
+	// Planner and Cores are passed on to the ledger. See ledger.Config.
 	Planner string
 	Cores   int
-	// RetainBytes is the size up to which a read-once result stays in Store, for a retry.
+	// RetainBytes is a size limit for read-once results. A result up to this size stays in Store after it is read,
+	// so that the job can be retried.
 	RetainBytes int64
-	// Shows is a stored job that the coordinator starts with, or nil. It can't be used with Lasting.
+	// Shows is a job from an earlier run, which the coordinator loads when it starts. It may be nil, and must be
+	// nil if Lasting is set.
 	Shows *Stored
 	// JobPrefix is the text before the number in a job ID. The default is a part of the log's name, followed by a
 	// hyphen.
@@ -107,27 +112,30 @@ type Config struct {
 	// Access says what clients may do with other users' jobs. The default is AccessOwn.
 	Access Access
 
-	// MaxMemory limits the memory used for callers, in bytes. The default is 1 GiB. Open calls, large messages,
-	// job definitions and results in transit get a quarter each. Requests that are being read get an additional
-	// eighth.
+	// MaxMemory limits the memory used for callers, in bytes. The default is 1 GiB. It is split equally among four
+	// uses: open calls, large messages, job definitions, and results in transit. Another eighth of MaxMemory, on
+	// top of the limit, is used for receiving requests.
 	MaxMemory int64
-	// MaxJobs limits the number of unfinished jobs. The default is 20,000. One user may have at most as many jobs
-	// as remain free under the limit.
+	// MaxJobs limits the number of unfinished jobs. The default is 20,000. A user's jobs may not outnumber the
+	// free places that remain, so one user gets at most half of the limit.
 	MaxJobs int
-	// WaitForWorker is how long a job waits when workers are attached but none can run it. The default is 24 h.
+	// WaitForWorker is how long a job waits for a suitable worker when none of the attached workers can run it.
+	// The default is 24 h.
 	WaitForWorker time.Duration
-	// KeepJobs is how many of the newest ended jobs are kept. The default is 1,000.
+	// KeepJobs is the maximum number of ended jobs that are kept. The oldest are removed first. The default is
+	// 1,000.
 	KeepJobs int
 	// MaxSessions limits the workers that are attached at one time. The default is 10,000.
 	MaxSessions int
-	// MaxWatchers limits the WatchJob streams. The default is 20,000. One caller may have at most as many streams
-	// as remain free under the limit.
+	// MaxWatchers limits the number of WatchJob streams. The default is 20,000. A caller's streams may not
+	// outnumber the free places that remain, so one caller gets at most half of the limit.
 	MaxWatchers int
-	// MaxReaders limits the streams that read results, and is shared like MaxWatchers. The default is 512.
+	// MaxReaders limits the number of streams that read results. Callers share it by the same rule as MaxWatchers.
+	// The default is 512.
 	MaxReaders int
 
-	// SessionQueue is how many orders may wait for a slow worker before it is disconnected. The default is
-	// 100,000.
+	// SessionQueue is how many orders may be queued for one worker. A worker that falls further behind is
+	// disconnected. The default is 100,000.
 	SessionQueue int
 
 	// wallTime extracts the wall-clock time from a time.Time. Tests replace it to simulate setting the clock.
@@ -143,7 +151,8 @@ const (
 	maxKeep      = 10 * 365 * 24 * time.Hour
 	maxAddress   = 255
 
-	// memoryShares is the number of equal parts of MaxMemory, and minMemory is its minimum.
+	// memoryShares is the number of equal budgets into which MaxMemory is divided. minMemory is the lowest allowed
+	// MaxMemory.
 	memoryShares = 4
 	minMemory    = 64 << 20
 )
@@ -201,7 +210,8 @@ func (c Config) check() error {
 	return errors.Join(c.checkTimes(), c.checkLimits(), c.checkQuotas())
 }
 
-// checkTimes checks the durations. Lease comes first, because other bounds depend on it.
+// checkTimes validates the durations in the config. It checks Lease first, because the bounds of other durations
+// depend on Lease.
 func (c Config) checkTimes() error {
 	if err := within("Lease (--lease)", c.Lease, minLease, maxLease); err != nil {
 		return err

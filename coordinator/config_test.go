@@ -38,7 +38,7 @@ func TestConfigReportsAllErrors(t *testing.T) {
 	}
 }
 
-// One invalid setting causes no errors about the defaults that depend on it.
+// An invalid setting causes a single error, and no further errors about the defaults that are derived from it.
 func TestInvalidSettingGivesOneError(t *testing.T) {
 	for name, c := range map[string]Config{
 		"Lease":      {Lease: time.Millisecond},

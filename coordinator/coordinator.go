@@ -45,11 +45,11 @@ type Coordinator struct {
 	reserved    atomic.Int64      // bytes of submissions that are not yet in the log
 
 	started     time.Time
-	startedWall plan.Time // started, as wall-clock time
+	startedWall plan.Time // the coordinator's start time on the wall clock
 
 	lists     *filelist.Reader
 	overflows *overflow.Reader
-	probe     atomic.Value  // see storeProbe
+	probe     atomic.Value  // the name of the store probe; see storeProbe
 	probes    chan struct{} // a semaphore for probes of workers' addresses
 	dial      dialer
 }
@@ -93,7 +93,8 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 func (c *Coordinator) Run(ctx context.Context) error {
 	watching, stopWatching := context.WithCancel(ctx)
 	c.createProbe(watching)
-	if c.config.Lasting && !c.config.LoneWorker { // otherwise no standby can exist
+	// Watch for hangs only if a standby could take over, which requires a log and a real cluster.
+	if c.config.Lasting && !c.config.LoneWorker {
 		c.work.run(func() { c.watchOwner(watching) })
 	}
 	err := c.owner.run(ctx)
@@ -122,7 +123,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	return services
 }
 
-// publicServices hides the workers' services from the list that gRPC reflection gives.
+// publicServices hides the services for workers from gRPC reflection.
 type publicServices struct{ reflection.GRPCServer }
 
 func (p publicServices) GetServiceInfo() map[string]grpc.ServiceInfo {
@@ -138,21 +139,22 @@ func (c *Coordinator) WorkerService() workpb.WorkerServiceServer { return &worke
 const (
 	// keepaliveAfter is how long a peer may be silent before it is pinged.
 	keepaliveAfter = 30 * time.Second
-	// keepaliveAnswer is the timeout of that ping.
+	// keepaliveAnswer is how long a peer may take to answer a keepalive ping.
 	keepaliveAnswer = 10 * time.Second
 	// keepaliveMin is the shortest time between a peer's pings.
 	keepaliveMin = 5 * time.Second
 	// streamWindow is how many bytes may wait unread in one stream.
 	streamWindow = 256 << 10
-	// connWindow is the same for all streams of a connection.
+	// connWindow is how many bytes may wait unread in all streams of a connection together.
 	connWindow = 16 << 20
-	// maxSentBytes limits a message to a peer. It is high because a large lease is sent inline while the store is
-	// failing.
+	// maxSentBytes limits the size of a message to a peer. The limit is high because a large lease can't be moved
+	// into the store while the store is failing, and is then sent in the message itself.
 	maxSentBytes = 1 << 30
 	// maxHeaders is how long the headers of a call may be, in bytes.
 	maxHeaders = 16 << 10
-	// streamWorkers is how many goroutines gRPC reuses for calls, to avoid growing a new stack for each call.
-	// While all of them are busy, for example with many sessions, each call gets its own goroutine.
+	// streamWorkers is how many goroutines gRPC reuses for calls, to avoid growing a new stack for each call. When
+	// all of these goroutines are busy, for example with long-lived sessions, gRPC starts a new goroutine for each
+	// call.
 	streamWorkers = 16
 )
 

@@ -1,10 +1,10 @@
-// Package coordinator is the shell around the ledger. It brings events from gRPC calls and the
-// clock, and delivers orders to workers, clients and the store. It decides about queues, message
-// sizes and slow peers; package ledger decides about jobs, and package dispatch about what waits
-// for the log.
+// Package coordinator is the I/O shell around the ledger. It turns gRPC calls and clock ticks into events for the
+// ledger, and delivers the ledger's orders to workers, clients and the store. It decides about queues, message
+// sizes and slow peers. Package ledger decides about jobs, and package dispatch decides which orders must wait for
+// the log.
 //
-// One goroutine, the owner, runs the ledger. A handler decodes its request, sends the owner a
-// function (ask), and encodes the answer.
+// One goroutine, the owner, runs the ledger. A handler decodes its request, passes a function to the owner by
+// calling ask, and encodes the answer.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -12,7 +12,7 @@
 //
 //   - Which parts of a lease does a worker have already? grant in leader.go, complete in
 //     worker/agent/jobs.go.
-//   - When may a grant or a promise leave? dispatch in dispatch/dispatch.go, Settle in
+//   - When may a grant or a promise be sent? dispatch in dispatch/dispatch.go, Settle in
 //     dispatch/dispatch.go.
 //   - Who creates an object, and where is a result deleted? remove in cleanup.go.
 //   - Why doesn't a standby take over? describe in standby.go.
@@ -24,11 +24,11 @@
 //   - How is a name banned? Ban in bans.go.
 //   - Was this lease sealed for this worker? valid in seal.go.
 //   - What does `millrace retry` rerun? reopen in retry.go.
-//   - What may a retry change, and who may? checkChange in revise.go.
-//   - What does a used key do? repeat in retry.go.
+//   - What may a retry change, and who may change it? checkChange in revise.go.
+//   - What happens if a submission reuses a job's key? repeat in retry.go.
 //   - Does an incremental job continue an earlier one? continuation in incremental.go.
 //   - Which bookmarks may a worker reach? coversBookmark, checkBookmarkOwner in bookmarks.go.
-//   - When is a leader taken for hung? watchOwner in health.go.
+//   - When is a leader considered hung? watchOwner in health.go.
 //   - May a drained leader hand over? awaitFollower in handover.go.
 //   - How do outputs become one file? resultFile in passing.go.
 //   - How is an unordered result resumed? passUnordered in unordered.go, and writeEarly in

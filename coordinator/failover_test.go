@@ -23,7 +23,7 @@ func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {
 	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
 }
 
-// unreachable is a gated store whose reads also fail while it is closed.
+// unreachable is like the store type gated, but its reads fail too while the gate is closed.
 type unreachable struct{ gated }
 
 func (u *unreachable) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
@@ -33,7 +33,7 @@ func (u *unreachable) Read(ctx context.Context, name string, offset, length int6
 	return u.Store.Read(ctx, name, offset, length)
 }
 
-// Waiting clients move to the new leader, even if they know only the old one's address.
+// Waiting clients move to the new leader, even if they know only the old leader's address.
 func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 	files := filesOf(t, "content")
 	synctest.Test(t, func(t *testing.T) {
@@ -102,7 +102,8 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 		defer first.close()
 		first.submit("")
 		var next atomic.Pointer[gossip.Member]
-		second := newWorld(t, &network{}, announce(lasting(s, two), &next)) // it can't reach the first
+		// The second coordinator has its own network, so it can't reach the first.
+		second := newWorld(t, &network{}, announce(lasting(s, two), &next))
 		defer second.close()
 		advance(5 * time.Second)
 		first.c.Observe(*next.Load())
@@ -113,7 +114,8 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 	})
 }
 
-// runAlone runs a coordinator without a server until the test ends. The channel gets Run's result.
+// runAlone runs a coordinator without a gRPC server until the test ends. The returned channel receives the result
+// of Run.
 func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
 	t.Helper()
 	c, err := New(config)
@@ -125,7 +127,8 @@ func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
 	return c, ended
 }
 
-// Containers on two hosts have the same address, and each reaches only itself there.
+// Two coordinators run in containers on different hosts, and have the same address. Each reaches only itself at
+// that address.
 func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
@@ -134,7 +137,8 @@ func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 		second := newWorld(t, &network{}, lasting(s, one))
 		defer second.close()
 		second.submit("")
-		first.post(func() { first.owner.log.Wake() }) // write to the log, as for any call
+		// Make the first coordinator write to the log, as any call would.
+		first.post(func() { first.owner.log.Wake() })
 		select {
 		case err := <-ended:
 			if err == nil || !strings.Contains(err.Error(), "--advertise") {
@@ -147,7 +151,8 @@ func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 	})
 }
 
-// Neither a slow connection nor wrong gossip deposes a leader that answers.
+// A standby doesn't depose a leader that answers, even if the connection is slow or gossip wrongly reports the
+// leader dead.
 func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, peers := store.NewMemory(), &network{}

@@ -19,8 +19,9 @@ import (
 // namesWithin is the timeout for reading the names in one message.
 const namesWithin = 5 * time.Second
 
-// advisedView is like namedView, but adds advice to the job's failure. The advice is also computed outside the
-// owner goroutine, because it searches the job's queries, which may be long or in the store.
+// advisedView is like namedView, but the returned function also adds advice to the job's failure. Computing the
+// advice is too slow for the owner goroutine: it searches the job's queries, which may be long or may have to be
+// read from the store.
 func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 	named, err := l.namedView(id)
 	if err != nil {
@@ -30,7 +31,8 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 	return func() *pb.Job {
 		view := named()
 		if f := view.Failure; f != nil {
-			spec, _ := l.readSpec(l.ctx, ref) // on error, spec lacks only its large fields
+			// Ignore the error: readSpec still returns the spec, without its large fields.
+			spec, _ := l.readSpec(l.ctx, ref)
 			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
 			if !l.c.config.LoneWorker && view.State == pb.JobState_JOB_STATE_FAILED {
 				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
@@ -40,8 +42,9 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// namedView returns a function that yields the current view of a job. That function names the input
-// of a failed or slow batch, so it must run outside the owner.
+// namedView returns a function that produces the current view of a job. The function adds the names of the input
+// files of a failed or slow batch. It may read these names from the store, so it must run outside the owner
+// goroutine.
 func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	view, err := l.view(id)
 	if err != nil {
@@ -57,7 +60,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 		}, nil
 	}
 	fault, ends := sj.Fault, wire.ListedInput(sj.Fault)
-	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil { // a worker's detail names the input
+	// If the fault has a detail from a worker, that detail already names the input.
+	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil {
 		return func() *pb.Job { return view }, nil
 	}
 	list := wire.FileList(sj.Plan)
@@ -79,8 +83,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	}, nil
 }
 
-// nameFiles adds the first fragments of a file list to an explained plan. It also adds the name of the file in
-// which each running batch starts.
+// nameFiles adds file names from the store to the answer of ExplainJob. The plan gets the first fragments of its
+// file list, and each running batch gets the name of the file in which it starts.
 func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []why.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
@@ -93,7 +97,7 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJo
 	c.nameRunning(ctx, explained.Running, list, running)
 }
 
-// nameRunning adds the names of the files that running batches start in.
+// nameRunning adds to each running batch the name of the file in which the batch starts.
 func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []why.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()

@@ -26,13 +26,14 @@ func (w *world) attachReporting(name string, session uint64, outcomes ...*workpb
 	return f
 }
 
-// planListed answers a planning lease with a list of 1,500 files of 10 bytes, in three batches.
+// planListed answers a planning lease with a plan that uses a file list. The list has 1,500 files of 10 bytes
+// each, which make three batches.
 func (f *fakeWorker) planListed(change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
 	return f.planListedAs(planOf(3), change...)
 }
 
-// planListedAs is planListed with the stages of p.
+// planListedAs is like planListed, but uses the stages of the plan p.
 func (f *fakeWorker) planListedAs(p *workpb.Plan, change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
 	f.credit(1)
@@ -124,8 +125,8 @@ func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 	})
 }
 
-// If no worker has named the files of a failed batch, the coordinator names them. If it can't read the file list,
-// it shows their numbers.
+// If no worker has reported the file names of a failed batch, the coordinator looks them up. If it can't read the
+// file list, it shows the files' numbers instead.
 func TestAFailureNamesListedFiles(t *testing.T) {
 	for damaged, want := range map[bool]string{
 		false: "(input: /in/500, bytes 0 to 10; /in/501, bytes 0 to 10; /in/502, bytes 0 to 10)",
@@ -159,8 +160,8 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 	}
 }
 
-// The positions of a later scan start at 0, but its splits and failures use the files' numbers in the whole list.
-// A new leader cuts the scan in the same way.
+// A later stage scans only a part of the file list. Its positions start at 0, but its splits and failures refer to
+// files by their numbers in the whole list. A new leader cuts the stage in the same way.
 func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}

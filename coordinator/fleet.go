@@ -22,7 +22,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Observe tells the coordinator how gossip sees a member. Call it for every change, in order. It may block.
+// Observe passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may
+// block.
 func (c *Coordinator) Observe(m gossip.Member) {
 	c.post(func() { c.owner.observe(m) })
 }
@@ -43,8 +44,8 @@ func (o *owner) observe(m gossip.Member) {
 	}
 }
 
-// gossiped gives the ledger gossip's opinion of a worker, and warns of a coordinator with another
-// store.
+// gossiped handles news from gossip about a member. For a worker, it passes gossip's opinion to the ledger. For a
+// coordinator that leads with a different store, it logs a warning.
 func (l *leader) gossiped(m gossip.Member) {
 	if l.leadsAnotherLog(m) {
 		l.dispatcher.Promise(func() {
@@ -57,26 +58,27 @@ func (l *leader) gossiped(m gossip.Member) {
 	}
 }
 
-// leadsAnotherLog reports whether a member is the leader of a different store. A copy of this store has the same
-// log name. It is recognized by its term, which would have deposed this leader if the store were the same. So the
-// answer is reliable only after the log has confirmed that this coordinator still leads.
+// leadsAnotherLog reports whether a member is the leader of a different store. Usually the log names differ, but a
+// copy of this store has the same log name. The leader of a copy is recognized by its term: in the same store, an
+// equal or higher term would have deposed this leader. So the answer is reliable only after the log has confirmed
+// that this coordinator still leads.
 func (l *leader) leadsAnotherLog(m gossip.Member) bool {
 	return isLiveCoordinator(m) && m.Term > 0 && (m.Log != l.logName || m.Term >= uint64(l.fence.Term))
 }
 
-// opinions maps gossip's opinions to the ledger's.
+// opinions maps gossip's opinions of a member to the enum that the ledger uses.
 var opinions = map[gossip.Opinion]pb.GossipOpinion{
 	gossip.Alive: pb.GossipOpinion_GOSSIP_OPINION_ALIVE, gossip.Suspect: pb.GossipOpinion_GOSSIP_OPINION_SUSPECT,
 	gossip.Dead: pb.GossipOpinion_GOSSIP_OPINION_DEAD, gossip.Left: pb.GossipOpinion_GOSSIP_OPINION_LEFT,
 }
 
-// workerInfo holds the leader's information about a worker that is not in the ledger.
+// workerInfo is the information about a worker that the leader keeps outside the ledger.
 type workerInfo struct {
-	intro  workerIntro        // from its last session
-	probe  context.CancelFunc // stops the probe of its address; nil for none
-	state  pb.WorkerState     // the last logged state
+	intro  workerIntro        // from the worker's last session
+	probe  context.CancelFunc // cancels the probe of the worker's address; nil if none runs
+	state  pb.WorkerState     // the worker's state in the last log line about it
 	reason string
-	fullAt plan.Time // when it last reported a full disk; 0 for never
+	fullAt plan.Time // when the worker last reported a full disk; 0 for never
 }
 
 // fullShownFor is how long a worker's full disk is shown after its last report.
@@ -86,8 +88,8 @@ func (k *workerInfo) diskFull(now plan.Time) bool {
 	return k.fullAt > 0 && now.Sub(k.fullAt) < fullShownFor
 }
 
-// withDisk adds a recent full disk to the reason for a worker's state. It doesn't quote the
-// failure, because all clients see the reason.
+// withDisk takes the text that explains a worker's state, and extends it if the worker has recently reported a
+// full disk. It doesn't quote the worker's error, because all clients can see the text.
 func (k *workerInfo) withDisk(reason string, now plan.Time) string {
 	if !k.diskFull(now) {
 		return reason
@@ -125,8 +127,8 @@ func (t workerTable) of(id plan.WorkerID) *workerInfo {
 	return t[id]
 }
 
-// workerChanged logs a worker's new state, or a new reason why it is away. A worker's first attach is logged
-// elsewhere.
+// workerChanged writes a log line if a worker's state has changed, or if the reason for its absence has changed. A
+// worker's first attach is logged elsewhere.
 func (l *leader) workerChanged(id plan.WorkerID) {
 	k := l.fleet[id]
 	if k == nil {
@@ -179,8 +181,8 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	return m
 }
 
-// elsewhere returns a hint that a live worker may be attached to another leader, or "" if gossip knows no other
-// leader.
+// elsewhere returns a hint for the user that a live worker may be attached to another leader. It returns "" if
+// gossip knows no other leader.
 func (l *leader) elsewhere() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {

@@ -144,7 +144,8 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 	for _, v := range workers {
 		delete(hosts, v.Worker.Worker)
 	}
-	delete(hosts, "") // the host of an absent worker is unknown
+	// Absent workers have an empty host name, which must not match any selector.
+	delete(hosts, "")
 	var ids []plan.WorkerID
 	for _, v := range workers {
 		if host := plan.WorkerID(v.Host); named[v.Worker.Worker] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
@@ -163,12 +164,13 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 	return ids, nil
 }
 
-// carries reports whether has contains all the labels. It returns false if labels is empty.
+// carries reports whether the map has contains every entry of the map labels. It returns false if labels is empty.
 func carries(has, labels map[string]string) bool {
 	return len(labels) > 0 && needs.Includes(has, labels)
 }
 
-// nearest suggests the workers whose names have the longest prefix in common with a name.
+// nearest returns a suggestion for a mistyped worker name. It lists the workers whose names share the longest
+// prefix with that name.
 func nearest(name string, workers []why.Worker) string {
 	if len(workers) == 0 {
 		return "none is known"

@@ -75,7 +75,7 @@ func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 	})
 }
 
-// An unattached worker's reason names another leader, if gossip knows one.
+// If gossip knows another leader, the status of an unattached worker mentions that leader.
 func TestUnattachedWorkerPointsToAnotherLeader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive})
@@ -99,7 +99,8 @@ func TestRefusalLogIsRateLimited(t *testing.T) {
 	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
 		first := w.dial()
 		first.handshake(attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
-		for i := range 30 { // 29 attempts a second apart, and one a minute later
+		// Make 29 attempts one second apart, and a last attempt one minute later.
+		for i := range 30 {
 			second := w.dial()
 			second.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
 			w.wantError("a second process with the same name", second.ended(), api.Conflict)

@@ -25,7 +25,7 @@ func twoScans(later ...*workpb.StagePlan) *workpb.Plan {
 	return p
 }
 
-// A reader that has waited since the job's start gets the outputs of the new last stage after a replan.
+// A client starts to read the result before the job replans. It gets the outputs of the new plan's last stage.
 func TestAReplannedResultIsStreamed(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
@@ -53,7 +53,8 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		f.ack()
 
 		leases := f.grants(2)
-		first, last := leases[0], leases[1] // the last one has the same inputs
+		// The second lease shares the inputs of the first, so check the inputs only in the first.
+		first, last := leases[0], leases[1]
 		table := first.GetTables()[0].GetOutputs()
 		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), first.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
 		if got != "join 4 2 1 2" {
@@ -96,7 +97,7 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 func TestSharedInputsAreSentOnce(t *testing.T) {
 	for _, c := range []struct {
 		mode workpb.ReadMode
-		want string // for each grant: same_inputs, and the number of inputs
+		want string // for each grant, its same_inputs flag and its number of inputs
 	}{
 		{workpb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
 		{workpb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},

@@ -15,19 +15,20 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// A leader hands over only to a standby that has read its latest log entry. The log's name alone
-// proves too little, because a copy of the store has the same name.
+// A leader hands over only to a standby that has read the leader's latest log entry. Comparing the log names is
+// not enough, because the standby may be using a copy of the store, which has the same log name.
 
 // catchUpWithin is how long a standby may take to read the leader's latest entry.
 const catchUpWithin = 15 * time.Second
 
-// DrainCoordinator ends this coordinator's process, if a standby follows its log.
+// DrainCoordinator ends this coordinator's process, provided that a standby has caught up with the log.
 func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
 	if r.GetAddress() == "" || r.GetTerm() == 0 {
 		return nil, rpc.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
 	}
 	c := s.c
-	peers, err := askLeader(ctx, c, func(l *leader) ([]string, error) { return l.peers(), nil }) // this writes an entry
+	// askLeader also writes a log entry, which the standby must then read.
+	peers, err := askLeader(ctx, c, func(l *leader) ([]string, error) { return l.peers(), nil })
 	if err != nil {
 		return nil, err
 	}
@@ -46,7 +47,8 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 		return nil, err
 	}
 	c.config.Logger.Info("this coordinator is drained", "next", next)
-	c.config.Leave() // the server lets running calls finish, so the client still gets the answer
+	// Leave lets running calls finish, so the client still gets the answer.
+	c.config.Leave()
 	return &pb.DrainCoordinatorResponse{Ends: own.GetAddress(), Next: next}, nil
 }
 
@@ -94,8 +96,8 @@ func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *
 	return "", rpc.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
 }
 
-// awaitFollower waits until the coordinator at an address has read the log as far as the leader. The error's text
-// is worded to follow that coordinator's name in a sentence.
+// awaitFollower waits until the coordinator at an address has read the log as far as the leader has. The error's
+// text has no subject ("does not answer"), so that the caller can put the coordinator's name in front of it.
 func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader *pb.DescribeCoordinatorResponse) error {
 	conn, err := dialPeer(address, c.config.Peers)
 	if err != nil {
@@ -105,7 +107,8 @@ func (c *Coordinator) awaitFollower(ctx context.Context, address string, leader 
 	why := errors.New("does not answer")
 	for {
 		switch peer, err := pb.NewFleetServiceClient(conn).DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{}); {
-		case err != nil && ctx.Err() == nil && api.CodeOf(err) != api.Timeout: // gRPC may see the deadline before ctx does
+		// Check for the code Timeout too, because gRPC may notice the deadline before ctx does.
+		case err != nil && ctx.Err() == nil && api.CodeOf(err) != api.Timeout:
 			return fmt.Errorf("does not answer (%w)", api.AsError(err))
 		case err != nil:
 			return why

@@ -87,8 +87,8 @@ func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
 	})
 }
 
-// An idle leader doesn't know yet that it is deposed. A drain must reach the real leader, and must not mistake the
-// earlier takeover for its own success.
+// The old leader is idle, so it doesn't know yet that it is deposed. A request to drain the leader must reach the
+// real leader. It must not treat the earlier takeover as proof that the drain has succeeded.
 func TestADrainFindsTheRealLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
@@ -128,7 +128,8 @@ func TestALeaderNamesACoordinatorWithAnotherStore(t *testing.T) {
 			inWorld(t, config, func(first *world) {
 				first.submit("")
 				var other atomic.Pointer[gossip.Member]
-				second := newWorld(first.TB, &network{}, announce(lasting(c.store(first), two), &other)) // it can't reach the first
+				// The second coordinator has its own network, so it can't reach the first.
+				second := newWorld(first.TB, &network{}, announce(lasting(c.store(first), two), &other))
 				defer second.close()
 				advance(10 * time.Second)
 				first.c.Observe(*other.Load())

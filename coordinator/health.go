@@ -13,19 +13,21 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// A leader's health expires unless the owner goroutine renews it. The leader then behaves as if its store had
-// failed: a standby takes over, and calls end with UNAVAILABLE. If the owner resumes later, it serves again only
-// after the log has confirmed that it still leads.
+// The owner goroutine must keep renewing the leader's health. If the health expires, the leader behaves as if its
+// store had failed: a standby takes over, and calls end with UNAVAILABLE. If the owner goroutine resumes later, it
+// serves calls again only after the log has confirmed that this coordinator still leads.
 
 const (
-	// pulseEvery is how often the owner is asked to renew the health.
+	// pulseEvery is the interval between pulses. A pulse asks the owner goroutine to prove that it is not hung.
 	pulseEvery = time.Second
-	// maxMissedPulses is how many pulses in a row the owner may miss. The watchdog counts pulses instead of time
-	// so that a suspended or starved process doesn't look hung: its pulses are delayed too.
+	// maxMissedPulses is how many pulses in a row the owner goroutine may miss before it counts as hung. The
+	// watchdog counts pulses instead of measuring time, so that a suspended or starved process doesn't look hung:
+	// in such a process, the pulses are delayed too.
 	maxMissedPulses = 10
 )
 
-// leadership is the service name for health checks that only the leader reports as serving.
+// leadership is the service name to use in a health check that asks whether a coordinator leads. Only the leader
+// reports this service as serving.
 var leadership = pb.JobService_ServiceDesc.ServiceName
 
 // errHung is the error for calls while the owner makes no progress.
@@ -35,7 +37,7 @@ var errHung = rpc.Errorf(api.Unavailable, "the coordinator has made no progress 
 type watchdog struct {
 	pulse   chan struct{} // holds a token that wakes an idle owner
 	renewed atomic.Bool   // the owner has made progress since the last pulse
-	expired atomic.Bool   // the health has expired, and the owner has not noticed that yet
+	expired atomic.Bool   // the watchdog has declared a hang, and the owner has not noticed yet
 }
 
 // setHealth reports a service's state to health checks. The empty name stands for the process.
@@ -47,8 +49,8 @@ func (c *Coordinator) setHealth(service string, serves bool) {
 	c.health.SetServingStatus(service, status)
 }
 
-// watchOwner expires the health of a leader whose owner hangs. A standby is exempt, because
-// restoring a large state may take any time. It returns when the context ends.
+// watchOwner marks the leader as unhealthy if the owner goroutine hangs. It ignores hangs on a standby, because
+// restoring a large state may take arbitrarily long. It returns when the context ends.
 func (c *Coordinator) watchOwner(ctx context.Context) {
 	pulses := time.NewTicker(pulseEvery)
 	defer pulses.Stop()
@@ -71,8 +73,9 @@ func (c *Coordinator) watchOwner(ctx context.Context) {
 	}
 }
 
-// expireHealth ends a hung leader's calls, and redirects them to its successor once gossip knows one. It sets the
-// expired flag last, so that an owner that resumes in the meantime still undoes all of these changes.
+// expireHealth ends the calls of a hung leader. Once gossip knows a new leader, it redirects the calls there. It
+// sets the expired flag last, so that renewHealth undoes all of these changes even if the owner goroutine resumes
+// while expireHealth runs.
 func (c *Coordinator) expireHealth(l *leader) {
 	c.setHealth(leadership, false)
 	c.setHealth("", false)
@@ -82,8 +85,9 @@ func (c *Coordinator) expireHealth(l *leader) {
 	c.watchdog.expired.Store(true)
 }
 
-// renewHealth proves that the owner makes progress. After a hang, the leader holds its grants and
-// refuses calls until it has written a log entry, because it may be deposed.
+// renewHealth tells the watchdog that the owner goroutine is making progress. During a hang, another coordinator
+// may have taken over. So after a hang, the leader delays its grants and refuses calls until it has written a log
+// entry.
 func (o *owner) renewHealth() {
 	o.c.watchdog.renewed.Store(true)
 	if !o.c.watchdog.expired.Swap(false) {

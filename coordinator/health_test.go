@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// hang blocks the owner's loop until wake is called.
+// hang blocks the owner goroutine until the returned function is called.
 func (w *world) hang() (wake func()) {
 	hanging, wake := context.WithCancel(w.ctx)
 	w.c.post(func() { <-hanging.Done() })
@@ -41,8 +41,8 @@ func announce(config Config, to *atomic.Pointer[gossip.Member]) Config {
 	return config
 }
 
-// Clients move to the standby, even if they know only the hung leader and its inbox is full. When that leader
-// resumes, it grants nothing and becomes a standby.
+// Clients move to the standby, even if they know only the hung leader's address and that leader's inbox is full.
+// When the hung leader resumes, it grants no leases and becomes a standby.
 func TestAHungLeaderIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
@@ -154,8 +154,8 @@ func TestAWokenLeaderServesOnlyAfterALogEntry(t *testing.T) {
 	})
 }
 
-// Neither an idle leader nor one with a long queue of slow calls is replaced. A standby stays
-// healthy while it is busy, as in a long restore.
+// A leader is not replaced when it is idle, or when it has a long queue of slow calls. A standby stays healthy
+// while it is busy, for example during a long restore.
 func TestSlowCoordinatorsStayHealthy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}

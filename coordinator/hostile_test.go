@@ -24,7 +24,7 @@ import (
 )
 
 // hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented leases. It
-// steps the leader directly, so that a failure appears at the message that caused it.
+// calls the leader directly and not through gRPC, so that a test failure occurs at the message that has caused it.
 type hostile struct {
 	t *testing.T
 	*leader
@@ -148,7 +148,7 @@ func (h *hostile) outcome() *workpb.Outcome {
 	return o
 }
 
-// omit sometimes clears one field of a message.
+// omit clears one field of a message, or sometimes leaves the message unchanged.
 func (h *hostile) omit(m proto.Message) {
 	fields := m.ProtoReflect().Descriptor().Fields()
 	if i := h.pick(2 * fields.Len()); i >= fields.Len() {
@@ -212,7 +212,7 @@ func (h *hostile) sendRequest() {
 	if h.pick(3) == 0 {
 		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
 		p := r.Heartbeat.Progress[0]
-		p.ShareDone = math.Float32frombits(uint32(p.Records)) // -1 becomes NaN
+		p.ShareDone = math.Float32frombits(uint32(p.Records)) // the bit pattern of -1 is a NaN
 		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.ShareDone}
 		h.omit(p)
 	}
@@ -241,7 +241,7 @@ func roundTrip[M any, P interface {
 	return arrived
 }
 
-// act performs one action, and lets the leader settle.
+// act performs one action, and then lets the leader send the resulting orders.
 func (h *hostile) act() {
 	switch h.pick(10) {
 	case 0:
@@ -297,7 +297,7 @@ func (h *hostile) outsideEvent() {
 	}
 }
 
-// collectGrants empties the session's outbox, and keeps its leases.
+// collectGrants empties the session's outbox, and remembers the leases that were in it.
 func (h *hostile) collectGrants() {
 	if h.active == nil {
 		return
@@ -365,7 +365,7 @@ func (h *hostile) checkSnapshot() {
 	}
 }
 
-// A submission is refused as invalid, or its spec is kept unchanged.
+// Every submission is either refused as invalid, or accepted with its spec unchanged.
 func FuzzSubmission(f *testing.F) {
 	for _, s := range []*pb.JobSpec{spec(), {Labels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
 		b, err := proto.Marshal(&pb.SubmitJobRequest{Spec: s, Key: "k"})

@@ -10,9 +10,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// HostService is like WorkerService, but for the remote hosts that help Config.Planner. Hosts may not change a
-// plan, because the planner would carry out the changed plan. The function check sees each request first, and may
-// refuse it.
+// HostService is like WorkerService, but serves the remote hosts that help the local worker named by
+// Config.Planner. Hosts may not send a plan, because the local worker would then carry out that plan. The function
+// check is called first for each request, and may refuse it.
 func (c *Coordinator) HostService(check func(context.Context, *workpb.SessionRequest) error) workpb.WorkerServiceServer {
 	return &hostService{c.WorkerService(), check}
 }
@@ -45,13 +45,14 @@ type hostStream struct {
 	service *hostService
 }
 
-// Recv returns the next whole request, if a host may send it.
+// Recv returns the next complete request. It fails if the request is not allowed for a host.
 func (s hostStream) Recv() (*workpb.SessionRequest, error) {
 	request, err := s.whole.Recv()
 	if err != nil {
 		return nil, err
 	}
-	request.Piece = nil // pieces within pieces would escape the checks
+	// Drop any piece that is nested in the reassembled request, because its content would escape the checks.
+	request.Piece = nil
 	hasPlan := func(o *workpb.Outcome) bool { return o.GetPlan() != nil }
 	if slices.ContainsFunc(request.GetOutcomes(), hasPlan) || slices.ContainsFunc(request.GetAttach().GetOutcomes(), hasPlan) {
 		return nil, rpc.Errorf(api.Forbidden, "a host may not plan")

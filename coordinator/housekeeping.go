@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// storeOpsAtOnce is how many operations of one lane run at a time.
+	// storeOpsAtOnce is how many store operations from one queue (a lane) run at a time.
 	storeOpsAtOnce = 8
 	// probeWithin is the timeout of the first attempt to create the store probe, which blocks startup.
 	// probeAgainWithin is the timeout of later attempts.
@@ -33,9 +33,9 @@ const (
 // probes is the prefix of store probes.
 const probes = "probe/"
 
-// createProbe creates an object by which a worker recognizes the store when it opens it directly.
-// It deletes this coordinator's earlier probes. A failed write is retried in the background.
-// Until it succeeds, workers reach the store through the coordinator.
+// createProbe creates the store probe. A worker that opens the store directly looks for this object to verify that
+// it has the right store. createProbe also deletes this coordinator's earlier probes. A failed write is retried in
+// the background, and workers reach the store through the coordinator until it succeeds.
 func (c *Coordinator) createProbe(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
@@ -68,23 +68,25 @@ func (c *Coordinator) createProbe(ctx context.Context) {
 	})
 }
 
-// storeProbe returns the name of the probe; "" until it exists.
+// storeProbe returns the name of the object that createProbe has written, or "" if the object doesn't exist yet.
 func (c *Coordinator) storeProbe() string {
 	name, _ := c.probe.Load().(string)
 	return name
 }
 
-// housekeeping holds the leader's background operations in the store. An operation that fails returns to the
-// end of its lane after a pause, so that it doesn't hold up the others.
+// housekeeping runs the leader's background operations on the store. A failed operation is put at the end of its
+// queue after a pause, so that it doesn't hold up other operations.
 type housekeeping struct {
 	l        *leader
 	store    store.Store
-	packed   int // the number of packs so far; belongs to the owner
+	packed   int // the number of pack operations so far; used only by the owner
 	warnings connlimit.LogLimit
 
-	mu        sync.Mutex
-	packs     lane
-	deletions lane // a separate lane, so that packs that fail on a full store don't block deletions
+	mu    sync.Mutex
+	packs lane
+	// Deletions have their own lane. Otherwise, on a full store, failing pack operations would block the deletions
+	// that free space.
+	deletions lane
 	cleanups  map[plan.JobID]*jobCleanup
 }
 
@@ -98,10 +100,11 @@ type lane struct {
 // storeOp is an operation that is retried until it succeeds or the term ends.
 type storeOp struct {
 	do func(context.Context) error
-	// abandon, if set, ends the retries after abandonAfter. It gets the last error.
+	// If abandon is set, the operation is given up after failing for abandonAfter. The function is then called
+	// with the last error.
 	abandon func(error)
 
-	failing time.Time     // when it first failed
+	failing time.Time     // when the operation first failed
 	pause   time.Duration // the backoff before the last retry
 }
 

@@ -21,7 +21,8 @@ import (
 const (
 	// maxReceiptBytes limits ConfirmResultRequest.receipt.
 	maxReceiptBytes = 4 << 10
-	// maxChangesBytes limits the outputs of a job's change stages, which only name objects.
+	// maxChangesBytes limits the total output of the stages that report a job's changes to its bookmark. These
+	// outputs are small, because they contain only the names of objects.
 	maxChangesBytes = 16 << 20
 )
 
@@ -48,19 +49,21 @@ func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.
 	switch {
 	case err != nil && slices.Contains([]api.Code{api.Invalid, api.Conflict, api.NotFound}, api.CodeOf(err)):
 		return nil, nil
-	case err != nil, c.Revision.GetUploading(): // the client uploads changed programs only to the new job
+	// Don't continue the earlier job if it would need changed programs, because the client uploads them only to
+	// the new job.
+	case err != nil, c.Revision.GetUploading():
 		return nil, err
 	}
 	return whenReady(ctx, l, c, func(*state.Job) (*change, error) { return c, nil })
 }
 
-// isCurrent reports whether a job is still as it was when a continuation was prepared.
+// isCurrent reports whether the job has stayed unchanged since the retry c was prepared.
 func (l *leader) isCurrent(c *change) bool {
 	sj := l.ledger.State().Job(c.Job)
 	return sj != nil && !c.live && sj.Basis == c.basis
 }
 
-// describeEarlier adds to a job's view the earlier job that it has continued, if any.
+// describeEarlier checks whether a job continues an earlier job. If so, it describes the earlier job in the view.
 func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	id := plan.JobID(sj.Settings.Earlier)
 	if id == 0 {
@@ -77,13 +80,13 @@ func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	}
 }
 
-// isOvertaken reports whether another job has committed to a bookmark since a draft was made.
+// isOvertaken reports whether another job has committed to the bookmark since the draft d was made for it.
 func (c *Coordinator) isOvertaken(ctx context.Context, d *workpb.BookmarkDraft) bool {
 	_, err := bookmark.Continue(ctx, c.config.Store, d)
 	return errors.Is(err, bookmark.ErrMovedOn)
 }
 
-// confirmation is the commit that waits for a job's client.
+// confirmation is a commit to a bookmark that waits until the job's client calls ConfirmResult.
 type confirmation struct {
 	draft   *workpb.BookmarkDraft
 	result  bookmark.Result
@@ -131,7 +134,7 @@ func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, e
 	return c, nil
 }
 
-// readChanges decodes the outputs of a job's change stages.
+// readChanges reads and decodes the outputs of the stages that report a job's changes to its bookmark.
 func (c *Coordinator) readChanges(ctx context.Context, outputs []*workpb.Output) ([]*workpb.BookmarkChange, error) {
 	var data bytes.Buffer
 	buffer := c.newFrameBuffer(ctx)

@@ -15,12 +15,12 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// Limits of an answer.
+// Size limits for an answer of Inspect.
 const (
-	maxRows         = 100    // jobs or workers in a list
-	maxRunningShown = 20     // running batches of a job
-	rowBytes        = 700    // one job or worker in a list
-	partBytes       = 20_000 // a job's status, its spec, or its batches and waits
+	maxRows         = 100    // the most jobs or workers in a list
+	maxRunningShown = 20     // the most running batches shown for a job
+	rowBytes        = 700    // the most bytes for one job or worker in a list
+	partBytes       = 20_000 // the most bytes for a job's status, its spec, or its batches and waits
 )
 
 // inspectService implements Inspect, the call that web pages and monitors use.
@@ -52,7 +52,8 @@ func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb
 		return nil, err
 	}
 	in := &inspection{leader: l, call: ctx}
-	if expires := s.c.config.CertificateExpires; expires != nil { // it may read a file
+	// Call CertificateExpires here and not in the owner goroutine, because it may read a file.
+	if expires := s.c.config.CertificateExpires; expires != nil {
 		in.certificateEnd = expires()
 	}
 	answer, err := ask(allowingStale(ctx, true), l, func() (*pb.InspectResponse, error) { return in.collect(r), nil })
@@ -84,7 +85,8 @@ func (in *inspection) collect(r *pb.InspectRequest) *pb.InspectResponse {
 	return answer
 }
 
-// detail describes a job. It is empty if the job is unknown, or the caller may not read it.
+// detail returns the details of a job. The result is empty if the job is unknown, or if the caller may not read
+// the job.
 func (in *inspection) detail(name string) *pb.JobDetail {
 	shown := &pb.JobDetail{}
 	id, err := in.names.number(name)
@@ -112,7 +114,8 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		}
 		shown.Job, _ = mask.Excerpt(secrets, job, partBytes)
 		shown.Spec, shown.SpecShortened = mask.Excerpt(secrets, spec, partBytes)
-		shown.Timeline, work.Timeline = work.Timeline, nil // not masked: it is large and contains no user text
+		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
+		shown.Timeline, work.Timeline = work.Timeline, nil
 		batches, _ = mask.Excerpt(secrets, batches, partBytes)
 		proto.Merge(shown, batches)
 		proto.Merge(shown, mask.Message(secrets, work))
@@ -120,7 +123,8 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 	return shown
 }
 
-// withoutTexts returns the fields of a job that need no masking. It is used when the job's secrets can't be read.
+// withoutTexts returns only those fields of a job that can't contain secrets. It is the fallback when the secrets
+// to mask can't be read.
 func withoutTexts(j *pb.Job) *pb.Job {
 	safe := publicView(j)
 	safe.Title, safe.Paused, safe.Uploading = j.Title, j.Paused, j.Uploading
@@ -137,7 +141,7 @@ func (in *inspection) jobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
 	return list
 }
 
-// row shortens a job for a list.
+// row returns a shortened view of a job, for display in a list.
 func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
 	secrets, err := in.secretsOf(in.call, ref)
 	if err != nil {

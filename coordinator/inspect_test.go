@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// inspect asks for all jobs in a list, and for some in detail.
+// inspect calls Inspect. It asks for the list of all jobs, and for the details of the given jobs.
 func (w *world) inspect(jobs ...string) *pb.InspectResponse {
 	w.Helper()
 	answer, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: jobs, JobLists: []*pb.ListJobsRequest{{}}})
@@ -143,7 +143,8 @@ func TestFiltersOfWorkers(t *testing.T) {
 	}
 }
 
-// The program repeats a secret in its error and in a bad record. The large spec is in the store.
+// The job's program prints a secret in its error and in a bad record, and the page must show neither copy. The
+// spec is so large that it is kept in the store.
 func TestAPageGetsNoSecret(t *testing.T) {
 	const secret = "open-sesame"
 	for _, s := range []*pb.JobSpec{spec(), largeSpec()} {

@@ -25,33 +25,36 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// job holds the leader's state for a job that is not in the ledger: the job's gRPC streams, and a cache of decoded
-// messages.
+// job is the state that the leader keeps for a job outside the ledger: the job's gRPC streams, and a cache of
+// decoded messages.
 type job struct {
-	id          plan.JobID
-	name        string
-	names       jobNames
-	phase       state.Phase   // the last logged phase
-	skew        plan.Duration // State.Skew when this leader first saw the job
+	id    plan.JobID
+	name  string
+	names jobNames
+	phase state.Phase // the job's phase in the last log line about it
+	// skew is how far the wall clock was ahead of the ledger's time when this leader first saw the job.
+	skew        plan.Duration
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
-	sessions    []*session // sessions whose known map may contain this job
+	// sessions are the sessions of the workers that may hold data for this job (see session.known).
+	sessions []*session
 	decoded
 }
 
 // decoded caches the messages that a job's leases need. It can be dropped at any time.
 type decoded struct {
-	basis   uint64 // the job's Basis when the rest was decoded
+	basis   uint64 // the job's Basis when the other fields were decoded
 	spec    *pb.JobSpec
 	uploads []*pb.Upload
 	stage   int
-	shared  *workpb.JobContext // the context of that stage, as sharedContext returns it
-	warned  map[warning]bool   // the warnings that were logged
+	// shared is the cached result of sharedContext for the stage in the field above.
+	shared *workpb.JobContext
+	warned map[warning]bool // the warnings that were logged
 }
 
-// find returns a job that the ledger knows. It asks the ledger, because l.jobs keeps a forgotten
-// job until that fact is durable.
+// find returns the leader's entry for a job, or an error if the ledger doesn't know the job. Looking in l.jobs is
+// not enough: a forgotten job stays in that map until its removal is durable.
 func (l *leader) find(id plan.JobID) (*job, error) {
 	if l.ledger.State().Job(id) == nil {
 		return nil, l.unknown(id)
@@ -95,21 +98,24 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	return view, nil
 }
 
-// maxEncodedContext is the size of the largest context that is encoded once for all workers, in
-// bytes. It must stay below overflow.InlineBytes, because shorten reads a context's fields.
+// maxEncodedContext is a size limit in bytes. A job context up to this size is encoded once, and all workers get
+// the same bytes. The limit must stay below overflow.InlineBytes, because shorten needs to read the fields of
+// larger contexts.
 const maxEncodedContext = 4 << 10
 
 // sharedContext returns a stage's context for sending to workers, and caches it. A small context is returned
 // pre-encoded, so only its fields Job, Digest and Trace can be read.
 func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
-	if j.basis != sj.Basis { // the job was replanned or retried
+	// Drop the cache if the job was replanned or retried.
+	if j.basis != sj.Basis {
 		j.decoded = decoded{basis: sj.Basis}
 	}
 	if j.shared != nil && j.stage == stage {
 		return j.shared
 	}
 	c, body := j.context(stage, sj, old)
-	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
+	// Store the encoded body as unknown fields, which protobuf sends without encoding them again.
+	if len(body) <= maxEncodedContext {
 		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
 		c.ProtoReflect().SetUnknown(body)
 	}
@@ -117,8 +123,9 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 	return c
 }
 
-// context builds the message that all leases of a stage share. It also returns body, the message's encoding
-// without Digest and Trace. Stage 0 is planning. The argument old is the job that this job replaces, or nil.
+// context builds the message that all leases of a stage share. Stage 0 is planning. If this job replaces another
+// job, the argument old is that job; otherwise it is nil. The result body is the message's encoding without the
+// fields Digest and Trace.
 func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
 		j.spec = wire.Spec(sj.Spec)
@@ -133,20 +140,25 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
 	}
-	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
+	// Send the plan of the replaced job, so that the new job keeps its column types.
+	if stage == 0 && old != nil && old.Plan != nil {
 		c.Plan = wire.Shared(old.Plan, nil)
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
 		c.Spec = plan.Copy(c.Spec)
 		c.Spec.Limits, c.PlannedStepLimits = limits, sj.Settings.PlannedStepLimits
 	}
-	if stage == 0 && len(sj.Commits) > 0 { // the commit changed the folder, but the retry must get the same stages
+	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
+	// the same stages.
+	if stage == 0 && len(sj.Commits) > 0 {
 		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
-		if p := sj.Plan; len(p.GetPartitions()) > 0 { // likewise, topics may have changed since the first plan
+		// Keep the first plan's partitions too, because the topics may have changed since then.
+		if p := sj.Plan; len(p.GetPartitions()) > 0 {
 			c.Plan.Partitions, c.Plan.Format, c.Plan.Columns = p.Partitions, p.Format, p.Columns
 		}
 	}
-	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 { // tables may have changed too
+	// Pin the snapshots of the tables, which may have changed since the first plan.
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 {
 		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
 		c.Plan.Snapshots, c.Plan.LakeSchema = pinned, sj.Plan.GetLakeSchema()
 	}
@@ -156,7 +168,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if stage == 0 {
 		c.Widenings = sj.RestartedBy.GetWidenings()
 		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
-		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil // a retry must be comparable with the first plan
+		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
+		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil
 	} else {
 		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
 		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
@@ -164,7 +177,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if c.Stage.GetCommits() {
 		c.FailedValues = failedValues(sj)
 	}
-	// A retried job checks the files of the bookmark's values in stage 1.
+	// If the bookmark records the values of earlier runs, stage 1 of a retried job checks the files that hold
+	// these values.
 	readsValues := stage == 1 && bookmark.HasValues(sj.Plan.GetBookmark())
 	if (c.Stage.GetCommits() || readsValues) && sj.Reopened != 0 {
 		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
@@ -181,7 +195,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	return c, body
 }
 
-// failedValues returns JobContext.failed_values.
+// failedValues returns the start and the end of each range that the job's first stage has set aside, for
+// JobContext.failed_values. It returns nil unless the job's bookmark identifies records by their values.
 func failedValues(sj *state.Job) (bounds []int64) {
 	if bookmark.HasValues(sj.Plan.GetBookmark()) {
 		for _, x := range sj.Stages[1].Aside.List {
@@ -191,7 +206,7 @@ func failedValues(sj *state.Job) (bounds []int64) {
 	return bounds
 }
 
-// learnUploads decodes the files that the job's client uploads.
+// learnUploads decodes and caches the list of files that the job's client uploads.
 func (j *job) learnUploads(sj *state.Job) {
 	if j.uploads == nil && len(sj.Uploads) > 0 {
 		j.uploads = wire.Uploads(sj.Uploads)
@@ -215,7 +230,7 @@ func (l *leader) changed(id plan.JobID) {
 	l.publishSoon(j)
 }
 
-// stageEnded informs the workers that have had a lease of the job.
+// stageEnded announces the end of a stage to the workers that have had a lease of the job.
 func (l *leader) stageEnded(e ledger.StageEnded) {
 	j := l.jobs[e.Job]
 	if j == nil {
@@ -235,7 +250,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.releaseAll(e.Job)
 	view, err := l.view(e.Job)
 	if err != nil {
-		return // it was forgotten at once
+		return // the job was forgotten as soon as it ended
 	}
 	l.logger.Info("job ended", "job", view.GetId(), "user", view.GetUser(), "state", shown(view.GetState()),
 		"slot_time", view.GetStats().GetSlotTime().GetUseful().AsDuration().Round(time.Millisecond),
@@ -260,22 +275,23 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	}
 }
 
-// hold records that a session's worker has data for a job, along with the latest grant. It returns the previous
-// grant.
+// hold records that a session's worker holds data for a job, and remembers the job's latest grant in that session.
+// It returns the previous grant.
 func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
 	before, known := s.known[id]
 	if s.known[id] = grant; known {
 		return before
 	}
 	j := l.job(id)
-	if len(j.sessions) == cap(j.sessions) { // prune ended sessions: a long job outlives many
+	// Remove ended sessions before the slice grows, because a long job can outlive many sessions.
+	if len(j.sessions) == cap(j.sessions) {
 		j.sessions = slices.DeleteFunc(j.sessions, func(s *session) bool { return l.sessions[s.worker] != s })
 	}
 	j.sessions = append(j.sessions, s)
 	return before
 }
 
-// releaseAll tells every worker that has data for a job that the job has ended.
+// releaseAll announces the end of a job to every worker that holds data for the job.
 func (l *leader) releaseAll(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil {
@@ -298,7 +314,8 @@ func (l *leader) announceEnd(j *job) {
 	}
 }
 
-// endError returns the error for reading the result of a failed or cancelled job, or else nil.
+// endError returns the error that a client gets when it reads the result of a failed or cancelled job. It returns
+// nil for other jobs.
 func endError(view *pb.Job) error {
 	switch view.GetState() {
 	case pb.JobState_JOB_STATE_FAILED:
@@ -309,7 +326,8 @@ func endError(view *pb.Job) error {
 	return nil
 }
 
-// warning is the key of a log line about a worker that can't run a job or see its input.
+// warning identifies a logged warning about a worker that can't run a job or can't see the job's input. It is used
+// to log each warning only once.
 type warning struct {
 	worker plan.WorkerID
 	class  plan.Class
@@ -318,11 +336,12 @@ type warning struct {
 // warnings has the log message for each failure class that deserves a warning.
 var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}
 
-// warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so
-// the problem would otherwise be invisible.
+// warn logs a warning if a worker can't run a job or can't see the job's input. Each warning is logged once.
+// Without it the problem would go unnoticed, because the batch simply runs on another worker.
 func (l *leader) warn(worker plan.WorkerID, o *workpb.Outcome) {
 	what := warnings[o.Class]
-	if what == "" || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
+	// With a lone worker, no warning is needed: the job fails and reports the same reason.
+	if what == "" || l.c.config.LoneWorker {
 		return
 	}
 	j, w := l.jobs[plan.JobID(o.Range.GetJob())], warning{worker, o.Class}

@@ -42,8 +42,8 @@ type jobService struct {
 	c *Coordinator
 }
 
-// jobOf returns the leader and the ID for a job's name, if the caller may perform the action. Every
-// call finds its job this way.
+// jobOf parses a job's name, checks that the caller may perform the action on the job, and returns the leader and
+// the job's ID. All calls about a job use it.
 func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, plan.JobID, error) {
 	l, err := c.leading(ctx)
 	if err != nil {
@@ -90,7 +90,9 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 	id, err := l.names.number(response.GetJob().GetId())
 	stores := large != nil
-	if err == nil && stores && response.Existed { // an earlier call may have failed to store this same spec
+	// The job already exists, but the earlier call may have failed to store its spec. Store the spec only if the
+	// job still waits for it.
+	if err == nil && stores && response.Existed {
 		stores, err = askJob(ctx, l, id, func(sj *state.Job) (bool, error) {
 			return sj.Uploading && proto.Equal(sj.Settings.Overflow, e.Settings.Overflow), nil
 		})
@@ -101,8 +103,10 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err == nil && response.Existed && !r.GetTemporaryKey() && !e.Settings.Stream {
 		err = l.repeat(ctx, id, r, response)
 	}
-	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 { // if the request has uploads, the client starts the job
-		if response.Existed { // an earlier call may have declared programs
+	// Start the job now if the request has no uploads. Otherwise the client starts the job after uploading.
+	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 {
+		// An earlier call may have declared programs to upload, so check that they have arrived.
+		if response.Existed {
 			err = l.checkArrived(ctx, id)
 		}
 		if err == nil {
@@ -133,10 +137,11 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 }
 
 // submit adds a job to the ledger. The flag fits says whether the store has room for the job. If the job continues
-// an earlier job, earlier is the prepared retry of that job; otherwise it is nil.
+// an earlier job, the argument earlier holds the prepared retry of that job. Otherwise that argument is nil.
 func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, earlier *change, fits bool) (*pb.SubmitJobResponse, error) {
 	return ask(ctx, l, func() (*pb.SubmitJobResponse, error) {
-		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil { // a repeated submission takes no space
+		// Reject only a new job. A repeated submission needs no space in the store.
+		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil {
 			return nil, errStoreFull
 		}
 		writer, err := l.replaced(e.Settings)
@@ -175,8 +180,8 @@ func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*le
 	return l, 0, err
 }
 
-// replaced checks that the new job can replace the old one. It returns the first job in the chain
-// of replacements, or 0 without an old job.
+// replaced checks that a new job may replace the job named by s.Replaces. That job may itself be a replacement, so
+// the result is the first job in the chain. The result is 0 if the new job replaces no job.
 func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	old := plan.JobID(s.Replaces)
 	if old == 0 {
@@ -218,7 +223,8 @@ func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) { // a lone worker can stream the client's stdin
+	// Only a lone worker can follow stdin, because it runs in the client's process.
+	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) {
 		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
 	if loneWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
@@ -231,7 +237,7 @@ func refused(code api.Code, n *pb.Note) error {
 	return &api.Error{Code: code, Message: n.Text, Note: n}
 }
 
-// refusal converts the ledger's answer into an error, or nil.
+// refusal returns an error if the ledger's answer refuses the request, and nil otherwise.
 func (l *leader) refusal(a *ledger.Answer, key string) error {
 	name := l.names.name(a.Job)
 	switch a.Code {
@@ -297,13 +303,13 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	return &pb.CancelJobResponse{Job: view}, err
 }
 
-// PauseJob stops new leases.
+// PauseJob stops granting leases for a job.
 func (s *jobService) PauseJob(ctx context.Context, r *pb.PauseJobRequest) (*pb.PauseJobResponse, error) {
 	view, err := s.pause(ctx, r.GetId(), true)
 	return &pb.PauseJobResponse{Job: view}, err
 }
 
-// ResumeJob ends a pause.
+// ResumeJob continues a paused job.
 func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb.ResumeJobResponse, error) {
 	view, err := s.pause(ctx, r.GetId(), false)
 	return &pb.ResumeJobResponse{Job: view}, err
@@ -319,8 +325,8 @@ func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb
 	return &pb.RemoveJobResponse{}, err
 }
 
-// order gives the ledger a client's request about a job. It returns the job's new view, or nil if
-// the request has removed the job.
+// order passes a client's request about a job to the ledger. It returns the job's new view, or nil if the request
+// has removed the job.
 func (s *jobService) order(ctx context.Context, name string, event func(plan.JobID) ledger.Event) (*pb.Job, error) {
 	l, id, err := s.c.jobOf(ctx, name, toChange)
 	if err != nil {
@@ -364,7 +370,8 @@ func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest
 	if list != nil {
 		s.c.nameFiles(ctx, explained, list, running)
 	}
-	explained.Plan = mask.Message(nil, explained.GetPlan()) // explanations end up in logs and bug reports
+	// Mask the secrets in the plan, because explanations end up in logs and bug reports.
+	explained.Plan = mask.Message(nil, explained.GetPlan())
 	return explained, nil
 }
 

@@ -25,33 +25,38 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// leader is the state of one term. Any goroutine may use the first group of fields and the budgets. Only the owner
-// goroutine may use the other fields.
+// leader is the state of a coordinator during one term as the leader. Any goroutine may use the first group of
+// fields and the budgets. Only the owner goroutine may use the other fields.
 type leader struct {
-	c              *Coordinator
-	logger         *slog.Logger
-	ctx            context.Context // ends with the term; its cause is the error for calls
-	end            context.CancelCauseFunc
-	names          jobNames
-	jobOwners      sync.Map // the ownership of each plan.JobID
-	bookmarkOwners sync.Map // the user of each bookmark that a worker has reached, by ID
-	jobSecrets     sync.Map // the mask.Secrets of each plan.JobID that a page has shown
-	housekeeping   *housekeeping
-	fence          plan.Fence // the log and the term, without a lease
-	logName        gossip.LogName
-	healthy        atomic.Pointer[healthyPeriod]
-	relayed        relay.Pairs
+	c      *Coordinator
+	logger *slog.Logger
+	// ctx is cancelled when the term ends. Its cause is the error to return to calls.
+	ctx       context.Context
+	end       context.CancelCauseFunc
+	names     jobNames
+	jobOwners sync.Map // maps each plan.JobID to its ownership
+	// bookmarkOwners caches the owners of the bookmarks that workers have accessed, by bookmark ID.
+	bookmarkOwners sync.Map
+	// jobSecrets maps a plan.JobID to its mask.Secrets. It caches the secrets of the jobs that a web page has
+	// shown.
+	jobSecrets   sync.Map
+	housekeeping *housekeeping
+	fence        plan.Fence // this log and term, with no lease number
+	logName      gossip.LogName
+	healthy      atomic.Pointer[healthyPeriod]
+	relayed      relay.Pairs
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time
-	ticked time.Time // the clock reading when now was last advanced
+	ticked time.Time // the clock reading when the field now was last advanced
 	timer  *time.Timer
 	wake   plan.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
 
 	sessions map[plan.WorkerID]*session
-	arriving *session   // the session whose attach the ledger is handling
+	// arriving is the session that is being attached. It is set while the ledger handles the Attach message.
+	arriving *session
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
 	history  usageHistory
@@ -97,14 +102,15 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	return l
 }
 
-// tick advances the ledger's time by the elapsed time. It runs once for each round of calls. Setting the wall
-// clock affects only the times that users see.
+// tick advances the ledger's time by the time that has elapsed since the last tick. It runs once for each round of
+// calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
 func (l *leader) tick() {
 	now := awake.Now()
 	l.now, l.ticked = l.now.Add(now.Sub(l.ticked)), now
 	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
 		l.step(ledger.ClockRead{Wall: wall})
-		if l.c.config.LoneWorker { // don't warn: Ctrl-Z looks like a clock change too
+		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
+		if l.c.config.LoneWorker {
 			return
 		}
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
@@ -112,7 +118,8 @@ func (l *leader) tick() {
 	}
 }
 
-// cautiousWallTime returns the wall clock's time, without any jump ahead since the process began.
+// cautiousWallTime returns the wall-clock time, but ignores any forward jump of the clock since the process
+// started.
 func (c *Coordinator) cautiousWallTime() plan.Time {
 	now := time.Now()
 	return min(c.config.wallTime(now), c.startedWall.Add(now.Sub(c.started)))
@@ -121,11 +128,13 @@ func (c *Coordinator) cautiousWallTime() plan.Time {
 // step is the only way to pass an event to the ledger. It must not be called while an order is being carried out.
 func (l *leader) step(e ledger.Event) *ledger.Answer { return l.dispatcher.Step(e) }
 
-// Decide steps the ledger for the dispatcher, and sets the timer for the next tick.
+// Decide passes an event from the dispatcher to the ledger, and sets the timer for the next tick.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	d := l.ledger.Step(l.now, rand.Uint64(), e)
 	_, ticked := e.(ledger.Ticked)
-	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake { // a tick is early after Ctrl-Z, which doesn't stop the timer
+	// Also reset the timer if it fired too early for the ledger. That happens after Ctrl-Z, because the timer
+	// keeps running while the process is suspended.
+	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake {
 		l.wake = d.Wake
 		l.timer.Reset(max(0, d.Wake.Sub(l.now)))
 	}
@@ -191,8 +200,8 @@ func (l *leader) Do(order ledger.Order) {
 	}
 }
 
-// to returns the next message for a session, or nil if the session has ended. The worker's next
-// attach makes up for lost orders.
+// to returns the message that collects a session's next orders, or nil if the session has ended. Orders for an
+// ended session can be dropped, because the worker catches up when it attaches again.
 func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.number != number {
@@ -216,7 +225,7 @@ func (l *leader) flush() {
 	l.dirty = l.dirty[:0]
 }
 
-// grant sends a lease. It leaves out the context and the inputs if the worker has them from the
+// grant sends a lease to a worker. It omits the job context and the inputs if the worker already has them from the
 // job's previous grant.
 func (l *leader) grant(e ledger.Grant) {
 	lease := e.Lease
@@ -229,7 +238,9 @@ func (l *leader) grant(e ledger.Grant) {
 	now := lastGrant{shared.Digest, sharedInputsOf(lease, sj)}
 	before := l.hold(s, sj.ID, now)
 	if now.context != before.context {
-		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
+		// The pending message announces the end of this job, which has been retried since. Flush that message, so
+		// that it arrives before the new grant.
+		if slices.Contains(out.EndedJobs, uint64(sj.ID)) {
 			l.flush()
 			out = l.to(e.Worker, e.Session)
 		}

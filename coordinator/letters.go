@@ -17,12 +17,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// letterReading is one client's read of a job's dead letters. It covers the letters that existed
-// when it began.
+// letterReading is one client's read of a job's dead letters. It covers the letters that existed when the read
+// began.
 type letterReading struct {
-	l       *leader
-	id      plan.JobID
-	version *uint64       // lettersVersion of the letters sent so far; nil before the first
+	l  *leader
+	id plan.JobID
+	// version is the lettersVersion of the letters sent so far. It is nil until the first letter is sent.
+	version *uint64
 	from    plan.Position // the start of the read
 	at      plan.Position // the end of the parts found so far
 	end     plan.Position // the end of the read
@@ -30,11 +31,11 @@ type letterReading struct {
 	deliver func(*pb.ReadDeadLettersResponse) error
 
 	waiting *pb.ReadDeadLettersResponse
-	bytes   int // the size of waiting
+	bytes   int // the size of the message in the field waiting
 	buffer  frameBuffer
 }
 
-// letterPart is an output that contains dead letters. The field from is the number of its first letter.
+// letterPart is an output that contains dead letters. Its field named from holds the number of its first letter.
 type letterPart struct {
 	*workpb.Output
 	from plan.Position
@@ -67,16 +68,16 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, request *pb.ReadDea
 	return r.send()
 }
 
-// lettersVersion identifies a job's list of dead letters. It changes when letters leave the list or
-// return to it, and stays the same when letters are added at its end.
+// lettersVersion returns a version number for a job's list of dead letters. The version changes when letters leave
+// the list or return to it, but not when new letters are appended.
 func lettersVersion(sj *state.Job) uint64 {
 	h, dropped := fnv.New64a(), sj.Letters.Width-sj.Letters.Done.Size
 	fmt.Fprintln(h, sj.Reopened, sj.Again, sj.RestartedBy != nil, dropped, sj.Gone.List)
 	return h.Sum64()
 }
 
-// check returns an error if the letters are gone, or are no longer the ones that the client began to
-// read. It is called by the owner.
+// check returns an error if the dead letters have been deleted or changed since the client began to read them. It
+// runs in the owner goroutine.
 func (r *letterReading) check() error {
 	switch sj := r.l.ledger.State().Job(r.id); {
 	case sj == nil:
@@ -87,8 +88,8 @@ func (r *letterReading) check() error {
 	return nil
 }
 
-// find returns the next parts, or none at the end. It is called by the owner. Only the last part
-// can grow, so no part is returned twice.
+// find returns the next outputs that contain dead letters, or an empty list at the end of the read. It runs in the
+// owner goroutine. It never returns an output twice, because only the job's last such output can still grow.
 func (r *letterReading) find() (parts []letterPart, err error) {
 	if err := r.check(); err != nil {
 		return nil, err
@@ -122,7 +123,8 @@ func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	})
 }
 
-// add adds a letter to the next message. It first sends that message if it is full.
+// add adds a dead letter to the pending message. If that message is full, add first sends it and starts a new
+// message.
 func (r *letterReading) add(letter *pb.DeadLetter, size int) error {
 	if r.bytes > 0 && r.bytes+size > maxData {
 		if err := r.send(); err != nil {

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// setAside reports a lease as done with dead letters. Their offsets start at n.
+// setAside reports a lease as done, with the given records as dead letters. The letters' offsets start at n.
 func (f *fakeWorker) setAside(l *workpb.Lease, n int, records ...string) {
 	f.Helper()
 	o := outcome(l, "")
@@ -56,8 +56,8 @@ func (w *world) letters(client *api.Client, id string) string {
 
 func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(9)} }
 
-// Dead letters can be read while the job runs, and after any end. Small ones are in the ledger, and
-// large ones in the store.
+// Dead letters can be read while the job runs, and after it has ended in any state. Small letters are kept in the
+// ledger, and large letters in the store.
 func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 	long := strings.Repeat("x", 600_000)
 	for _, ends := range []pb.JobState{pb.JobState_JOB_STATE_PARTIAL, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
@@ -93,7 +93,7 @@ func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 	}
 }
 
-// end ends a job in a given state, by cancelling it or by reporting its last lease.
+// end makes a job end in the given state, either by cancelling the job or by reporting its last lease.
 func (w *world) end(f *fakeWorker, last *workpb.Lease, id string, how pb.JobState) {
 	w.Helper()
 	switch o := outcome(last, ""); how {
@@ -124,14 +124,16 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 		f.report(broken)
 		f.ack()
-		f.done(f.grant(), "") // the batch can't be split
+		// Answer the lease for halving without any cuts, so the batch can't be split.
+		f.done(f.grant(), "")
 		f.setAside(f.grant(), 2, "breaks the stage")
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " {
 			t.Errorf("before the retry: got the dead letters %q, want both", got)
 		}
 		first := f.contexts[leases[0].GetContext()]
-		clear(f.contexts) // the job had ended
+		// Forget the job's contexts, as a real worker does when a job ends.
+		clear(f.contexts)
 		begun, err := w.client.Retry(w.ctx, job.GetId())
 		w.must(err)
 		if got := begun.GetJob(); got.GetState() != pb.JobState_JOB_STATE_RUNNING || begun.GetRecords() != 1 || got.GetStats().GetCounters().GetRecordsSkipped() != 1 {
@@ -141,7 +143,8 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		if c := f.contexts[again.GetContext()]; c.GetRetry() != 1 || c.GetDigest() == first.GetDigest() {
 			t.Errorf("got the context %v, want a new one for retry 1", c)
 		}
-		repeated, err := w.client.Retry(w.ctx, job.GetId()) // repeat the call, as after a lost answer
+		// Repeat the call, as a client would after a lost answer.
+		repeated, err := w.client.Retry(w.ctx, job.GetId())
 		if w.must(err); repeated.GetRecords() != 1 {
 			t.Errorf("the repeated Retry returned %v, want one record", repeated)
 		}
@@ -181,7 +184,8 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 		f.setAside(leases[1], 2, strings.Repeat("x", 100_000))
 		first.end(f, leases[2], id, pb.JobState_JOB_STATE_FAILED)
 		synctest.Wait()
-		leftover := output.StagePrefix(1, 1) + "late" // the output of an unknown lease
+		// This object simulates the output of a lease that the ledger doesn't know.
+		leftover := output.StagePrefix(1, 1) + "late"
 		first.must(s.Create(first.ctx, leftover, strings.NewReader("x")))
 
 		second := newWorld(t, net, lasting(s, two))

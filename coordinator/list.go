@@ -32,7 +32,7 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	})
 }
 
-// findJobs returns a page of the jobs that match, newest first, and the number of all matches.
+// findJobs returns one page of the matching jobs, newest first. It also returns the total number of matches.
 func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) (page []*state.Job, matching uint32) {
 	limit, search := min(int(cmp.Or(r.GetLimit(), defaultListed)), most), strings.ToLower(r.GetSearch())
 	for _, j := range slices.Backward(l.ledger.State().Jobs) {
@@ -63,8 +63,8 @@ func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest
 	return !r.GetWithBadRecords() || j.HasBadRecords() && l.allows(ctx, j, toRead)
 }
 
-// mentions reports whether search, which is in lower case, occurs in a job's ID, user or title. It looks only at
-// fields that the caller may see.
+// mentions reports whether a job's ID, user or title contains the search text, which must be in lower case. It
+// looks only at fields that the caller may see.
 func (l *leader) mentions(ctx context.Context, j *state.Job, search string) bool {
 	contains := func(text string) bool { return strings.Contains(strings.ToLower(text), search) }
 	if contains(l.names.name(j.ID)) || contains(j.Settings.User) {
@@ -81,7 +81,7 @@ func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 		return publicView(view)
 	}
 	if view.Failure != nil {
-		// With maxListed jobs, these fields could exceed protocol.MaxMessageBytes.
+		// Omit these fields, because a list of maxListed jobs with them could exceed protocol.MaxMessageBytes.
 		view.Failure.Call, view.Failure.Notes = nil, nil
 	}
 	return view

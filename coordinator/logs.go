@@ -35,15 +35,17 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	})
 }
 
-// readLogs sends the log pages that workers have stored. It remembers sent pages by name, because workers' clocks
-// differ and a new page may sort before an old page.
+// readLogs sends the log pages that workers have stored. It remembers the name of every page that it has sent.
+// Remembering only the last name would not work, because workers' clocks differ and a new page may sort before an
+// old page.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
 	type end struct {
 		over bool
 		ago  time.Duration
 	}
 	ended, err := askJob(ctx, l, id, func(sj *state.Job) (end, error) { return end{sj.Phase.Over(), l.now.Sub(sj.Ended)}, nil })
-	if follow && ended.over { // after a job that has just ended, the workers still have to write their last pages
+	// If the job has only just ended, give the workers time to write their last pages.
+	if follow && ended.over {
 		<-time.After(pollEvery - ended.ago)
 	}
 	passed := make(map[string]bool)
@@ -54,14 +56,16 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, fol
 		look := time.NewTimer(pollEvery)
 		select {
 		case <-look.C:
-		case <-w.ended: // the workers still have to write their last pages
+		// The job has ended, but the workers need time to write their last pages.
+		case <-w.ended:
 			<-look.C
 			last = true
 		case <-ctx.Done():
 			err = context.Cause(ctx)
 		}
 	}
-	return l.orChanged(ctx, err, func() error { // if the job was removed, pages may be missing without an error
+	// Check that the job still exists. If it was removed, pages may have been skipped without an error.
+	return l.orChanged(ctx, err, func() error {
 		_, err := l.find(id)
 		return err
 	})
@@ -91,7 +95,8 @@ func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]
 func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) {
 	b, err := output.ReadSingle(ctx, l.c.config.Store, name, maxLogPage)
 	if errors.Is(err, store.ErrMissing) {
-		return &pb.LogPage{}, nil // the job was removed, and readLogs reports that
+		// Treat a missing page as empty. The job was removed, and readLogs reports the removal.
+		return &pb.LogPage{}, nil
 	}
 	if err != nil {
 		return nil, unread(err)

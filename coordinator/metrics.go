@@ -22,10 +22,10 @@ import (
 // metricsWithin is how long a scrape waits for the owner.
 const metricsWithin = 5 * time.Second
 
-// Metrics is a Prometheus collector. It asks the owner at each scrape.
+// Metrics is a Prometheus collector. At each scrape, it gets the current values from the owner goroutine.
 type Metrics struct{ Coordinator *Coordinator }
 
-// Describe sends nothing, because the set of metrics depends on who leads.
+// Describe sends no descriptors, because the set of metrics depends on whether this coordinator leads.
 func (f Metrics) Describe(chan<- *prometheus.Desc) {}
 
 // Collect sends the current metrics.
@@ -36,7 +36,8 @@ func (f Metrics) Collect(to chan<- prometheus.Metric) {
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
 	}
-	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 { // checked here, so that the owner never waits for a disk
+	// Measure the free space here, so that the owner goroutine never waits for a disk.
+	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 {
 		all.add("store_free_bytes", "Bytes that jobs can still write to the store. A bucket has no such limit.", float64(max(free, 0)))
 	}
 	for _, m := range all {
@@ -49,9 +50,9 @@ var errBusy = errors.New("the coordinator is too busy to report its metrics")
 // scrape holds the metrics of one scrape.
 type scrape []prometheus.Metric
 
-// add adds a metric. The argument label is either empty or a label's name and value. A metric whose name ends in
-// _total is a counter. A stream's counters start with its job; all other counters start when this coordinator
-// becomes the leader.
+// add adds a metric. The argument label is either empty, or a label's name followed by its value. If the metric's
+// name ends in _total, the metric is a counter. A stream's counters count from the start of its job. All other
+// counters count from the time when this coordinator became the leader.
 func (s *scrape) add(name, help string, value float64, label ...string) {
 	kind := prometheus.GaugeValue
 	if strings.HasSuffix(name, "_total") {

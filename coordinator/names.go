@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// jobNames converts between job numbers and the IDs that users see. The prefix comes from the log's
-// name, so an ID from another log never finds the wrong job.
+// jobNames converts between job numbers and the job IDs that users see. An ID starts with a prefix derived from
+// the log's name, so an ID from another log never matches a job of this log.
 type jobNames struct{ prefix string }
 
 func namesOf(log consensus.Name) jobNames {
@@ -26,8 +26,8 @@ func (n jobNames) name(id plan.JobID) string {
 	return n.prefix + strconv.FormatUint(uint64(id), 10)
 }
 
-// JobOfObject returns the ID of the job that an object in the store belongs to, or "" if it belongs
-// to no job. log is the name of the store's log.
+// JobOfObject returns the ID of the job that owns an object in the store, or "" if no job owns it. The argument
+// log is the name of the store's log.
 func JobOfObject(log consensus.Name, object string) string {
 	number := output.JobOf(object)
 	if number == 0 {
@@ -36,10 +36,10 @@ func JobOfObject(log consensus.Name, object string) string {
 	return namesOf(log).name(plan.JobID(number))
 }
 
-// jobIDPattern matches the job IDs of every log.
+// jobIDPattern matches any well-formed job ID, whichever log it comes from.
 var jobIDPattern = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
 
-// number parses a job ID of this log.
+// number converts a job ID of this log to the job's number.
 func (n jobNames) number(name string) (plan.JobID, error) {
 	digits, ours := strings.CutPrefix(name, n.prefix)
 	id, err := strconv.ParseUint(digits, 10, 64)

@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// permitObject authorizes a call of StoreService. A client reads the objects of jobs and bookmarks that
-// it may see. A worker needs a sealed lease that covers the object.
+// permitObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
+// that owns the object. A worker needs a sealed lease that covers the object.
 func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, secured := identity.PeerOf(ctx)
 	if !secured || op == remote.Read && peer.Has(identity.Operator) {
@@ -37,8 +37,8 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
-// checkReader authorizes a worker to read an output from its holder. It applies the same rules as permitObject
-// does for a read from the store.
+// checkReader checks whether a worker may read an output that another worker holds. It applies the same rules as
+// permitObject does for a read from the store.
 func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
 	lease := r.GetLease()
 	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificate(), Token: r.GetToken()}); err != nil {
@@ -64,7 +64,7 @@ func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op r
 	return err
 }
 
-// authorize runs a check of a worker's call in the owner.
+// authorize runs the given permission check in the owner goroutine, and returns its result.
 func (l *leader) authorize(ctx context.Context, check func() error) error {
 	answer := make(chan error, 1)
 	if err := l.post(ctx, func() { answer <- check() }); err != nil {
@@ -92,10 +92,13 @@ func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object stri
 	switch {
 	case bookmark.IDOf(object) != "":
 		covered = running && coversBookmark(job, batch.Stage, op, object)
-	case op == remote.Read: // a stream starts from the checkpoint of the job that it replaces
+	// A job may read its own objects. A new stream may also read the objects of the job that it replaces, because
+	// it starts from that job's checkpoint.
+	case op == remote.Read:
 		owner := plan.JobID(output.JobOf(object))
 		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.Checkpoint() == nil)
-	case op == remote.Create: // the last page of logs comes after the job's end
+	// Log pages may be created even after the job has ended, because the last page arrives late.
+	case op == remote.Create:
 		list := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
 		covered = running && (own || list) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
 	case op == remote.Delete:

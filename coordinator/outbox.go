@@ -9,11 +9,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// errSlowWorker ends the session of a worker that doesn't read.
+// errSlowWorker ends the session of a worker that reads its messages too slowly.
 var errSlowWorker = errors.New("outbox: the worker reads its messages too slowly")
 
-// maxMessageBytes is the approximate size limit of a message. It keeps the answers to heartbeats
-// prompt.
+// maxMessageBytes is the approximate size limit of a message to a worker. With larger messages, the answers to
+// heartbeats would be delayed.
 const maxMessageBytes = 256 << 10
 
 // outbox collects the orders for one worker while the previous message is being written. If the writer is idle, an
@@ -23,14 +23,14 @@ type outbox struct {
 	limit int
 
 	mu    sync.Mutex
-	queue []*workpb.SessionResponse // new orders join the last message
+	queue []*workpb.SessionResponse // new orders are merged into the last message
 	slow  bool                      // the limit was exceeded; never reset
 
-	signal chan struct{} // holds a token when Take should look again
+	signal chan struct{} // holds a token when Take should check the queue again
 }
 
-// newOutbox returns an empty outbox. Put fails once more than limit items wait. One message may exceed the
-// limit, because a single step can produce it.
+// newOutbox returns an empty outbox. Put fails if the queue already holds more than the given number of items. The
+// new message doesn't count toward that limit, because a single ledger step can produce a larger message.
 func newOutbox(limit int) *outbox {
 	return &outbox{limit: limit, signal: make(chan struct{}, 1)}
 }

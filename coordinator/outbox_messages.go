@@ -12,7 +12,8 @@ import (
 // countItems returns the number of items in a message.
 func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
-	if n += len(m.HandOver); len(m.DropHeld) > 0 { // DropHeld counts as one item: it may be longer than the queue's limit
+	// The whole DropHeld list counts as one item, because it may be longer than the queue's limit.
+	if n += len(m.HandOver); len(m.DropHeld) > 0 {
 		n++
 	}
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
@@ -21,8 +22,9 @@ func countItems(m *workpb.SessionResponse) int {
 	return n
 }
 
-// reopensJob reports whether the later message carries the context of a job that m ends. Such messages can't be
-// joined, because a worker handles a message's ended jobs last.
+// reopensJob reports whether m announces the end of a job, and the later message carries a context for that same
+// job. Two such messages can't be merged: a worker handles a message's ended jobs last, so it would drop the
+// reopened job.
 func reopensJob(m, later *workpb.SessionResponse) bool {
 	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool {
 		return slices.Contains(m.EndedJobs, c.GetJob())
@@ -60,8 +62,9 @@ const (
 	splitBytes = 96
 )
 
-// splitMessage removes about room bytes from the front of m, and returns them as a message. It takes contexts
-// before their grants, grants before their revocations, and ended jobs last.
+// splitMessage removes items from the front of m, and returns them as a new message. The argument room is the
+// approximate size of that message in bytes. Contexts are taken before their grants, grants before their
+// revocations, and ended jobs last.
 func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
@@ -71,7 +74,8 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	first.EndedStages, m.EndedStages = m.EndedStages, nil
 	first.HandOver, m.HandOver = m.HandOver, nil
 	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
-	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize) // must precede the grants of a retry
+	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
+	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize)
 	first.Jobs, m.Jobs = takeFront(&room, m.Jobs, contextSize)
 	first.Grants, m.Grants = takeFront(&room, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = takeFront(&room, m.Revokes, revokeSize)
@@ -80,8 +84,8 @@ func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionRes
 	return first
 }
 
-// takeFront takes items from the front of a list while there is room. Once a list doesn't fit completely, later
-// calls with the same room take nothing.
+// takeFront takes items from the front of a list until the byte budget *room is used up. If a list doesn't fit
+// completely, later calls with the same budget take nothing.
 func takeFront[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
 		if *room <= 0 {
@@ -101,7 +105,8 @@ func contextSize(c *workpb.JobContext) int {
 }
 
 func leaseSize(l *workpb.Lease) int {
-	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 { // the usual lease is not worth measuring
+	// A typical lease is small, so skip measuring it.
+	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 {
 		return leaseBytes + len(l.Splits)*splitBytes
 	}
 	return proto.Size(l)

@@ -104,7 +104,8 @@ func TestTakeEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// Queued heartbeat answers count as one item. Otherwise they would add up until the worker seems slow.
+// All queued answers to heartbeats count as one item. Otherwise they would fill the outbox, and the worker would
+// be disconnected as too slow.
 func TestQueuedHeartbeatsCountOnce(t *testing.T) {
 	b := newOutbox(16)
 	for i := range uint64(1000) {

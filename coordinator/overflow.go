@@ -28,10 +28,11 @@ func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) e
 	return nil
 }
 
-// writeOverflow stores an encoded message of a job.
+// writeOverflow writes an encoded message to the store, as an overflow object of a job.
 func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
-	l.later(func() { // the job's cleanup may have run before the object existed
+	// If the job was forgotten meanwhile, repeat its cleanup, which may have run before this object existed.
+	l.later(func() {
 		if l.ledger.State().Job(id) == nil {
 			l.dispatcher.Promise(func() { l.housekeeping.cleanUp(ledger.JobForgotten{Job: id}) })
 		}
@@ -43,7 +44,8 @@ func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string
 // goroutine. If the store fails or is slow, the data stays in the message.
 func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 	write := func(job uint64, prefix string, fields proto.Message) *workpb.Overflow {
-		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // heartbeat answers are delayed meanwhile
+		// Keep the timeout short, because the answers to heartbeats wait behind this message.
+		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4)
 		defer cancel()
 		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, plan.Marshal(fields))
 		if err != nil {
@@ -56,7 +58,9 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 			continue
 		}
 		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
-			m.Jobs[i] = &workpb.JobContext{ // a worker needs these fields to find the context, and to clean up
+			// Keep these fields in the message. The worker needs them to find the stored context, and to clean up
+			// after the job.
+			m.Jobs[i] = &workpb.JobContext{
 				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
 				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink()}, Overflow: stored,
 			}

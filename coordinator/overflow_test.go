@@ -23,7 +23,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// completeContext returns a lease's context with the fields from the store. The message must be small.
+// completeContext returns a lease's job context, after loading its large fields from the store. It checks that the
+// message that the worker has received was small.
 func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
 	f.Helper()
 	sent := f.contexts[l.GetContext()]
@@ -35,7 +36,7 @@ func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
 	return c
 }
 
-// largeSpec names 2 MB of files.
+// largeSpec returns a spec whose file names take 2 MB.
 func largeSpec() *pb.JobSpec {
 	return spec(func(s *pb.JobSpec) {
 		s.Source = &pb.Source{}
@@ -45,10 +46,12 @@ func largeSpec() *pb.JobSpec {
 	})
 }
 
-// Shorten reads the fields of a large context, so a context must never be both large and encoded.
+// The function shorten must read the fields of a large context. The fields of a pre-encoded context can't be read,
+// so a large context must never be pre-encoded.
 func TestALargeContextHasReadableFields(t *testing.T) {
 	for _, limit := range []int{maxEncodedContext, overflow.InlineBytes} {
-		for size := limit - 200; size <= limit; size += 20 { // the digest and other fields add to the size
+		// Try a range of sizes below the limit, because the digest and other fields add to the size.
+		for size := limit - 200; size <= limit; size += 20 {
 			sj := &state.Job{Settings: &facts.Settings{}, Spec: plan.Marshal(&pb.JobSpec{Name: strings.Repeat("n", size)})}
 			c := (&job{id: 1, name: "j"}).sharedContext(0, sj, nil)
 			if proto.Size(c) > overflow.InlineBytes && c.GetSpec() == nil {
@@ -86,7 +89,8 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 
 		f := w.attachWithCredit()
 		p := planOf(1)
-		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.InlineBytes)}} // the next context is stored, too
+		// Make the plan large, so that the next stage's context goes into the store too.
+		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.InlineBytes)}}
 		f.plan(p)
 		l := f.grant()
 		if c := f.completeContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(note.Texts(c.GetPlan().GetNotes()), note.Texts(p.GetNotes())) || c.GetStage().GetName() != "cat" {
@@ -138,7 +142,7 @@ func TestALongListOfUploadsIsAnObject(t *testing.T) {
 	})
 }
 
-// The inputs stay in the lease while the store fails.
+// The inputs of a large lease go into the store. While the store is failing, they stay in the lease.
 func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
 	const batches = 12
 	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }

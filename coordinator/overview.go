@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/mask"
 )
 
-// The history of a cluster's use covers 10 minutes.
+// The usage history of a cluster covers 10 minutes.
 const (
 	measureEvery          = time.Second
 	measurementsPerSample = 5
@@ -28,22 +28,23 @@ const (
 // Limits for the overview's list of items that need attention.
 const (
 	maxAttention = 20
-	// maxAlike limits the items of each kind, so that many failed jobs don't hide a quarantined worker.
+	// maxAlike limits how many attention items of one kind the overview lists. This keeps, for example, many
+	// failed jobs from crowding out a quarantined worker.
 	maxAlike       = 5
 	attentionBytes = 300
-	// failureShownFor is how long a failed job is listed.
+	// failureShownFor is how long the overview lists a failed job.
 	failureShownFor = 24 * time.Hour
-	// waitShownAfter is how old a job without a running batch must be before it is listed.
+	// waitShownAfter is the age at which the overview starts to list a job that has no running batch.
 	waitShownAfter = 5 * time.Second
 )
 
-// usageHistory is the recent use of the cluster.
+// usageHistory records how busy the cluster has been recently.
 type usageHistory struct {
 	samples            []*pb.ClusterSample
 	measurements, busy int // sums for the next sample
 }
 
-// measure adds the current use of the cluster to its history. It doesn't step the ledger.
+// measure adds the cluster's current load to the usage history. It passes no event to the ledger.
 func (l *leader) measure() {
 	h, u := &l.history, l.ledger.Usage()
 	h.busy += u.Busy
@@ -92,7 +93,8 @@ func (in *inspection) overview() *pb.Overview {
 			}
 		}
 	}
-	slices.Reverse(failed) // the newest failures and the longest waits matter most
+	// Put the newest failures first. For waiting jobs, the oldest matter most, so their order stays.
+	slices.Reverse(failed)
 	all := slices.Concat(in.aboutCertificate(), in.aboutJobs(failed, in.failureText), in.aboutJobs(behind, in.lagText),
 		in.aboutWorkers(), in.aboutJobs(waiting, in.waitText))
 	o.StreamsBehind, o.Attention = uint32(len(behind)), all[:min(len(all), maxAttention)]
@@ -123,7 +125,8 @@ func (in *inspection) waitText(j *state.Job) string {
 	return "It waits: " + cmp.Or(why.Sentence(reasons), "other jobs come first") + "."
 }
 
-// aboutJobs returns attention items for the first maxAlike jobs that the caller may read.
+// aboutJobs returns an attention item for each of the given jobs, up to maxAlike items. It skips jobs that the
+// caller may not read.
 func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) string) (list []*pb.Attention) {
 	for _, j := range jobs {
 		if len(list) == maxAlike || !in.allows(in.call, j, toRead) {

@@ -20,7 +20,8 @@ import (
 // callsAtOnce is how many queued calls the owner serves before it sends the resulting messages.
 const callsAtOnce = 64
 
-// owner is the state of Run's goroutine: the log, and either the leader or the replica.
+// owner is the state of the owner goroutine, which is the goroutine that calls Run. It holds the log, and either
+// the leader's state or a standby's replica of the ledger.
 type owner struct {
 	c      *Coordinator
 	logger *slog.Logger
@@ -34,12 +35,14 @@ type owner struct {
 	standby standby
 	stalled error // the error for calls while the store fails
 
-	members map[string]gossip.Member // gossip's newest process for each name
+	// members holds the gossip members by name. If several processes have used a name, it holds the newest.
+	members map[string]gossip.Member
 }
 
 func newOwner(c *Coordinator) *owner {
 	return &owner{
-		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour), // the leader resets the timer
+		// The timer's duration is a placeholder, which the leader resets.
+		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour),
 		replica: dispatch.Replica{State: state.New()}, members: make(map[string]gossip.Member),
 	}
 }
@@ -101,8 +104,8 @@ func (o *owner) run(ctx context.Context) error {
 	}
 }
 
-// finish waits until all facts are durable, unless the store fails. Otherwise the next leader would
-// repeat finished work.
+// finish waits until all facts are durable, so that the next leader doesn't repeat finished work. It gives up if
+// the store fails.
 func (o *owner) finish(news <-chan struct{}) error {
 	if o.log == nil || o.leader == nil {
 		return nil
@@ -130,7 +133,7 @@ func (o *owner) close() {
 	}
 }
 
-// serve runs an inbox item, and then others that are already queued.
+// serve runs an inbox item, followed by further items that are already queued.
 func (o *owner) serve(k inboxItem) {
 	if o.leader != nil {
 		o.leader.tick()
@@ -173,7 +176,8 @@ func (o *owner) follow() error {
 func (o *owner) handleNews(n consensus.News) error {
 	switch n := n.(type) {
 	case consensus.Restored:
-		if len(n.State) == 0 { // the log may be empty
+		// Without a snapshot, the log may be empty, so try to lead the first term.
+		if len(n.State) == 0 {
 			o.log.Lead(1)
 		}
 		return o.replica.Restore(n.State)
@@ -187,7 +191,8 @@ func (o *owner) handleNews(n consensus.News) error {
 		o.leader.dispatcher.Reached(n.Mark)
 	case consensus.Deposed:
 		o.resign(errDeposed)
-		if o.standby.leader != "" { // the last known leader may be dead by now
+		// Watch the last known leader again, because it may have died by now.
+		if o.standby.leader != "" {
 			o.watch()
 		}
 	case consensus.Stalled:
@@ -206,8 +211,8 @@ func (o *owner) handleNews(n consensus.News) error {
 	return nil
 }
 
-// position returns the log's name and the last entry that this coordinator has read or written. Both
-// are zero before the first entry.
+// position returns the log's name, and the number of the last entry that this coordinator has read or written.
+// Both are zero before the first entry.
 func (o *owner) position() (consensus.Name, consensus.Number) {
 	if o.log == nil {
 		return consensus.Name{}, 0
@@ -231,8 +236,8 @@ func (o *owner) lead(n consensus.Leading) {
 	o.c.config.Leads(uint64(n.Term), n.Log)
 }
 
-// resign ends the term, and fails its calls and sessions with the error why. The replica continues from the
-// ledger's state, unless the log restores a different state.
+// resign ends the term, and fails the term's calls and sessions with the given error. The ledger's state becomes
+// the starting state of the replica, unless the log restores a different state.
 func (o *owner) resign(why error) {
 	if o.leader == nil {
 		return

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxData is the most result data in one message, in bytes.
+// maxData is the maximum number of result bytes in one message.
 const maxData = 1 << 20
 
 // readFile sends a job's result as the chunks of one file.
@@ -40,8 +40,8 @@ func (l *leader) readFile(ctx context.Context, id plan.JobID, token []byte, send
 	return f.close()
 }
 
-// resultFile joins the outputs of a result into one file. The bytes that an output adds depend only on
-// that output and on the token before it, so a resumed read produces the same bytes.
+// resultFile joins the outputs of a result into one file. The bytes written for an output depend only on the
+// output itself and on the resume token at its start. So a resumed read produces the same bytes as the first read.
 type resultFile struct {
 	*resultInfo
 	out    chunks
@@ -60,7 +60,8 @@ func (f *resultFile) begin(info *resultInfo) error {
 	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: plan.Marshal(at)})
 }
 
-// csvHeader returns the first line of a CSV result. If the columns are unknown, the job writes that line.
+// csvHeader returns the header line of a CSV result. If the columns are not known in advance, it returns nothing,
+// and the job writes the header itself.
 func csvHeader(h *pb.ResultHeader) []byte {
 	if h.GetFormat() != pb.Format_FORMAT_CSV || len(h.GetColumns()) == 0 {
 		return nil
@@ -78,7 +79,8 @@ func (f *resultFile) take(frame []byte) error {
 	if f.records {
 		return f.takeRecords(frame)
 	}
-	// The header waits for an output, so that a job that fails before its first record prints nothing.
+	// Write the header only when the first output arrives, so that a job that fails before its first record prints
+	// nothing.
 	if err := f.out.add(f.header); err != nil {
 		return err
 	}
@@ -107,7 +109,7 @@ func (f *resultFile) takeRecords(frame []byte) error {
 	return f.out.add(head, body)
 }
 
-// close sends the bytes after the last output.
+// close sends the end of the file, which follows the last output.
 func (f *resultFile) close() (err error) {
 	switch {
 	case f.out.at.Outputs == 0:
@@ -121,11 +123,13 @@ func (f *resultFile) close() (err error) {
 	return f.out.flush()
 }
 
-// chunks cuts a file into messages, each with the token that resumes after it.
+// chunks cuts a file into messages. Each message carries a token with which the client can resume the read after
+// that message.
 type chunks struct {
-	send    func(*pb.ReadResultResponse) error
-	at      workpb.ResumeToken // the position after the bytes in waiting
-	skip    int64              // bytes that a resumed reader already has
+	send func(*pb.ReadResultResponse) error
+	// at is the position in the file that follows the buffered, unsent bytes.
+	at      workpb.ResumeToken
+	skip    int64 // bytes that a resumed reader already has
 	waiting []byte
 }
 
@@ -163,15 +167,15 @@ func (c *chunks) flush() error {
 	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: plan.Marshal(&c.at)})
 }
 
-// oneSchema joins outputs of records into one Arrow stream. Each output starts with a schema, and only the first
-// schema is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
+// oneSchema joins Arrow outputs into one Arrow stream. Each output starts with a schema, and only the first schema
+// is kept. An output's dictionaries replace the earlier dictionaries, which the Arrow stream format allows.
 type oneSchema struct {
 	sum    []byte // the hash of the first output's columns
 	first  string // the first output's columns, for error messages; empty in a resumed read
-	inside bool   // an output has begun
+	inside bool   // the current output has begun, so its next frame is not a schema
 }
 
-// filter returns the frame in the form that goes into the stream, or nil if the frame is to be skipped.
+// filter converts a frame for the joined stream. It returns nil if the frame must be skipped.
 func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 	isSchema := !s.inside && frame != nil
 	if s.inside = frame != nil; !isSchema {
@@ -207,7 +211,7 @@ func (s *flightService) Info(ctx context.Context, name string) (flight.Info, err
 	return flight.Info{Schema: first.schema, Ticket: name, Records: view.GetStats().GetCounters().GetRecordsOut(), Bytes: view.GetResultBytes()}, err
 }
 
-// errEnough stops a read after the schema.
+// errEnough stops the read of a result as soon as its schema has been read.
 var errEnough = errors.New("enough was read")
 
 // Get streams the records of a job's result.
@@ -229,12 +233,12 @@ func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) er
 	return to.pass(to.schema)
 }
 
-// records writes a result as the messages of Arrow Flight.
+// records is a resultWriter that sends a result as Arrow Flight messages.
 type records struct {
 	name   string
 	pass   func(frame []byte) error
 	schema []byte
-	empty  []byte // see Plan.empty_result
+	empty  []byte // the file to send if no batch has an output (Plan.empty_result)
 	joined oneSchema
 }
 

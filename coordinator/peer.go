@@ -16,7 +16,7 @@ const (
 	// firstAnswerWithin is how long another coordinator may take to answer on a new connection. It
 	// includes the name lookup and the TLS handshake. A refused connection fails at once.
 	firstAnswerWithin = 5 * time.Second
-	// askEvery is the pause before a leader is asked again.
+	// askEvery is how long a standby pauses before it asks the leader about its health again.
 	askEvery = 50 * time.Millisecond
 )
 
@@ -24,7 +24,8 @@ const (
 func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append([]grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}), // the peer may be frozen
+		// Send keepalive pings to detect a frozen peer.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}),
 	}, options...)...)
 }
 
@@ -63,7 +64,8 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	}
 	defer conn.Close()
 	wait := max(firstAnswerWithin, s.takeoverDelay)
-	if _, _, err := net.SplitHostPort(s.leader); err != nil { // no real address: the log is from millrace run or a backup
+	// The leader has no real address to dial, because the log comes from "millrace run" or from a backup.
+	if _, _, err := net.SplitHostPort(s.leader); err != nil {
 		wait = s.takeoverDelay
 	}
 	pause := time.NewTicker(askEvery)
@@ -85,15 +87,16 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	}
 }
 
-// followLeader waits until a coordinator confirms that it leads, and returns when it stops leading. The result
-// frozen is true if gossip reported the leader dead and the leader then failed to answer.
+// followLeader waits until the peer confirms that it leads, and then blocks until the peer stops leading. The
+// result named frozen is true if gossip reported the peer dead and the peer then failed to answer.
 func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, suspected <-chan struct{}) (confirmed, frozen bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(wait, cancel)
 	stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{Service: leadership})
 	if err == nil {
-		answer, _ := stream.Recv() // nil after an error
+		// Ignore the error: the answer is then nil, which counts as not serving.
+		answer, _ := stream.Recv()
 		confirmed = answer.GetStatus() == healthpb.HealthCheckResponse_SERVING
 	}
 	silence.Stop()

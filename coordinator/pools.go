@@ -13,10 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxPoolReason limits the reason in a pool's report, in bytes.
+// maxPoolReason limits the length of the reason text in a pool's report, in bytes.
 const maxPoolReason = 1_000
 
-// ReportPool keeps a pool's state, and returns how many workers the pool should have.
+// ReportPool records a pool's state, and returns how many workers the pool should have.
 func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	if err := checkPool(r); err != nil {
 		return nil, err
@@ -25,7 +25,9 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	if err != nil {
 		return nil, err
 	}
-	const allowStale = true // reports are not logged, and the next report corrects a stale answer
+	// A stale answer is acceptable: reports are not in the log, and the pool's next report gets a corrected
+	// answer.
+	const allowStale = true
 	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
 		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
 			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
@@ -34,7 +36,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	})
 }
 
-// clippedPool copies a report without unknown fields, and shortens its texts.
+// clippedPool returns a copy of a pool's report, with shortened texts and without unknown protobuf fields.
 func clippedPool(p *pb.Pool) *pb.Pool {
 	clipped := &pb.Pool{
 		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending, Failing: p.Failing,
@@ -60,7 +62,7 @@ func checkPool(r *pb.ReportPoolRequest) error {
 	return checkKind(r.Pool.Kind)
 }
 
-// checkKind validates a kind of workers, which may be nil.
+// checkKind validates a WorkerKind, which may be nil.
 func checkKind(k *pb.WorkerKind) error {
 	if k.GetSlots() > maxSlots || k.GetGpus() > needs.MaxGPUs {
 		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())

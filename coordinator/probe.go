@@ -10,14 +10,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 )
 
-// A worker whose session broke may be dead, or briefly cut off. If its gossip port refuses
-// connections, its process is gone. A timeout proves nothing.
+// When a worker's session breaks, the worker may be dead, or only briefly cut off. To find out, the leader dials
+// the worker's gossip port. A refused connection proves that the process is gone, whereas a timeout proves
+// nothing.
 
 const (
 	// probeTimeout is the timeout of one connection attempt.
 	probeTimeout = time.Second
-	// firstProbe is the pause before the second attempt, and doubles after that. A dying process
-	// closes its sockets one by one.
+	// firstProbe is the pause before the second connection attempt. Each later pause is twice as long. One attempt
+	// is not enough, because a dying process closes its sockets one by one.
 	firstProbe = 50 * time.Millisecond
 	// maxProbes is how many workers are probed at one time.
 	maxProbes = 64

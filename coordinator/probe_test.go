@@ -65,7 +65,8 @@ func TestKilledWorkerLosesItsLeasesAtOnce(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		var tries atomic.Int32
 		w.c.dial = func(context.Context, string, string) (net.Conn, error) {
-			if tries.Add(1) < 3 { // it is still closing its sockets
+			// The first attempts are not refused, as if the dying worker were still closing its sockets.
+			if tries.Add(1) < 3 {
 				ours, _ := net.Pipe()
 				return ours, nil
 			}

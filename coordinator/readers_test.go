@@ -25,7 +25,8 @@ var largeOutput = strings.Repeat("x", 399_999) + "\n"
 
 const largeBatches = 4
 
-// dialNarrow returns a client of both coordinators whose connection holds little unread data.
+// dialNarrow returns a client that knows both coordinators. Its connections have small buffers, which hold little
+// unread data.
 func (w *world) dialNarrow(net *network) *api.Client {
 	client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithStaticStreamWindowSize(64<<10)))
 	w.must(err)
@@ -49,14 +50,15 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	f.report(broken)
 	f.ack()
-	f.done(f.grant(), "") // the batch can't be split
+	// Answer the lease for halving without any cuts, so the batch can't be split.
+	f.done(f.grant(), "")
 	f.setAside(f.grant(), 2*largeBatches, "breaks the stage")
 	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 	return job.GetId()
 }
 
-// slowReads has a function for each way to read a large job. Each calls pause after the first data, and returns an
-// error unless it gets all of the remaining data.
+// slowReads has a function for each way of reading a large job's data. Each function calls the callback pause
+// after it has received the first data. It returns an error unless it then gets all of the remaining data.
 var slowReads = map[string]func(ctx context.Context, client *api.Client, id string, pause func()) error{
 	"result": func(ctx context.Context, client *api.Client, id string, pause func()) error {
 		r, err := client.Result(ctx, id)
@@ -98,7 +100,7 @@ func TestASlowReaderGetsItsResultOrAClearError(t *testing.T) {
 	}
 	for name, test := range map[string]struct {
 		meanwhile func(cluster)
-		want      string // in the error; empty for none
+		want      string // text expected in the error; empty if there must be no error
 	}{
 		"the keep time ends":     {func(cluster) { advance(30 * time.Minute) }, ""},
 		"a failover":             {func(c cluster) { advance(30 * time.Minute); c.first.kill(); advance(10 * time.Minute) }, ""},
@@ -163,7 +165,8 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 	})
 }
 
-// The first read was sent in full, but its client reads the result again.
+// A read-once result was sent in full, and its client then reads it again, slowly. The result must stay until the
+// second read has ended.
 func TestAReadOnceResultStaysForItsResumedReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := &network{}
@@ -188,7 +191,8 @@ func (f *fakeWorker) runLargeBatches() {
 	}
 }
 
-// The reader has waited for the result since before the job started again with wider types.
+// A client starts to wait for the result, and the job then restarts with wider types. The waiting reader must
+// still keep the job from expiring.
 func TestAReaderKeepsAJobThatRestarted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := &network{}

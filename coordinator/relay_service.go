@@ -14,10 +14,11 @@ import (
 )
 
 const (
-	// pairBytes is the memory for two relay calls: an executor's call and the matching call of its keeper.
+	// pairBytes is the memory needed for a pair of relay calls: an executor's call and the matching call from the
+	// stream's keeper.
 	pairBytes = 2 * (streamWindow + relay.CallBytes)
-	// relayCheckEvery is how often an executor's lease is checked. The executor can receive records for this long
-	// after its lease has ended.
+	// relayCheckEvery is how often an executor's lease is checked. So an executor may still receive records for
+	// this long after its lease has ended.
 	relayCheckEvery = 5 * time.Second
 )
 
@@ -28,7 +29,7 @@ type relayService struct {
 	c *Coordinator
 }
 
-// Relay serves one relay call. The call ends with the term at the latest.
+// Relay serves one relay call. If the call is still open when the leader's term ends, it ends too.
 func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
@@ -48,8 +49,8 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	if err := l.permitRelay(ctx, lease); err != nil {
 		return err
 	}
-	// The executor is charged for both calls, so that waiting executors can't use up the memory that their keeper
-	// needs.
+	// Reserve the memory for both the executor's and the keeper's call when the executor calls. Otherwise waiting
+	// executors could use up the memory that their keeper needs.
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_EXECUTE {
 		payer := fmt.Sprint("stream ", lease.GetRange().GetJob())
 		if err := s.c.results.Take(ctx, payer, pairBytes); err != nil {
@@ -61,7 +62,7 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	return clientError(l.relayed.Serve(ctx, lease, stream))
 }
 
-// permitRelay returns an error unless a worker holds a stream's lease now.
+// permitRelay returns an error unless the given lease belongs to a stream, and the worker currently holds it.
 func (l *leader) permitRelay(ctx context.Context, lease *workpb.LeaseProof) error {
 	return l.authorize(ctx, func() error {
 		job, kind, held := l.ledger.StreamLease(plan.WorkerID(lease.GetWorker()), plan.FenceOf(lease.GetFence()))
@@ -72,7 +73,7 @@ func (l *leader) permitRelay(ctx context.Context, lease *workpb.LeaseProof) erro
 	})
 }
 
-// awaitLeaseEnd returns an error when an executor's lease or ctx has ended.
+// awaitLeaseEnd blocks until an executor's lease ends or ctx is cancelled, and then returns an error.
 func (l *leader) awaitLeaseEnd(ctx context.Context, lease *workpb.LeaseProof) error {
 	for {
 		select {

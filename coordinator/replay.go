@@ -26,7 +26,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	var files sourceFiles
 	size, err := askJob(ctx, l, id, func(sj *state.Job) (int, error) {
 		files = l.sourceFiles(sj)
-		return 2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes())) + batchBytes, nil // the spec is held decoded and encoded
+		// Count the spec twice, because it is held both decoded and encoded.
+		return 2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes())) + batchBytes, nil
 	})
 	if err == nil {
 		err = admission.Reserve(ctx, size)
@@ -58,7 +59,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	return batch, err
 }
 
-// lacksSplits reports whether a lease reads fragments but doesn't have its splits yet.
+// lacksSplits reports whether a lease scans source files, but doesn't yet list the parts of the files (its splits)
+// to read.
 func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
 	scans := stage > 0 && plan.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
@@ -75,7 +77,8 @@ type replay struct {
 	name string
 }
 
-// batch returns the batch for the wanted range of a scanning stage. If wanted is nil, it returns the failed batch.
+// batch returns the batch that covers the given range of a scanning stage. If the range is nil, it returns the
+// job's failed batch.
 func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 	lease, err := r.find(wanted)
 	if err != nil {
@@ -88,13 +91,14 @@ func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 	if r.job.StagePlan(stage).GetCut().GetSerial() {
 		return nil, rpc.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
-	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended
+	// Use a temporary entry and not the leader's cache, because the job may have ended.
+	j := &job{id: r.job.ID, name: r.name}
 	shared, _ := j.context(stage, r.job, nil)
 	lease.Context = shared.GetDigest()
 	return &workpb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }
 
-// find returns a batch's lease. It may lack its splits.
+// find returns the lease of the batch to replay. The lease's splits may still have to be filled in.
 func (r *replay) find(wanted *pb.Range) (*workpb.Lease, error) {
 	stage, from, to := max(int(wanted.GetStage()), 1), plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
 	switch {
@@ -116,7 +120,8 @@ func noPlan(job string) error {
 	return rpc.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
 }
 
-// failed returns a running job's failing batch, or the batch that ended the job.
+// failed returns the lease of the job's failed batch. In a running job, this is a batch that is currently failing.
+// In an ended job, it is the batch that made the job fail.
 func (r *replay) failed() (*workpb.Lease, error) {
 	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
 		return lease, nil
@@ -146,7 +151,8 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	return lease, nil
 }
 
-// stageRead returns the name of the first stage whose outputs a failed batch read.
+// stageRead returns the name of the stage that produced a failed batch's input. If there are several such stages,
+// it names the first.
 func (r *replay) stageRead(f *facts.Fault) string {
 	stage := int(f.Range.Stage)
 	if f.Kind != plan.KindMerge {
@@ -168,11 +174,11 @@ func (r *replay) lease(at plan.Range) *workpb.Lease {
 	return &workpb.Lease{Fence: &workpb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: timeout}
 }
 
-// maxReplayed is the most files in a batch that a user selects.
+// maxReplayed is the maximum number of files in a batch that a user selects for replay.
 const maxReplayed = 10_000
 
-// sourceFiles are the fragments of a job. Its methods may read the store, so they run outside the
-// owner.
+// sourceFiles gives access to the fragments of a job's source. Its methods may read the store, so they run outside
+// the owner goroutine.
 type sourceFiles struct {
 	lists *filelist.Reader
 	job   string
@@ -184,7 +190,8 @@ func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
 	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.Fragments}
 }
 
-// from yields the fragments that are still known, starting at an index. An error ends the sequence.
+// from yields the job's fragments, starting at the index first. It omits fragments that the plan no longer holds.
+// An error ends the sequence.
 func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
 	if list := wire.FileList(s.plan); list != nil {
 		return s.lists.From(ctx, list, int64(first))
@@ -198,7 +205,7 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Frag
 	}
 }
 
-// splits returns the splits of a range of a scanning stage.
+// splits returns the parts of the source files that a range of a scanning stage covers.
 func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
 	first, last := plan.ScanOf(s.plan.Stages[at.GetStage()-1], s.count)
 	i, start := uint32(first), int64(0)
@@ -224,8 +231,8 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 	return nil, s.beyond()
 }
 
-// locate converts a place in one file to a range of the first stage that scans the file. If the place has no end,
-// the range extends to the end of the file.
+// locate converts a place within one file to a range of positions. The range refers to the first stage that scans
+// the file. If the place has no end, the range extends to the end of the file.
 func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlan(s.job)

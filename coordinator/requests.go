@@ -11,16 +11,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repeatBeatAfter is how long after the last heartbeat any other message also counts as a heartbeat.
+// repeatBeatAfter is the time without a heartbeat after which any other message from the worker counts as a
+// heartbeat.
 const repeatBeatAfter = 2 * time.Second
 
-// requests wraps a session's stream and reassembles large requests from their pieces. On a slow link, heartbeats
-// queue behind the pieces. Arriving pieces prove that the worker is alive, so the wrapper repeats the worker's
-// last heartbeat meanwhile.
+// requests wraps a session's stream, and reassembles large requests from their pieces. On a slow link, the
+// worker's heartbeats are delayed behind the pieces. But each piece proves that the worker is alive, so the
+// wrapper repeats the worker's last heartbeat while pieces arrive.
 type requests struct {
 	sessionStream
-	joined []byte            // the pieces so far
-	beat   *workpb.Heartbeat // the heartbeat to repeat, without progress; nil before the attach
+	joined []byte // the pieces so far
+	// beat is the last heartbeat without its progress reports, ready to be repeated. It is nil until the worker
+	// has attached.
+	beat   *workpb.Heartbeat
 	beatAt time.Time
 }
 

@@ -19,7 +19,7 @@ func (w *world) attachWithCredit() *fakeWorker {
 	return f
 }
 
-// typedPlan is a plan of two batches whose result has one column of a type.
+// typedPlan returns a plan with two batches, whose result has one column of the given type.
 func typedPlan(typ string) *workpb.Plan {
 	p := planOf(2)
 	p.ResultColumns[0].Type = typ
@@ -36,7 +36,8 @@ func (f *fakeWorker) requestWidening(l *workpb.Lease, list ...*pb.Widening) {
 	f.ack()
 }
 
-// A client that waits for the result sees only the second run, also in the header.
+// A client waits for the result while the job restarts. It sees only the second run, both in the header and in the
+// data.
 func TestARestartIsHiddenFromTheReader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f, id := w.attachWithCredit(), w.submit("", sqlOnly).GetId()

@@ -26,21 +26,22 @@ import (
 )
 
 // A result consists of the outputs of a job's last stage, in source order. A kept result is read when the job is
-// done. A read-once result is streamed while the job runs, and each part is deleted after it has been read. The
-// deletion lags enough for a client to resume after a broken connection. An unordered result is a read-once result
-// whose parts are sent as soon as they are done.
+// done. A read-once result is streamed while the job runs, and each part is deleted after it has been read. That
+// deletion is delayed, so that a client can resume after a broken connection. An unordered result is a read-once
+// result whose parts are sent as soon as they are done.
 
 const (
-	// inFlight is the most bytes that can be sent but not yet read by a client: the flow-control window, which
-	// gRPC grows to 16 MiB, plus a few messages.
+	// inFlight is an upper bound on the bytes that have been sent to a client but not yet read by it. It covers
+	// gRPC's flow-control window, which grows to 16 MiB, plus a few messages.
 	inFlight = 24 << 20
-	// partsInFlight limits how many sent parts are kept for resuming. If parts are tiny, more than this may be in
-	// flight, and the client then can't resume.
+	// partsInFlight limits how many sent parts are kept so that a client can resume. If the parts are tiny, more
+	// parts than this may be in flight, and the client then can't resume.
 	partsInFlight = 100_000
-	// resumeWithin is how long the end of a read-once result is kept after it was sent.
+	// resumeWithin is how long the last parts of a read-once result are kept after they were sent, so that the
+	// client can still resume.
 	resumeWithin = time.Minute
-	// partsAtOnce is how many parts a reader gets from the owner at a time. Sent parts are released
-	// in groups of that many, or of about partsBytes.
+	// partsAtOnce is how many parts of a result a reader gets from the owner goroutine at a time. Sent parts are
+	// also released in groups: a group ends after partsAtOnce parts or about partsBytes bytes.
 	partsAtOnce = 1_000
 	partsBytes  = 1 << 20
 )
@@ -56,7 +57,7 @@ type resultInfo struct {
 	*pb.ResultHeader
 	version uint64 // the job's Basis
 	records bool   // the frames are Arrow messages
-	empty   []byte // see Plan.empty_result
+	empty   []byte // the file to send if no batch has an output (Plan.empty_result)
 }
 
 // reading is one client's read of a result.
@@ -65,44 +66,48 @@ type reading struct {
 	id plan.JobID
 	to resultWriter
 
-	peeks   bool          // a stale read, which doesn't consume a read-once result
-	version *uint64       // the job's Basis when the client got its first header; nil before
-	opened  bool          // at and skip are set; belongs to the owner
-	at      plan.Position // the end of the parts found so far
-	skip    int64         // outputs that the client already has
-	headed  bool
-	sent    int64 // bytes of frames
-	parts   int64 // parts sent
-	behind  []delivered
-	buffer  frameBuffer
+	peeks bool // this is a stale read, so it doesn't consume a read-once result
+	// version is the job's Basis at the time when the client got its first header. It is nil until then.
+	version *uint64
+	// opened is true once the fields at and skip are set. Only the owner goroutine uses it.
+	opened bool
+	at     plan.Position // the end of the parts found so far
+	skip   int64         // the number of outputs that the client already has
+	headed bool
+	sent   int64 // the total bytes of the frames sent
+	parts  int64 // parts sent
+	behind []delivered
+	buffer frameBuffer
 
 	token     *workpb.ResumeToken
 	unordered *unordered // nil if the parts come in source order
 }
 
-// delivered is a position in a result, with the bytes and parts sent up to it.
+// delivered is a position in a result, together with the numbers of bytes and parts that were sent before that
+// position.
 type delivered struct {
 	to          plan.Position
 	sent, parts int64
 }
 
-// part is a done range of a result.
+// part is a finished range of a result, together with its output.
 type part struct {
 	*workpb.Output
 	from, to plan.Position
 }
 
-// found is the next piece of a result.
+// found is the next piece of a result, as returned by reading.find.
 type found struct {
-	failed func() *pb.Job // the view of a failed or cancelled job, which has no result
-	header *resultInfo    // only in the first piece
+	// failed is set if the job failed or was cancelled, and so has no result. It returns the job's view.
+	failed func() *pb.Job
+	header *resultInfo // set only in the first piece of the result
 	once   bool
 	parts  []part
 	last   bool
 }
 
-// read writes the result of a job, starting after the outputs that the resume token counts. The token may be nil.
-// For an unordered result, read keeps the token's ranges up to date.
+// read writes the result of a job to a resultWriter. If a resume token is given, read skips the outputs that the
+// client already has. For an unordered result, it also records the sent ranges in the token.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
@@ -147,23 +152,24 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 	return err
 }
 
-// orChanged replaces a read's error with the error from check, if there is one. A restart, a retry or a removal
-// deletes objects that the reader has yet to open, and explains the failure better than a missing object does. The
-// function check runs in the owner goroutine.
+// orChanged runs the function check in the owner goroutine. It returns check's error if there is one, and
+// otherwise the read's own error err. A restart, retry or removal of a job deletes objects that a reader still
+// needs. In that case, check's error explains the failure better than "object not found" does.
 func (l *leader) orChanged(ctx context.Context, err error, check func() error) error {
 	cause, _ := askAgain(ctx, l, func() (error, error) { return check(), nil })
 	return cmp.Or(cause, err)
 }
 
-// check returns an error if the result is gone, or is no longer the one that the client began to
-// read. It is called by the owner.
+// check returns an error if the result has been deleted or replaced since the client began to read it. It runs in
+// the owner goroutine.
 func (r *reading) check() error {
 	switch sj := r.l.ledger.State().Job(r.id); {
 	case sj == nil:
 		return r.l.unknown(r.id)
 	case r.version == nil || *r.version == sj.Basis:
 		return nil
-	case sj.Settings.Once: // such a job can't be retried
+	// A job with a read-once result can't be retried, so it must have been restarted.
+	case sj.Settings.Once:
 		return rpc.Restarted(r.l.names.name(r.id))
 	}
 	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
@@ -192,7 +198,7 @@ func (l *leader) readable(sj *state.Job) error {
 	return nil
 }
 
-// find returns the next piece of the result. It is called by the owner.
+// find returns the next piece of the result. It runs in the owner goroutine.
 func (r *reading) find() (found, error) {
 	if err := r.check(); err != nil {
 		return found{}, err
@@ -207,7 +213,8 @@ func (r *reading) find() (found, error) {
 	if g == nil || !done && !sj.Settings.Once {
 		return found{}, nil
 	}
-	if sj.MayReplan() || sj.MayRestart() && !sj.Settings.Rereads { // the last stage or the header's types may still change
+	// Send nothing yet, because the last stage or the column types in the header may still change.
+	if sj.MayReplan() || sj.MayRestart() && !sj.Settings.Rereads {
 		return found{}, nil
 	}
 	if sj.MayLoseResult() {
@@ -240,7 +247,7 @@ func (r *reading) find() (found, error) {
 	return f, nil
 }
 
-// open sets the reader's start, and checks that the rest of the result still exists.
+// open sets the position at which the read starts, and checks that the result still exists from that position on.
 func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
 		r.opened, r.version = true, proto.Uint64(sj.Basis)
@@ -287,15 +294,15 @@ func (r *reading) pass(ctx context.Context, f found) error {
 	return nil
 }
 
-// consumeRest deletes the end of a read-once result, unless its reader has resumed meanwhile.
+// consumeRest deletes the remaining parts of a read-once result, unless the client has resumed reading meanwhile.
 func (l *leader) consumeRest(all ledger.ResultConsumed) {
 	if sj := l.ledger.State().Job(all.Job); sj != nil && !sj.Reading {
 		l.step(all)
 	}
 }
 
-// releaseDelivered counts a sent part, and releases the parts that the client must have read by
-// now.
+// releaseDelivered is called after a part was sent. It lets the ledger delete the earlier parts that can no longer
+// be in flight, because the client must have read them.
 func (r *reading) releaseDelivered(to plan.Position) {
 	r.parts++
 	last := delivered{}
@@ -326,8 +333,8 @@ func (r *reading) passNext(ctx context.Context, p part) (plan.Position, error) {
 	return r.at, err
 }
 
-// passPart writes the outputs of a part that the client doesn't have yet. It calls the function ending just before
-// it ends each output.
+// passPart writes those outputs of a part that the client doesn't have yet. For each output, it calls the given
+// callback just before it writes the end of the output.
 func (r *reading) passPart(ctx context.Context, p part, ending func()) error {
 	if r.skip >= p.GetCount() {
 		r.skip -= p.GetCount()
@@ -347,7 +354,8 @@ func (r *reading) passPart(ctx context.Context, p part, ending func()) error {
 	})
 }
 
-// frameBuffer holds one frame in transit. It reserves memory for the frame and its messages.
+// frameBuffer holds one frame on its way to a client. It reserves memory for the frame and for the gRPC messages
+// that carry the frame.
 type frameBuffer struct {
 	budget *admission.Budget
 	caller string
@@ -359,7 +367,7 @@ func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
 	return frameBuffer{budget: c.results, caller: admission.Caller(ctx)}
 }
 
-// read returns the next frame when there is memory for it. Nil ends an output.
+// read returns the next frame, after waiting for enough memory to hold it. A nil frame marks the end of an output.
 func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, error) {
 	n, err := from.Frame()
 	if err != nil || n == 0 {
@@ -383,7 +391,7 @@ func (r *frameBuffer) close() {
 	}
 }
 
-// frames calls take for each frame of an output, and with nil after each batch.
+// frames passes each frame of an output to the function take. After the last frame of each batch, it passes nil.
 func (c *Coordinator) frames(ctx context.Context, o *workpb.Output, buffer *frameBuffer, take func(frame []byte) error) error {
 	frames, err := output.Open(ctx, c.config.Store, o)
 	if err != nil {
@@ -404,8 +412,8 @@ func (c *Coordinator) frames(ctx context.Context, o *workpb.Output, buffer *fram
 	}
 }
 
-// ended converts the error that ended a read. A clean end after the expected number of outputs is
-// no error.
+// ended converts the error that ended the read of a stored output. It returns nil if the read reached the end
+// cleanly and found the expected number of batch outputs.
 func ended(o *workpb.Output, outputs int64, err error) error {
 	switch {
 	case err == io.EOF && outputs == o.Count:
@@ -420,8 +428,8 @@ func ended(o *workpb.Output, outputs int64, err error) error {
 	return unread(err)
 }
 
-// unread converts an error from reading the store. The client retries after the converted error, unless the object
-// is damaged.
+// unread converts an error from reading the store into an API error. The error's code makes the client retry,
+// unless the object is damaged.
 func unread(err error) error {
 	if d, ok := errors.AsType[*store.Damage](err); ok {
 		return rpc.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)

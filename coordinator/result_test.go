@@ -69,7 +69,8 @@ func TestResultKeepsOrder(t *testing.T) {
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		leases := f.grants(batches)
-		for i := range leases { // in reverse order, and every second output is in the store
+		// Finish the leases in reverse order, and put every second output into the store.
+		for i := range leases {
 			l := leases[batches-1-i]
 			o := outcome(l, content(l.GetRange().GetFrom()))
 			if i%2 == 0 {
@@ -117,7 +118,8 @@ func joinChunks(all []*pb.ReadResultResponse) string {
 	return file.String()
 }
 
-// wantFile checks a result when it is resumed after each of its chunks, and again after the next header.
+// wantFile checks that a result has the wanted content when it is resumed after any of its chunks. It also resumes
+// a second time, after the header of the first resumed read.
 func (w *world) wantFile(id, want string) {
 	w.Helper()
 	all, err := w.chunks(id, nil)
@@ -229,7 +231,7 @@ func TestReadOnceResultStreamsWhileTheJobRuns(t *testing.T) {
 		if rest, err := io.ReadAll(r); err != nil || string(rest) != "\nb" {
 			t.Errorf("got the rest %q, %v, want b", rest, err)
 		}
-		// The end of the result stays for a while, so that a client can resume.
+		// The last part of the result is kept for a while, so that a client can resume.
 		if got := w.read(job.GetId()); got != "a\nb" {
 			t.Errorf("an immediate second read: got %q, want ab", got)
 		}
@@ -256,7 +258,7 @@ func TestManySmallOutputsAreRead(t *testing.T) {
 	})
 }
 
-// An output is deleted only when the client must have received it.
+// An output of a read-once result is deleted only when it is certain that the client has received it.
 func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		const batches, size = 12, 4 << 20
@@ -448,7 +450,7 @@ func (w *world) compressed(frames ...[]byte) []byte {
 	return to.Buffered()
 }
 
-// Clients get plain data from a compressed output, and none from a damaged frame.
+// Clients get the decompressed data of a compressed output. They get no data from a damaged frame.
 func TestClientsGetVerifiedPlainData(t *testing.T) {
 	s := storetest.NewDamaged(store.NewMemory())
 	inWorld(t, Config{Store: s}, func(w *world) {

@@ -24,7 +24,8 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err != nil {
 		return nil, err
 	}
-	if len(r.GetChanges().GetStages()) > 0 { // stages are not validated here, and may be nested to any depth
+	// Reject changes to stages, because they would not be validated here and could be nested to any depth.
+	if len(r.GetChanges().GetStages()) > 0 {
 		return nil, rpc.Errorf(api.Invalid, "a retry can't change the stages of a job: leave them out, or start a new job")
 	}
 	change, err := l.revise(ctx, id, r)
@@ -37,14 +38,16 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	return l.retry(ctx, change)
 }
 
-// repeat handles a submission whose key already has a job. It retries that job if it has ended incomplete, and
-// fills in the response.
+// repeat handles a submission whose key matches an existing job, and fills in the response. If that job has ended
+// without completing its work, repeat retries it.
 func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
 	job := response.Job
 	if job.State == pb.JobState_JOB_STATE_DONE || api.HasResult(job) && !job.Retriable {
 		return nil
 	}
-	if cause := note.StartedOnce.In(job.Failure.GetNotes()); cause != nil { // needs an explicit retry, not just a rerun of a script
+	// After this kind of failure, the user must ask for a retry explicitly. Submitting the job again, as a rerun
+	// script would, is not enough.
+	if cause := note.StartedOnce.In(job.Failure.GetNotes()); cause != nil {
 		return refused(api.Conflict, cause)
 	}
 	change, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
@@ -65,8 +68,8 @@ func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, er
 	return whenReady(ctx, l, c, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopen(sj, c) })
 }
 
-// whenReady stores the large fields of a change, and waits until the cleanup of the ended job is complete. It then
-// calls the function do in the owner goroutine.
+// whenReady prepares a retry: it stores the large fields of the change, and waits until the ended job's cleanup is
+// complete. It then runs the given function in the owner goroutine.
 func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.Job) (*T, error)) (*T, error) {
 	fits, release := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
 	defer release()
@@ -102,7 +105,9 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 // cleanedUp returns a channel that closes when the cleanup of an ended job is complete, or nil if it is already
 // complete. A retry must wait for the cleanup, which would otherwise delete the retry's outputs.
 func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
-	if l.dispatcher.Ending(id) { // the cleanup starts before the caller's answer leaves
+	// The job's cleanup has not started yet, but it starts before the caller gets this result. Return a closed
+	// channel, so that the caller asks again at once.
+	if l.dispatcher.Ending(id) {
 		now := make(chan struct{})
 		close(now)
 		return now
@@ -110,7 +115,8 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 	return l.housekeeping.deleting(id)
 }
 
-// reopen asks the ledger to reopen a job. Asking again while the retry runs changes nothing.
+// reopen asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
+// nothing.
 func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
 	if hasRunSince := c.live || sj.Basis != c.basis; hasRunSince && c.Revision != nil && sj.Phase.Over() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
@@ -121,7 +127,8 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	switch a := l.step(c.JobRetried); {
 	case a.Code == ledger.AnswerOK:
 		l.job(sj.ID).decoded = decoded{}
-	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker: // the job is finishing a commit that an earlier process began
+	// This is not an error: the job is already running to finish a commit that an earlier process began.
+	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker:
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
@@ -143,8 +150,8 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	return response, err
 }
 
-// checkRepair refuses a retry that would have to replace results in a destination that can't take them back, such
-// as a Kafka topic. Checks that need access to the destination are left to the planner.
+// checkRepair refuses a retry if it would have to replace results that can't be withdrawn, such as messages in a
+// Kafka topic. The planner makes the remaining checks, which need access to the destination.
 func checkRepair(sj *state.Job) error {
 	if !sj.CanReopen() || sj.Repair() != workpb.Repair_REPAIR_REPLACE {
 		return nil
@@ -167,8 +174,9 @@ func checkRepair(sj *state.Job) error {
 		"run the records that were set aside as a new job", obstacle)
 }
 
-// keepsNamedFiles reports whether a retry reruns a stage whose named files are already committed. The retry can't
-// replace these files, so it skips the items that produced them.
+// keepsNamedFiles reports whether a retry reruns a stage that writes one named output file per item, and has
+// already committed some of these files. The retry can't replace committed files, so it skips the items that
+// produced them.
 func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	if len(sj.Commits) == 0 || jobspec.NamingStage(spec) == nil {
 		return false
@@ -177,8 +185,9 @@ func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
 	return stage > 0
 }
 
-// checkNamedRepair refuses a retry that keeps named files (see keepsNamedFiles) if an existing file might not have
-// come from the item that now maps to its name.
+// checkNamedRepair checks a retry that skips the items whose output files exist (see keepsNamedFiles). It refuses
+// the retry if an existing file may have come from another item or another job, because the wrong item would then
+// be skipped.
 func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
 	switch _, onlyGrows := sj.RedoneCalls(); {
@@ -193,8 +202,8 @@ func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
 	return nil
 }
 
-// skippingExisting returns a copy of a spec with named files. The copy skips the items whose output file already
-// exists.
+// skippingExisting returns a copy of the spec that skips each item whose output file already exists. The spec must
+// write named files.
 func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
 	spec = plan.Copy(spec)
 	spec.Sink = proto.CloneOf(spec.Sink)
@@ -202,7 +211,7 @@ func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
 	return spec
 }
 
-// keepsFiles says whether an ended job has uncommitted output files that a retry needs.
+// keepsFiles reports whether an ended job has uncommitted output files that must be kept for a retry.
 func keepsFiles(sj *state.Job) bool {
 	if sj == nil || sj.Settings.Stream {
 		return false
@@ -210,7 +219,7 @@ func keepsFiles(sj *state.Job) bool {
 	return (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
 }
 
-// release informs a worker that a job has ended, if the worker holds data for it.
+// release tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
 func (l *leader) release(s *session, id plan.JobID) {
 	if _, known := s.known[id]; !known {
 		return

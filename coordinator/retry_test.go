@@ -23,7 +23,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The outputs of a cancelled job stay until the job is removed, in the store and in its sink.
+// The outputs of a cancelled job are kept until the job is removed. That applies to outputs in the store and in
+// the job's sink.
 func TestOutputsAreKeptForARetry(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
@@ -50,7 +51,8 @@ func TestOutputsAreKeptForARetry(t *testing.T) {
 	})
 }
 
-// program makes a job run a program with a variable, and append to a folder.
+// program returns a change to a job's spec. The changed job runs a program with an environment variable, and
+// appends to a folder.
 func program(token string) func(*pb.JobSpec) {
 	return func(s *pb.JobSpec) {
 		s.Stages = []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"TOKEN": token}}}}
@@ -70,7 +72,7 @@ func (w *world) cancelled(job *pb.Job) string {
 	return job.GetId()
 }
 
-// complete runs the only live job.
+// complete runs the given job to its end. It must be the only live job.
 func (w *world) complete(id string) {
 	f := w.attach("w1", 1)
 	f.credit(10)

@@ -23,12 +23,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// change is a checked request for a retry. It is made outside the owner, because the job's spec may be in the
-// store.
+// change is a validated request to retry a job. It is prepared outside the owner goroutine, because the job's spec
+// may have to be read from the store.
 type change struct {
 	ledger.JobRetried
-	large []byte   // see wire.Shorten
-	code  []string // see RetryJobResponse.changed_code
+	large []byte   // the encoded large fields, which go into the store; see wire.Shorten
+	code  []string // the names of the changed Python files and programs
 
 	// The state of the job when the change was prepared.
 	basis        uint64
@@ -39,7 +39,7 @@ type change struct {
 	lacksUploads bool // the job ended during an upload
 }
 
-// revise applies a request's changes to a copy of a job's definition, and checks the result.
+// revise applies a retry request's changes to a copy of the job's definition, and validates the changed copy.
 func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobRequest) (*change, error) {
 	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
 	var suspended *workpb.BookmarkDraft
@@ -93,7 +93,8 @@ func definitionOf(sj *state.Job) *workpb.JobContext {
 	return &workpb.JobContext{Spec: wire.Spec(sj.Spec), Uploads: wire.Uploads(sj.Uploads), Overflow: sj.StoredSpec()}
 }
 
-// checkChange validates a changed job like a new submission, and also checks that a retry may make this change.
+// checkChange validates the changed job in the same way as a new submission. It also checks that this kind of
+// change is allowed in a retry.
 func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
 	caller, err := submitter(ctx, r)
 	if err = cmp.Or(err, checkSubmission(r, l.c.config.LoneWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
@@ -117,9 +118,9 @@ func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobCont
 	return nil
 }
 
-// withPrograms appends the new and the changed programs to a job's uploads, and also returns the names of the
-// changed programs. Objects are immutable, so each version of a file has its own index, and the last version is
-// used.
+// withPrograms appends new and changed programs to a job's list of uploads. It returns the extended list and the
+// names of the changed programs. Objects are immutable, so a changed program gets a new entry in the list, and the
+// job uses the last entry with that name.
 func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []string) {
 	all, latest := slices.Clip(files), output.LatestPrograms(files)
 	for n, f := range current {
@@ -136,7 +137,8 @@ func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []str
 	return all, replaced
 }
 
-// contentOf returns the upload that carries the content of file i.
+// contentOf returns the upload that holds the content of files[i]. If that file duplicates another upload, it
+// returns the other upload.
 func contentOf(files []*pb.Upload, i int) *pb.Upload {
 	return files[cmp.Or(int(files[i].GetSameAs()), i+1)-1]
 }
@@ -156,8 +158,9 @@ func changedModules(before, after *pb.JobSpec) (paths []string) {
 	return paths
 }
 
-// moduleVersion returns the version that a module declares, or else its source text. The text alone is not enough,
-// because generated code differs in each run.
+// moduleVersion returns a string that identifies the code of a stage's Python module. This is the version that the
+// module declares, or else its source text. Generated modules declare a version, because their text differs in
+// each run.
 func moduleVersion(stage *pb.Stage) string {
 	text := stage.GetPythonOptions().GetModule()
 	if _, rest, found := strings.Cut(text, "# millrace-version:"); found && strings.HasPrefix(stage.GetPython(), "<") {

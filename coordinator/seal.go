@@ -22,10 +22,10 @@ type leaseRef interface {
 	GetRange() *pb.Range
 }
 
-// sealer seals and checks the leases of one worker. Grants are not in the log, so the
-// seal is a new leader's only evidence that the worker was granted a lease.
+// sealer signs and verifies the leases of one worker. The signature is called a seal. Grants are not in the log,
+// so the seal is a new leader's only evidence that the worker was granted a lease.
 type sealer struct {
-	keys        func() [][]byte // if nil, every lease is valid
+	keys        func() [][]byte // returns the sealing keys; if the field is nil, every lease is valid
 	certificate string          // the name in the worker's certificate
 	worker      string
 }
@@ -66,11 +66,12 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 	return mac.Sum(nil)[:sealBytes]
 }
 
-// dropUnsealed removes the claims without a valid seal from a worker's message.
+// dropUnsealed removes the held leases and outcomes that lack a valid seal from a worker's message.
 //
-// Such a held lease is omitted, so the worker is told to stop it. Such an outcome is turned into a hand-back,
-// which the ledger applies only to a live lease of the same worker. So an honest worker whose seal was made with a
-// retired key still gets its acknowledgement, and the batch runs again.
+// An unsealed held lease is simply removed, so the worker is told to stop it. An unsealed outcome is changed to
+// say that the worker hands the lease back. The ledger applies that only to a live lease of the same worker. So if
+// an honest worker's seal was made with a retired key, the worker still gets its acknowledgement, and the batch
+// runs again.
 func (l *leader) dropUnsealed(s *session, request *workpb.SessionRequest) {
 	voided := 0
 	if a := request.GetAttach(); a != nil {

@@ -51,8 +51,8 @@ func TestTheSealCoversEveryField(t *testing.T) {
 	}
 }
 
-// Another worker knows the leases and their seals, and tries to report them. The second leader seals with a new
-// key.
+// A second worker knows the first worker's leases and their seals, and tries to report outcomes for them. After a
+// failover, the new leader seals leases with a new key.
 func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net, config := &network{}, lasting(store.NewMemory(), one)
@@ -127,7 +127,8 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 	})
 }
 
-// The repeated report must be accepted. A refusal would make the worker delete dead letters that the job keeps.
+// When a worker repeats a report, the coordinator must accept it again. A refusal would make the worker delete
+// dead letters that the job still needs.
 func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
@@ -155,9 +156,11 @@ func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
 		twin.send(&workpb.SessionRequest{Attach: startedAt(2000)})
 		w.wantError("a second process beside a live one", twin.ended(), api.Conflict)
 		first.hangUp()
-		advance(4 * time.Second) // more than three heartbeats
+		// Wait for more than three heartbeat intervals.
+		advance(4 * time.Second)
 		w.dial().handshake(startedAt(2000))
-		advance(4 * time.Second) // this process falls silent, and its connection stays open
+		// This worker process falls silent, but its connection stays open.
+		advance(4 * time.Second)
 		w.dial().handshake(startedAt(1000))
 	})
 }

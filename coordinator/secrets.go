@@ -24,25 +24,27 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A program may print its environment, and people save and share web pages. So every text about a job that goes to
-// a web page is first searched for the secrets in the job's spec.
+// A program may print its environment, including secrets, and people save and share web pages. So before a text
+// about a job goes to a web page, it is searched for the secrets in the job's spec.
 
 // specRef is a reference through which a job's spec can be read outside the owner goroutine.
 type specRef struct {
-	id       plan.JobID
-	inline   []byte
-	stored   *workpb.Overflow // the large fields; nil for a small spec
-	settings *facts.Settings  // a retry that changes the spec replaces them
+	id     plan.JobID
+	inline []byte
+	stored *workpb.Overflow // the large fields; nil for a small spec
+	// settings is replaced by any retry that changes the spec, so it identifies the spec's version.
+	settings *facts.Settings
 }
 
 func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec(), j.Settings} }
 
-// secrets returns the secrets in the job's spec, plus the former secrets that retries have replaced.
+// secrets returns the secrets in the job's spec. It includes the secrets of earlier versions of the spec, which
+// retries have replaced.
 func (r specRef) secrets(spec *pb.JobSpec) mask.Secrets {
 	return mask.Of(spec).With(r.settings.FormerSecrets)
 }
 
-// readSpec returns a job's spec, which must not be changed.
+// readSpec returns a job's spec. The caller must not modify it.
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
@@ -67,13 +69,14 @@ func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, erro
 	}
 	secrets := ref.secrets(spec)
 	l.jobSecrets.Store(ref.id, knownSecrets{ref.settings, secrets})
-	if _, kept := l.jobOwners.Load(ref.id); !kept { // the job was forgotten meanwhile
+	// If the job was forgotten meanwhile, remove the entry that was just cached.
+	if _, kept := l.jobOwners.Load(ref.id); !kept {
 		l.jobSecrets.Delete(ref.id)
 	}
 	return secrets, nil
 }
 
-// askSecrets is secretsOf for a caller that has only the job's ID.
+// askSecrets is like secretsOf, but takes only the job's ID.
 func (l *leader) askSecrets(ctx context.Context, id plan.JobID) (mask.Secrets, error) {
 	ref, err := askJob(ctx, l, id, func(j *state.Job) (specRef, error) { return specRefOf(j), nil })
 	if err != nil {
@@ -82,8 +85,8 @@ func (l *leader) askSecrets(ctx context.Context, id plan.JobID) (mask.Secrets, e
 	return l.secretsOf(ctx, ref)
 }
 
-// withheld is a resultWriter for stale reads. It fails the read at the first frame that contains a secret, because
-// masking the secret would corrupt encoded records.
+// withheld is a resultWriter that keeps secrets out of stale reads, which web pages use. It fails the read at the
+// first frame that contains a secret, because masking the secret would corrupt encoded records.
 type withheld struct {
 	resultWriter
 	secrets mask.Secrets
@@ -96,7 +99,8 @@ func (w withheld) take(frame []byte) error {
 	return w.resultWriter.take(frame)
 }
 
-// forDisplay wraps send so that it masks the job's secrets, if the read is stale. Other reads get the exact bytes.
+// forDisplay wraps the function send so that it masks the job's secrets. It does so only for stale reads, which
+// web pages use. Other reads get the exact bytes.
 func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, send func(M) error) func(M) error {
 	if !allowsStale(ctx) {
 		return send
@@ -113,24 +117,26 @@ func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, 
 // maxFormerSecrets limits the bytes of Settings.former_secrets. The most recent secrets are kept.
 const maxFormerSecrets = 16 << 10
 
-// formerSecrets returns the list former, extended by the secrets that are in before but no longer in after.
+// formerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
+// of the old spec with the existing list, and omits the secrets that the new spec still contains.
 func formerSecrets(former []string, before, after *pb.JobSpec) []string {
 	current, left := map[string]bool{}, maxFormerSecrets
-	for _, secret := range mask.Of(after) { // each line of a value is a secret, so there may be millions
+	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
+	for _, secret := range mask.Of(after) {
 		current[secret] = true
 	}
 	var kept []string
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
 		if len(secret) <= left && !current[secret] {
-			// Clone the line, or it would keep its whole value in memory.
+			// Clone the secret. It is a substring, and would keep the whole original string in memory.
 			kept, left = append(kept, strings.Clone(secret)), left-len(secret)
 		}
 	}
 	return kept
 }
 
-// forgetVariables removes the environment variables from a job that can't run again, and from its objects. The log
-// still contains them, so the caller must then replace the log with a snapshot.
+// forgetVariables removes the environment variables from the state and the stored objects of a job that can't run
+// again. The log still contains the variables, so the caller must then replace the log with a snapshot.
 func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	whole, err := overflow.NewReader(in).Context(ctx, definitionOf(j))
 	if err != nil {
@@ -160,7 +166,7 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	return err
 }
 
-// maskLogs masks the secrets in a job's stored log pages, by rewriting the pages that contain any.
+// maskLogs masks secrets in a job's stored log pages. It rewrites each page that contains a secret.
 func maskLogs(ctx context.Context, in store.Store, id plan.JobID, secrets mask.Secrets) error {
 	for object, err := range in.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {

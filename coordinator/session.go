@@ -48,25 +48,26 @@ type session struct {
 	intro  workerIntro
 
 	sealer   sealer
-	unsealed sync.Once // logs the first invalid seal
+	unsealed sync.Once // ensures that only the first invalid seal is logged
 
 	out   *workpb.SessionResponse // collects orders until the next flush
 	known knownJobs
 	left  bool   // the worker is draining
-	probe string // the name of the store probe that the worker was last sent
+	probe string // the name of the store probe that was last sent to the worker
 }
 
-// knownJobs are the jobs that a worker holds data for, each with its latest grant in this session.
+// knownJobs lists the jobs for which a worker holds data. It maps each job to its latest grant in this session.
 type knownJobs map[plan.JobID]lastGrant
 
-// lastGrant identifies the parts of a grant that the worker keeps for the job's next grant.
+// lastGrant identifies the context and the inputs of a job's latest grant to a worker. The worker keeps both, so
+// the job's next grant can omit them.
 type lastGrant struct {
-	context string // its digest
+	context string // the digest of the job context
 	inputs  sharedInputs
 }
 
-// sharedInputs identifies the outputs that every batch of a stage reads. It is zero for a lease with
-// inputs of its own.
+// sharedInputs identifies the outputs that all batches of a stage read in common. It is zero for a lease that has
+// its own inputs.
 type sharedInputs struct {
 	basis uint64 // distinguishes the runs of a job
 	stage uint32
@@ -154,7 +155,9 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.
 	}
 	return l.post(ctx, func() {
 		if l.sessions[s.worker] != s {
-			return // not the current session, even if it has the same name and number
+			// Ignore a replaced session. The pointers are compared, because a newer session may have the same
+			// worker name and number.
+			return
 		}
 		s.left = s.left || request.GetDrain()
 		l.noteFullDisk(s.worker, request.GetOutcomes())
@@ -174,7 +177,8 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 		if err != nil {
 			return err
 		}
-		if !l.c.config.LoneWorker { // a lone worker is in this process
+		// Shorten the message only for remote workers. A lone worker runs in this process.
+		if !l.c.config.LoneWorker {
 			l.shorten(ctx, message)
 		}
 		if err := stream.Send(message); err != nil {
@@ -198,7 +202,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 	}
 }
 
-// attached makes the arriving session the worker's current one, and ends the previous one.
+// attached makes the arriving session the worker's current session, and ends the worker's previous session.
 func (l *leader) attached(e ledger.Attached) {
 	s := l.arriving
 	if before := l.sessions[e.Worker]; before != nil {
@@ -234,16 +238,17 @@ func (l *leader) renewed(e ledger.Renewed) {
 	}
 }
 
-// endAbsent informs a worker of the jobs that ended while it was away. Unknown jobs count as ended.
+// endAbsent tells a reconnected worker which of its jobs ended while it was away. Unknown jobs count as ended.
 func (l *leader) endAbsent(s *session, jobs []uint64) {
 	if l.sessions[s.worker] != s {
-		return // it was refused
+		return // the ledger has refused the session
 	}
 	for _, number := range jobs {
 		id := plan.JobID(number)
 		sj := l.ledger.State().Job(id)
 		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
-			s.known[id] = lastGrant{} // release, below, removes the entry
+			// Add a temporary entry, because release ignores unknown jobs. It removes the entry again.
+			s.known[id] = lastGrant{}
 		} else {
 			l.hold(s, id, s.known[id])
 		}
@@ -272,18 +277,19 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	}
 }
 
-// detach ends a session. A draining worker without leases has left for good. Any other worker is
-// probed.
+// detach ends a session. If the worker was draining and has no leases, it has left for good. Otherwise the leader
+// probes the worker's address to learn whether its process is still alive.
 func (l *leader) detach(s *session) {
 	if l.sessions[s.worker] != s {
-		return // it was refused or replaced
+		return // the session was refused, or a newer session has replaced it
 	}
 	delete(l.sessions, s.worker)
 	v, _ := l.ledger.Worker(s.worker, l.now)
 	gone := s.left && v.Running+v.Waiting == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
-	if gone { // no probe is needed
+	// The worker has left for good, so report its port as closed without probing it.
+	if gone {
 		l.step(ledger.WorkerPortClosed{Worker: s.worker, Session: s.number})
 	} else {
 		l.probe(s)

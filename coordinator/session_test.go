@@ -45,7 +45,7 @@ func TestSessionMustBeginWithAnAttach(t *testing.T) {
 	})
 }
 
-// heldOf returns a lease as its worker reports it while it runs.
+// heldOf returns the message with which a worker reports that it is running a lease.
 func heldOf(l *workpb.Lease) *workpb.HeldLease {
 	return &workpb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
 }
@@ -193,7 +193,8 @@ func TestStopEndsSessionsAndCalls(t *testing.T) {
 	})
 }
 
-// Only a submission may be larger than 1 MiB, as in TestALargeSpecIsAnObject.
+// A message may not be larger than 1 MiB. The only exception is a submission, which TestALargeSpecIsAnObject
+// covers.
 func TestMessagesHaveALimit(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		_, err := w.client.Get(w.ctx, string(make([]byte, 1<<20)))
@@ -253,7 +254,8 @@ func TestALargePlanArrivesInPieces(t *testing.T) {
 		job, f := w.submit(""), w.attachWithCredit()
 		o := outcome(f.grant(), "")
 		o.Plan = planOf(1)
-		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20) // more than gRPC reads at once
+		// Make the plan larger than gRPC's limit for one message.
+		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20)
 		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		w.must(err)
 		for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
@@ -274,7 +276,7 @@ func TestPiecesAreLimited(t *testing.T) {
 	}
 }
 
-// repeating is a session whose worker sends one request again and again.
+// repeating is a fake session stream whose worker sends the same request again and again.
 type repeating struct {
 	sessionStream
 	request *workpb.SessionRequest
@@ -282,7 +284,8 @@ type repeating struct {
 
 func (r repeating) Recv() (*workpb.SessionRequest, error) { return r.request, nil }
 
-// On a slow link, a large outcome takes longer than a lease lasts, and all heartbeats wait behind it.
+// On a slow link, sending a large outcome takes longer than a lease lasts, and all heartbeats wait behind the
+// outcome. The arriving pieces must renew the worker's leases.
 func TestPiecesRenewLeases(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.submit("")

@@ -15,9 +15,9 @@ var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the co
 // isFull reports whether an error comes from a full disk.
 func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) }
 
-// reserveSpace reports whether the store has room for a submission of this size without using the space reserved
-// for the log. It also counts other submissions that are not yet written. The caller must call release even if
-// fits is false.
+// reserveSpace reserves room in the store for a submission of the given size, and reports whether the submission
+// fits. It leaves room for the log, and for other submissions that are not yet written. The caller must call
+// release even if the submission doesn't fit.
 func (c *Coordinator) reserveSpace(bytes int) (fits bool, release func()) {
 	fits = c.reserved.Add(int64(bytes)) <= store.Spare(c.config.Store)
 	return fits, func() { c.reserved.Add(-int64(bytes)) }

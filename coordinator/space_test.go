@@ -36,7 +36,8 @@ func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) e
 	if err != nil {
 		return err
 	}
-	// Serialize writes, or many entries could take the space that a snapshot has just found free.
+	// Serialize the writes. Otherwise log entries could use up the free space between a snapshot's check for space
+	// and its write.
 	diskWrites.Lock()
 	defer diskWrites.Unlock()
 	needs := int64(len(data))
@@ -57,7 +58,8 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 			_, err = w.client.Submit(w.ctx, large, fmt.Sprint(i))
 		}
 		w.wantError("a submission", err, api.Full)
-		_, err = w.client.Submit(w.ctx, large, "0") // the job exists
+		// This job already exists, so the repeated submission succeeds.
+		_, err = w.client.Submit(w.ctx, large, "0")
 		w.must(err)
 		jobs, err := w.client.List(w.ctx, 0)
 		w.must(err)
@@ -72,7 +74,8 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 	})
 }
 
-// Every call writes an entry, which takes a block of the disk.
+// Every call writes a log entry, which takes a block of the disk. Even many calls must not use up the space that
+// is reserved for the log.
 func TestCallsDoNotUseUpTheReserve(t *testing.T) {
 	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
 		w.must(w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))

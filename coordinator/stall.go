@@ -60,15 +60,15 @@ func (o *owner) stall(why error) {
 	}
 }
 
-// successor returns the address of the coordinator that, according to gossip, leads a later term than any that
-// this coordinator has seen in the log. It returns "" if there is none.
+// successor returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
+// its term is higher than every term that this coordinator has seen in the log.
 func (o *owner) successor() string {
 	log, _ := o.position()
 	return successor(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
 }
 
-// successor returns the address of the member that leads the given log in the highest term after the given term,
-// or "" if there is none. A zero log name matches every log.
+// successor finds the members that lead the given log in a term after the given term. It returns the address of
+// the member with the highest term, or "" if there is none. A zero log name matches every log.
 func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
 		sameLog := m.Log == log || log == gossip.LogName{}
@@ -79,8 +79,9 @@ func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64)
 	return address
 }
 
-// checkSuccessor runs when gossip has news of a coordinator. An idle leader writes nothing, so
-// it would not notice by itself that it is deposed or has lost its store.
+// checkSuccessor checks whether another coordinator has taken over. It runs when gossip has news about a
+// coordinator. An idle leader writes nothing, so it would not otherwise notice that it is deposed or has lost its
+// store.
 func (o *owner) checkSuccessor() {
 	switch {
 	case o.stalled != nil:

@@ -13,15 +13,16 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// A standby watches the leader's health service, and takes over when the service stops confirming the leadership.
-// If the old leader is in fact alive, the store breaks the tie: the coordinator that fails to write the next log
-// entry becomes the standby.
+// A standby watches the leader's health service, and takes over when that service stops confirming the leadership.
+// If the old leader is in fact alive, the store breaks the tie. Only one of the two coordinators can write the
+// next log entry, and the other becomes the standby.
 
 const (
-	// takeoverDelay is how long the leader may fail to confirm that it leads. It doubles after each
-	// short term, up to maxTakeoverDelay.
+	// takeoverDelay is how long a standby waits for the leader's confirmation before it takes over. The delay
+	// doubles after each short term, up to maxTakeoverDelay.
 	takeoverDelay, maxTakeoverDelay = 500 * time.Millisecond, 20 * time.Second
-	// shortTerm is the threshold for a short term. Short terms suggest that coordinators keep deposing each other.
+	// shortTerm is the duration below which a leader's term counts as short. Short terms suggest that coordinators
+	// keep deposing each other.
 	shortTerm = 30 * time.Second
 )
 
@@ -32,19 +33,21 @@ type standby struct {
 	since         time.Time
 	takeoverDelay time.Duration
 	stop          context.CancelFunc // stops watching the leader; nil while none is watched
-	suspected     chan struct{}      // holds a token when gossip calls the watched leader dead
+	suspected     chan struct{}      // holds a token when gossip reports that the watched leader is dead
 
 	led   consensus.Term // the last term in which this process led
 	asked consensus.Term // the highest term that this process has tried to take over
 }
 
-// led records the leader of a term. It returns an error if another live coordinator uses this coordinator's
-// address. Each would mistake the other for its own dead predecessor, and depose it.
+// led handles the news that a coordinator leads a term. It returns an error if another live coordinator uses this
+// coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
 func (o *owner) led(n consensus.Led) error {
 	s := &o.standby
 	s.term, s.leader, s.since, s.takeoverDelay = n.Term, n.Leader, time.Now(), max(s.takeoverDelay, takeoverDelay)
 	switch {
-	case n.Term <= s.led: // this process was deposed and is rereading the log; a later term follows
+	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
+	// log.
+	case n.Term <= s.led:
 		o.unwatch()
 		o.c.route(nil, o.stalled)
 	case n.Leader != o.c.config.Address:
@@ -52,13 +55,15 @@ func (o *owner) led(n consensus.Led) error {
 		o.watch()
 	case s.led > 0 && n.Term > s.asked:
 		return errAddressTaken(n.Leader)
-	default: // an earlier process at this address led, and is dead
+	// The leader was an earlier process at this same address. That process must be dead, so take over.
+	default:
 		o.takeOver()
 	}
 	return nil
 }
 
-// takeOver asks to begin the next term. Calls wait meanwhile, unless the store fails.
+// takeOver asks the log to begin the next term with this coordinator as the leader. Calls wait until the outcome
+// is known, unless the store fails.
 func (o *owner) takeOver() {
 	o.unwatch()
 	o.c.route(nil, o.stalled)
@@ -73,7 +78,7 @@ func (o *owner) unwatch() {
 	}
 }
 
-// watch redirects calls to the leader, and starts a goroutine that watches it.
+// watch redirects calls to the leader, and starts a goroutine that watches the leader's health.
 func (o *owner) watch() {
 	o.unwatch()
 	o.c.route(nil, &api.Error{
@@ -90,7 +95,7 @@ func (o *owner) watch() {
 	})
 }
 
-// leaderLost takes over, unless a later term has begun.
+// leaderLost takes over from the lost leader of the given term, unless a later term has already begun.
 func (o *owner) leaderLost(term consensus.Term, why string) {
 	s := &o.standby
 	if s.stop == nil || s.term != term {
@@ -140,7 +145,7 @@ func (c *Coordinator) describeLeader(ctx context.Context) (*pb.DescribeCoordinat
 	return askLeader(ctx, c, func(*leader) (*pb.DescribeCoordinatorResponse, error) { return c.owner.describe(), nil })
 }
 
-// describe says whether this coordinator leads, and if not, why it doesn't take over.
+// describe returns this coordinator's state: whether it leads, and if not, why it doesn't take over.
 func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	s := &o.standby
 	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led)), Version: o.c.config.Version, Address: o.c.config.Address}

@@ -61,7 +61,8 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_AWAY {
 			t.Errorf("got the worker %v, want it away", got)
 		}
-		back := w.dial() // the worker has finished one lease, and runs the other
+		// The worker reconnects. It has finished one lease, and is still running the other lease.
+		back := w.dial()
 		back.handshake(&workpb.Attach{
 			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
 			Leases: []*workpb.HeldLease{heldOf(leases[2])}, Outcomes: []*workpb.Outcome{outcome(leases[1], "b")},
@@ -156,7 +157,8 @@ func TestStandbyTakesOver(t *testing.T) {
 	})
 }
 
-// gated is a store whose writes block while it is closed, and take a second while it is slow.
+// gated is a store with a gate. Its writes block while the gate is closed, and take a second each while the store
+// is set to be slow.
 type gated struct {
 	store.Store
 	closed, slow atomic.Bool
@@ -177,7 +179,8 @@ func (g *gated) Create(ctx context.Context, name string, content io.Reader) erro
 	return g.Store.Create(ctx, name, content)
 }
 
-// A stopping leader first writes its facts, even to a slow store. It doesn't wait for a failing store.
+// Before a leader stops, it writes its remaining facts to the log, even if the store is slow. It doesn't wait if
+// the store is failing.
 func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	for name, set := range map[string]func(*gated){
 		"slow store":    func(s *gated) { s.slow.Store(true) },

@@ -15,7 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/store/overflow"
 )
 
-// Stored is the single job in a store that no coordinator is using, such as the record of a local run.
+// Stored is a job that was saved in a store of its own, such as the record of a local run. No coordinator is using
+// that store.
 type Stored struct {
 	store store.Store
 	place consensus.Place
@@ -63,21 +64,22 @@ func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
 // Consumed reports whether a part of a read-once result was already read and deleted.
 func (s *Stored) Consumed() bool { return s.job.Consumed() }
 
-// MayHaveCommitted reports whether the job's workers may have put a result into its output.
+// MayHaveCommitted reports whether the job's workers may have committed a result to the job's output.
 func (s *Stored) MayHaveCommitted() bool {
 	j := s.job
 	return wire.HasCommit(j.Spec) && (len(j.Commits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
 }
 
-// KeepsFiles reports whether the job needs its uncommitted output to go on.
+// KeepsFiles reports whether the job's uncommitted output files must be kept, so that the job can continue or be
+// retried.
 func (s *Stored) KeepsFiles() bool { return !s.job.Phase.Over() || keepsFiles(s.job) }
 
-// Staging returns the sink and the retry number, which name the job's uncommitted output.
+// Staging returns the job's sink and its retry number. Together they identify the job's uncommitted output.
 func (s *Stored) Staging() (*pb.Sink, uint32) {
 	return wire.Spec(s.job.Spec).GetSink(), s.job.RetryNumber()
 }
 
-// Bytes returns the size of the objects that the job needs, except its programs' logs.
+// Bytes returns the total size of the job's objects in the store. It doesn't count the logs of the job's programs.
 func (s *Stored) Bytes() (n int64) {
 	for o := range s.job.Objects() {
 		n += o.GetObjectBytes()
@@ -92,11 +94,13 @@ func (s *Stored) Release(ctx context.Context, keepsResult bool) error {
 	return forgetVariables(ctx, s.store, s.job)
 }
 
-// Write saves the job in a store, as a log of one snapshot plus the objects that the job needs. The store must be
-// empty, or be the job's own store. If the process dies during Write, the store has either the old state or the
-// new state.
+// Write saves the job in a store. It writes a log that consists of one snapshot, and the objects that the job
+// needs. The store must be empty, or be the job's own store. If the process dies during Write, the store has
+// either the old state or the new state.
 func (s *Stored) Write(ctx context.Context, to store.Store) error {
-	s.place.Number += 2 // skip an entry, which may have been written without an acknowledgement
+	// Skip one entry number, because an entry with that number may exist although its write was never
+	// acknowledged.
+	s.place.Number += 2
 	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.Snapshot()}
 	needed := map[string]bool{snapshot.Ref().Object(): true}
 	for o := range s.job.Objects() {

@@ -8,15 +8,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// subscriber is a stream that uploads a job's files, or reads its result, dead letters or logs.
-// The owner wakes it when the job changes.
+// subscriber is a client's gRPC stream about one job. The stream uploads the job's files, or reads the job's
+// result, dead letters or logs. The owner goroutine wakes the subscriber when the job changes.
 type subscriber struct {
 	changed chan struct{} // holds a token when the job has changed
 	ended   chan struct{} // holds a token when the job has ended
-	reads   bool          // the stream delays the job's expiry
+	reads   bool          // the stream is a read that delays the job's expiry
 }
 
-// token puts a token into a channel, unless that is full.
+// token signals on a channel without blocking. It does nothing if the channel is full.
 func token(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -34,9 +34,10 @@ func (s *subscriber) wait(ctx context.Context) error {
 	}
 }
 
-// subscribe serves a client's stream about a job, by running its parts as serveCall does. The stream counts
-// against the caller's share of the budget. The owner goroutine adds the subscriber before it serves any call from
-// a part. If the budget is l.readers, the stream delays the job's expiry, unless it is a stale read.
+// subscribe serves a client's stream about a job. It runs the parts of the handler in separate goroutines, as
+// serveCall does. The subscriber is registered before the owner goroutine serves any call from these parts. The
+// stream counts against the caller's share of the given budget. If that budget is l.readers, the stream also
+// delays the job's expiry, unless it is a stale read.
 func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {
@@ -65,7 +66,8 @@ func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admiss
 func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {
 	j, err := l.find(id)
 	if err != nil {
-		return // the stream's first call reports the unknown job
+		// The job is unknown. The stream's first call to the owner goroutine reports that error.
+		return
 	}
 	j.subscribers[s] = struct{}{}
 	if s.reads {

@@ -12,15 +12,16 @@ import (
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
-// jobTrace is the span of a job, and the parent of its leases' spans. It lasts from the submission
-// until the job or the term ends.
+// jobTrace holds a job's trace span, which is the parent of the spans of the job's leases. The span lasts from the
+// submission until the job or the leader's term ends.
 type jobTrace struct {
 	span trace.Span // nil without tracing
-	name string     // the span's ID for workers
+	name string     // the span's ID in the form that is sent to workers
 }
 
-// traced calls step, which adds a job, and starts that job's span. The span is part of the client's trace, if
-// there is one. It starts before the step, because the step may already grant leases.
+// traced starts the trace span of a new job, and then calls the function step, which adds the job. The span must
+// start first, because adding the job may already grant leases. If the client has sent a trace, the span becomes
+// part of it.
 func (l *leader) traced(ctx context.Context, step func()) {
 	next := l.ledger.State().LastJob + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
@@ -31,7 +32,8 @@ func (l *leader) traced(ctx context.Context, step func()) {
 		l.job(next).trace = jobTrace{span, name}
 	}
 	step()
-	if l.ledger.State().Job(next) == nil { // the job existed, or was rejected
+	// No job was added, because the job already existed or was rejected.
+	if l.ledger.State().Job(next) == nil {
 		delete(l.jobs, next)
 	}
 }

@@ -12,8 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unordered is a reader's place in a result whose parts are sent as soon as they are done. The ledger
-// doesn't know their order, so the reader's token lists the ranges that it has.
+// unordered tracks a client's progress in an unordered result, whose parts are sent as soon as they are done. The
+// ledger doesn't know in which order the parts were sent, so the client's resume token lists the ranges that the
+// client has received.
 type unordered struct {
 	has   cut.Set
 	token *workpb.ResumeToken
@@ -27,13 +28,13 @@ func newUnordered(token *workpb.ResumeToken) *unordered {
 	return u
 }
 
-// hasValidRanges reports whether a client's token is fit for newUnordered.
+// hasValidRanges reports whether the ranges in a client's resume token are well formed, as newUnordered requires.
 func hasValidRanges(token *workpb.ResumeToken) bool {
 	r := token.Ranges
 	return token.PartOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
 }
 
-// gapFrom returns the first position at or after at that the reader doesn't have yet.
+// gapFrom returns the first position that the client doesn't have yet. The search starts at the given position.
 func (u *unordered) gapFrom(at plan.Position) plan.Position {
 	if u.has.Overlaps(at, at+1) {
 		return u.has.List[u.has.After(at)].To
@@ -52,7 +53,9 @@ func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 		if at = u.gapFrom(x.To); u.gapFrom(x.From) >= x.To {
 			continue
 		}
-		if x.Value != nil && u.has.Overlaps(x.From, x.To) { // the outputs were joined after another reader passed them
+		// The client has only some of this part, so the read can't resume. That happens if outputs were merged
+		// after another reader had read past them.
+		if x.Value != nil && u.has.Overlaps(x.From, x.To) {
 			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
 		}
 		parts = append(parts, part{x.Value, x.From, x.To})
@@ -60,7 +63,7 @@ func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 	return parts, nil
 }
 
-// add notes that the reader has a part.
+// add records that the client has received a part.
 func (u *unordered) add(p part) {
 	u.has.Add(p.from, p.to)
 	u.token.Ranges, u.token.PartOutputs = u.token.Ranges[:0], 0
@@ -69,8 +72,8 @@ func (u *unordered) add(p part) {
 	}
 }
 
-// passUnordered is passPart for an unordered result. The end of an output sends the token, so the token
-// must count that output first.
+// passUnordered is like passPart, but for an unordered result. The resume token is sent at the end of each output,
+// so passUnordered updates the token just before that.
 func (r *reading) passUnordered(ctx context.Context, p part) error {
 	u := r.unordered
 	if u.token.PartOutputs >= p.GetCount() {

@@ -27,7 +27,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// progressEvery is how often an upload reports to the ledger that it is alive.
+// progressEvery is how often a running upload tells the ledger that it is still making progress.
 const progressEvery = 10 * time.Second
 
 // checkUploads validates the uploads that a submission declares.
@@ -80,13 +80,13 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 type upload struct {
 	l       *leader
 	job     plan.JobID
-	at      uint32 // its index in the job's uploads
-	program string // if set, at is looked up by this program name
+	at      uint32 // the file's index in the job's uploads
+	program string // if not empty, the file's index is looked up by this program name
 	file    *pb.Upload
 	stream  grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]
 	rest    []byte // received, and not yet read
 	read    int64
-	heard   time.Time // the last report to the ledger
+	heard   time.Time // when progress was last reported to the ledger
 }
 
 // take stores the file.
@@ -101,7 +101,8 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 		return err
 	case files == nil:
 		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.names.name(u.job))
-	case u.program != "" && int(u.at) < len(files) && files[u.at].GetSameAs() > 0: // another upload has its content
+	// There is nothing to store, because another upload has the same content as this program.
+	case u.program != "" && int(u.at) < len(files) && files[u.at].GetSameAs() > 0:
 		return nil
 	case int(u.at) >= len(files) || files[u.at].GetSameAs() > 0:
 		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
@@ -112,7 +113,8 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 		return err
 	}
 	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
-	u.l.later(func() { // the job's cleanup may have run before the object existed
+	// If the job has ended meanwhile, repeat its cleanup, which may have run before this object existed.
+	u.l.later(func() {
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() && !j.CanReopen() {
 			u.l.housekeeping.remove(deletion{objects: []string{name}})
 		}
@@ -128,7 +130,8 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	return err
 }
 
-// programIndex returns the index of a program's latest upload, or the number of uploads if it has none.
+// programIndex returns the index of the latest upload of the named program. It returns len(files) if there is no
+// such upload.
 func programIndex(files []*pb.Upload, name string) uint32 {
 	for i, f := range slices.Backward(files) {
 		if f.GetProgram() && f.GetName() == name {
@@ -138,7 +141,7 @@ func programIndex(files []*pb.Upload, name string) uint32 {
 	return uint32(len(files))
 }
 
-// usedUploads returns the indexes of the uploads whose objects a job reads, ascending.
+// usedUploads returns the indexes of the uploads that the job actually reads, in ascending order.
 func usedUploads(files []*pb.Upload) (used []int) {
 	latest := output.LatestPrograms(files)
 	for i, f := range files {
@@ -150,8 +153,8 @@ func usedUploads(files []*pb.Upload) (used []int) {
 	return slices.Compact(used)
 }
 
-// stored reports whether the file was already stored by an earlier call whose answer was lost. If an object with
-// the file's name has different content, stored deletes it.
+// stored reports whether the file is already in the store. That happens when the answer to an earlier call was
+// lost. If the store has an object with the file's name but different content, this method deletes the object.
 func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	in := u.l.c.config.Store
 	frames, err := output.OpenRange(ctx, in, name, 0, -1)
@@ -213,7 +216,7 @@ func (u *upload) changed() error {
 	return rpc.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }
 
-// uploads returns the files that a job waits for, or nil if it doesn't wait.
+// uploads returns the files that a job is waiting for. It returns nil if the job is not waiting for uploads.
 func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, error) {
 	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		if !sj.Uploading || sj.Phase.Over() {

@@ -18,7 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// filesOf writes files, and returns their uploads. An extra upload at the end repeats the first.
+// filesOf writes a file for each text, and returns their uploads. It appends an extra upload that duplicates the
+// first file.
 func filesOf(t *testing.T, texts ...string) []*pb.Upload {
 	t.Helper()
 	var files []*pb.Upload
@@ -37,7 +38,7 @@ func filesOf(t *testing.T, texts ...string) []*pb.Upload {
 	return append(files, again)
 }
 
-// A job waits for its files. Each is stored once, and deleted with the job.
+// A job waits for its uploaded files. Each file is stored once, and is deleted with the job.
 func TestJobWaitsForItsUploads(t *testing.T) {
 	files := filesOf(t, "first", strings.Repeat("second", 100_000), "")
 	inWorld(t, Config{}, func(w *world) {
@@ -57,7 +58,8 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		sent := make(chan int64, 100)
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, func(n int64) { sent <- n }))
-		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil)) // repeat the call, as after a lost answer
+		// Repeat the call, as a client would after a lost answer.
+		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil))
 		close(sent)
 		total := int64(0)
 		for n := range sent {
@@ -88,7 +90,7 @@ func TestJobWaitsForItsUploads(t *testing.T) {
 	})
 }
 
-// A slow upload keeps its job alive. An abandoned one fails the job, and its files are deleted.
+// A slow upload keeps its job alive. An abandoned upload fails the job, and the job's files are deleted.
 func TestAbandonedUploadFailsItsJob(t *testing.T) {
 	files := filesOf(t, "first", "second")
 	inWorld(t, Config{}, func(w *world) {
@@ -97,7 +99,8 @@ func TestAbandonedUploadFailsItsJob(t *testing.T) {
 		service := pb.NewJobServiceClient(w.conn)
 		stream, err := service.UploadFile(w.ctx)
 		w.must(err)
-		for range 5 { // slowly
+		// Send the file slowly, in five steps.
+		for range 5 {
 			w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
 			advance(8 * time.Minute)
 		}
@@ -175,8 +178,8 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 	})
 }
 
-// uploadLists is a store that counts the listings of uploads. They are costly, because in a folder each listing
-// reads all entries.
+// uploadLists is a store that counts how often the uploads are listed. Such listings are costly, because in a
+// local folder each listing reads all entries.
 type uploadLists struct {
 	store.Store
 	n atomic.Int32

@@ -20,17 +20,19 @@ import (
 // update are sent without delay.
 const watchEvery = 100 * time.Millisecond
 
-// update is a WatchJobResponse. The first watcher encodes it, and all watchers share its bytes.
+// update is a WatchJobResponse that all watchers of a job share. It is encoded only once, by the first watcher
+// that sends it.
 type update struct {
 	encode func() ([]byte, error)
 	last   bool // the job has ended
 }
 
-// watchers are the WatchJob streams of one job. They belong to the owner.
+// watchers are the WatchJob streams of one job. Only the owner goroutine uses them.
 type watchers struct {
-	streams   map[chan update]struct{} // each holds the newest update that its stream has not sent
-	notBefore plan.Time                // the earliest time of the next update
-	scheduled bool                     // a timer will publish the next update
+	// streams has a channel for each stream. The channel holds the newest update that the stream has not sent yet.
+	streams   map[chan update]struct{}
+	notBefore plan.Time // the earliest time of the next update
+	scheduled bool      // a timer will publish the next update
 }
 
 // watch sends a job's updates until the job has ended.
@@ -116,8 +118,8 @@ func (l *leader) publishSoon(j *job) {
 	})
 }
 
-// publish gives a job's watchers its current view, once that is durable. A watcher that arrives
-// meanwhile is left out, because its first view is newer.
+// publish sends a job's current view to its watchers, as soon as the facts behind the view are durable. A watcher
+// that arrives in the meantime doesn't get this update, because its first view is newer.
 func (l *leader) publish(j *job) {
 	if len(j.watchers.streams) == 0 {
 		return

@@ -14,8 +14,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// At the smallest --max-memory, a caller may have 32 ordinary calls: half of 16 MiB, at 256 KiB each. A watch
-// costs only 48 KiB, but only once its client has closed its side of the stream.
+// With the smallest --max-memory, one caller may use 8 MiB for open calls. That allows 32 ordinary calls of 256
+// KiB each. A watch is charged only 48 KiB once its client has closed its side of the stream, so more watches fit.
 func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -23,14 +23,15 @@ func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 		padding int
 		want    int
 	}{
-		{"usual", true, 0, 166}, // 165 × 48 KiB and the next call's 256 KiB are still under half
+		// 165 watches of 48 KiB and a new call of 256 KiB still fit into 8 MiB.
+		{"usual", true, 0, 166},
 		{"the client may send more", false, 0, 32},
 		{"a large request", true, 60_000, 32},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inWorld(t, Config{MaxMemory: minMemory}, func(w *world) {
 				request := &pb.WatchJobRequest{Id: w.submit("").GetId()}
-				// The padding repeats the unknown field 15 with the value 0.
+				// Pad the request by repeating an unknown protobuf field (number 15, value 0).
 				request.ProtoReflect().SetUnknown([]byte(strings.Repeat("\x78\x00", c.padding/2)))
 				for range 2 { // twice, to check that ended calls release all their memory
 					ctx, cancel := context.WithCancel(w.ctx)
@@ -50,7 +51,8 @@ func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, c
 		synctest.Wait()
 		stream, err := w.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: !closes}, pb.JobService_WatchJob_FullMethodName)
 		w.must(err)
-		_ = stream.SendMsg(request) // RecvMsg returns the error
+		// Ignore the error, because RecvMsg returns it too.
+		_ = stream.SendMsg(request)
 		ended := make(chan error, 1)
 		go func() {
 			if err := stream.RecvMsg(&pb.WatchJobResponse{}); err != nil {
@@ -65,10 +67,11 @@ func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, c
 	}
 }
 
-// One watcher that doesn't read delays no other, and skips to the newest update.
+// A watcher that doesn't read delays no other watcher. When it reads again, it skips to the newest update.
 func TestSlowWatcherSkipsUpdates(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		const batches = 1_000 // their updates overflow the window
+		// With this many batches, the updates overflow the stream's flow-control window.
+		const batches = 1_000
 		f := w.attach("w1", 1)
 		id := w.submit("").GetId()
 		f.credit(batches + 1)

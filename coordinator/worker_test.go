@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fakeWorker is a worker's end of a session, driven by a test. The coordinator's orders collect in
+// fakeWorker is the worker's end of a session, driven by a test. It collects the coordinator's orders in the field
 // received until the test takes them.
 type fakeWorker struct {
 	*world
@@ -73,7 +73,8 @@ func (f *fakeWorker) receiveUntil(enough func() bool) {
 	}
 }
 
-// catchUp receives everything that the coordinator has sent so far. The answer to a heartbeat comes last.
+// catchUp receives everything that the coordinator has sent so far. To know when it is done, it sends a heartbeat
+// and waits for the answer.
 func (f *fakeWorker) catchUp() {
 	f.Helper()
 	sequence := f.received.Heartbeat + 1
@@ -81,7 +82,7 @@ func (f *fakeWorker) catchUp() {
 	f.receiveUntil(func() bool { return f.received.Heartbeat >= sequence })
 }
 
-// record merges a message into received.
+// record adds a message's orders to the field received.
 func (f *fakeWorker) record(m *workpb.SessionResponse) {
 	if m.Attached != nil {
 		f.received.Attached = m.Attached
@@ -149,7 +150,7 @@ func (f *fakeWorker) report(o ...*workpb.Outcome) {
 	f.send(&workpb.SessionRequest{Outcomes: o})
 }
 
-// outcome returns a done outcome. It has an inline output unless content is empty.
+// outcome returns a successful outcome for a lease. The outcome has an inline output, unless the content is empty.
 func outcome(l *workpb.Lease, content string) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),

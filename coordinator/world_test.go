@@ -51,11 +51,11 @@ type world struct {
 	conn   *grpc.ClientConn
 	client *api.Client
 	stop   func() // ends Run, and waits for it
-	kill   func() // breaks all connections, then stops
+	kill   func() // breaks all connections, and then stops the coordinator
 	close  func()
 }
 
-// worldTimeout is the longest life of a world.
+// worldTimeout limits how long a world may exist.
 const worldTimeout = 100 * time.Minute
 
 func inWorld(t *testing.T, config Config, test func(w *world)) {
@@ -122,7 +122,7 @@ func newWorld(t testing.TB, net *network, config Config) *world {
 	return w
 }
 
-// submit submits the default spec, with changes. The job's result can be read once.
+// submit submits the default spec, after applying the given changes to it. The job's result can be read only once.
 func (w *world) submit(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	w.Helper()
 	job, err := w.client.Submit(w.ctx, spec(change...), key, api.ReadOnce())

@@ -26,7 +26,8 @@ func ExampleKeyed() {
 	// {"key":"the","value":2}
 }
 
-// Filter and convert records. Columns become fields by name, and the output's fields become columns.
+// Filter and convert records. Input columns are matched to the struct's fields by name. The fields of the output
+// struct become the result's columns.
 func ExampleMap() {
 	type sale struct {
 		Item  string `json:"item"`

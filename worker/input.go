@@ -13,11 +13,12 @@ type Input[R any] struct{ input *function.Input[R] }
 // fails, the sequence ends early and the batch fails, whatever the function returns.
 func (b *Input[R]) All() iter.Seq[R] { return b.input.All() }
 
-// File returns the file of the record that All yielded last. It is empty if the input is not a file.
+// File returns the name of the file that contains the current record, which is the last record that All has
+// yielded. It is empty if the input is not a file.
 func (b *Input[R]) File() string { return b.input.File() }
 
-// Offset returns where the record that All yielded last starts in its file: in bytes, or in rows for Parquet and
-// Arrow. It is -1 if the offset is unknown.
+// Offset returns where the current record starts in its file. The current record is the last record that All has
+// yielded. The offset counts bytes, or rows for Parquet and Arrow. It is -1 if it is unknown.
 func (b *Input[R]) Offset() int64 { return b.input.Offset() }
 
 // Job returns the job's ID.

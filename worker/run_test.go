@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// run runs f in an embedded cluster, and prints the result and the dead letters. The lines are a job
-// file without its stages.
+// run runs f in an embedded cluster, and prints the result and the dead letters. The parameter lines holds the
+// text of a job file, without its stages.
 func run(f worker.Function, lines ...string) {
 	ctx := context.Background()
 	jobFile := strings.Join(lines, "\n") + "\nstages: [{function: " + f.Name() + "}]"

@@ -65,9 +65,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-// Function is a Go function with the name by which jobs call it. Pass it to cli.Main, which
-// reports an unsupported record, key, value or output type when the program starts. The method
-// Name returns the name.
+// Function is a Go function together with the name by which jobs call it. The method Name returns that name. Pass
+// the Function to cli.Main. If its record, key, value or output type is not supported, cli.Main reports this when
+// the program starts.
 type Function = function.Function
 
 // BadRecord is the error that a function returns for a record that it can't use. Its only field is
@@ -109,8 +109,8 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 	})
 }
 
-// Table returns the records of one of the job's named tables (--table). The type T follows the rules
-// for records. A worker reads the table's files once, and each call returns a new slice.
+// Table returns the records of one of the job's named tables (--table). The type T follows the same rules as a
+// function's record type. A worker reads the table's files once, and each call returns a new slice.
 func Table[T, R any](batch *Input[R], name string) ([]T, error) {
 	return function.Table[T](batch.input, name)
 }

@@ -1,5 +1,5 @@
-// Package cli gives a program Millrace's command line. A program that adds its own Go functions
-// has the same commands as millrace:
+// Package cli lets another Go program offer Millrace's command line. Such a program can add its own Go functions,
+// and has the same commands as millrace:
 //
 //	func main() { cli.Main(worker.Keyed("words", words, add)) }
 //

@@ -54,8 +54,8 @@ func (p *process) peak(t *testing.T) int {
 	return kilobytes >> 10
 }
 
-// Three clients attack the coordinator with large requests, jobs that no worker can run, and results that
-// they never read. The coordinator stays within its memory limit, and still answers other clients.
+// Three clients attack the coordinator. They send large requests, submit jobs that no worker can run, and request
+// results without reading them. The coordinator stays within its memory limit, and still answers other clients.
 func TestBadClients(t *testing.T) {
 	c := secured(t, "--max-memory", "256MiB")
 	name := c.lines("line", 1000)
@@ -80,8 +80,8 @@ func TestBadClients(t *testing.T) {
 	}
 	heavy := spec(strings.Repeat("x", 30<<20), "same")
 	again(40, func() { _, _ = api.NewClient(large).Submit(ctx, heavy, "") })
-	// Send requests that our client would never send: one just under gRPC's size limit, and one whose empty
-	// entries take 128 MiB.
+	// Send two requests that our client would never send. The first is just under gRPC's size limit. The second
+	// has so many empty list entries that they take 128 MiB when decoded.
 	for _, r := range []*pb.SubmitJobRequest{{Key: strings.Repeat("x", 4<<20-100)}, {Uploads: slices.Repeat([]*pb.Upload{{}}, 1<<19)}} {
 		again(20, func() { _, _ = pb.NewJobServiceClient(large).SubmitJob(ctx, r) })
 	}

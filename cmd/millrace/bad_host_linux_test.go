@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// brokenSite is a pool of three ssh hosts. The first host is broken: it lacks the data in a subfolder of its root,
-// and commands that start with onGoodHost fail there.
+// brokenSite is a pool of three ssh hosts. The first host is broken in two ways: a subfolder of its data root
+// lacks the data, and any command that starts with onGoodHost fails there.
 type brokenSite struct {
 	*cluster
 	hosts *sshhosts.Linked
@@ -30,7 +30,8 @@ func newBrokenSite(t *testing.T) *brokenSite {
 	return s
 }
 
-// withNewPool calls a function while a pool runs that has no worker, and knows nothing about its hosts.
+// withNewPool starts a new pool, and calls the given function while the pool runs. The new pool has no workers
+// yet, and doesn't know which hosts are bad.
 func (s *brokenSite) withNewPool(use func(), flags ...string) {
 	s.Helper()
 	cmd := s.hosts.Command("head", append(strings.Fields("millrace up ssh n1 n2 n3 --data-root data --sandbox off --slots 1"), flags...)...)
@@ -99,7 +100,8 @@ func TestPoolSSHRetryGoesElsewhere(t *testing.T) {
 	}, "--idle-exit=1h")
 }
 
-// Only n1 lacks the shared disk. It has a local folder at the same path, with the same file names.
+// Only the host n1 lacks the shared disk. It has a local folder at the same path, with the same file names, and
+// the pool must still refuse it.
 func TestPoolSSHRefusesAHostWithoutTheDisk(t *testing.T) {
 	s := newBrokenSite(t)
 	const unmount = "mkdir -m 777 /srv/out && mount -t tmpfs -o mode=777 none /srv && mkdir -m 777 /srv/out"

@@ -24,7 +24,8 @@ func TestABlockedLogStopsNothing(t *testing.T) {
 		return c.started(c.spawn("sh", append([]string{"-c", `exec "$0" "$@" 2>log`, millrace}, args...)...), args[0])
 	}
 	c.coordinator.kill()
-	c.env = append(c.env, "MILLRACE_MISSPELT=1") // a warning before the start must not block either
+	// The misspelt variable causes a warning during startup, which must not block either.
+	c.env = append(c.env, "MILLRACE_MISSPELT=1")
 	c.coordinator = blocked("coordinator", "--listen", c.server(), "--gossip", c.gossip(), "--store", c.path("store"))
 	worker := blocked("worker", "--join", c.gossip(), "--data-root", c.dir, "--allow-command", "*", "--sandbox", "off")
 	c.done(c.submit("-q", "--command", "cat", "a.txt"), "x\n")

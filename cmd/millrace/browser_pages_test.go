@@ -27,8 +27,8 @@ stages:
     sql: SELECT country, sum(price) AS revenue FROM input GROUP BY country ORDER BY revenue DESC
 `
 
-// writeOrders writes a job whose last third waits until the file "go" exists. Each file has a revenue of
-// 3,000 in Japan.
+// writeOrders writes the files for a job over orders. The last third of the job waits until the file "go" exists.
+// In each input file, the revenue for Japan adds up to 3,000.
 func (w *world) writeOrders() (files int) {
 	files, pace := 9, ""
 	if *pictures != "" {
@@ -64,7 +64,7 @@ func TestBrowser(t *testing.T) {
 	s.localRun()
 }
 
-// visit is a browser on a cluster's pages.
+// visit is a browser tab that shows a cluster's web pages.
 type visit struct {
 	*tab
 	c          *cluster
@@ -73,7 +73,7 @@ type visit struct {
 
 func (s *visit) openJob(id string) { s.open(s.root + "jobs/" + id) }
 
-// perform clicks a button, and waits for the line in the audit log.
+// perform clicks an action's button, and waits until the action appears in the audit log.
 func (s *visit) perform(action, call, what string) {
 	s.Helper()
 	s.act(action)
@@ -110,8 +110,8 @@ func (s *visit) runningJob() {
 	s.check("done")
 }
 
-// hostileJobs checks jobs that have script injected into their names, file names, errors, output, records and
-// results.
+// hostileJobs checks that pages are safe from script injection. It uses jobs with scripts in their names, file
+// names, errors, output, records and results.
 func (s *visit) hostileJobs() {
 	s.writeHostile()
 	failed, bad := s.c.begin(hostileJob("--max-bad", "0")...), s.c.begin(hostileJob("--max-bad", "1")...)
@@ -187,7 +187,8 @@ func (s *visit) attacks(id string) {
 	s.open(strings.Replace(s.root, "127.0.0.1", "attacker.example", 1))
 	s.sees("body", "use the address")
 
-	// A browser that has only the page's address, without the key, is told to open the printed link.
+	// A browser that opens the page's address without the key is told to use the link that the command has
+	// printed.
 	s.openJob(id)
 	s.eval("localStorage.clear()")
 	s.act("pause")
@@ -196,7 +197,7 @@ func (s *visit) attacks(id string) {
 	s.leave("const key = document.querySelector('input[name=key]'); key.value = %q; key.form.requestSubmit()", s.link)
 	s.wantPaused(id, true)
 
-	// Even without JavaScript, the link doesn't stay in the address bar.
+	// The link with the key must not stay in the address bar, even if JavaScript is disabled.
 	s.must(chromedp.Call(s.ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true}))
 	s.enter(s.link)
 	s.until("location == %q && localStorage.length == 0", s.root)

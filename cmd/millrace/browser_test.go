@@ -26,7 +26,7 @@ type tab struct {
 	*world
 	ctx     context.Context
 	axe     string      // the source of axe-core
-	console chan string // console errors, and the markers of consoleErrors
+	console chan string // receives console errors, and the end markers that consoleErrors logs
 }
 
 // newBrowser starts Chromium, or skips the test.
@@ -89,7 +89,8 @@ func (b *tab) until(format string, args ...any) {
 	condition, deadline := fmt.Sprintf(format, args...), time.Now().Add(patience)
 	for tick := time.Tick(50 * time.Millisecond); ; <-tick {
 		holds, err := chromedp.Run(b.ctx, chromedp.Evaluate[bool]("document.readyState == 'complete' && !window.left && !!("+condition+")"))
-		if holds { // an error can mean that the next page is loading
+		// Ignore errors and try again, because an error can mean that the next page is still loading.
+		if holds {
 			return
 		}
 		if time.Now().After(deadline) {
@@ -98,7 +99,7 @@ func (b *tab) until(format string, args ...any) {
 	}
 }
 
-// sees waits for an element that has all the texts.
+// sees waits until an element that matches the selector contains all the texts.
 func (b *tab) sees(selector string, texts ...string) {
 	b.Helper()
 	for _, text := range append(texts, "") {
@@ -118,7 +119,7 @@ func (b *tab) open(address string) {
 	b.do(chromedp.Navigate(address))
 }
 
-// enter opens a printed link, and returns the address to which it leads.
+// enter opens a link that the program has printed, and returns the address to which the link redirects.
 func (b *tab) enter(link string) string {
 	b.Helper()
 	b.open("about:blank")
@@ -154,8 +155,8 @@ func (b *tab) consoleErrors() (all []string) {
 
 var innerWords = regexp.MustCompile(`(?i).{0,40}(\b(positions?|sessions?|fences?|gossip)\b|__[kp]\d).{0,40}`)
 
-// check examines the page's words, its accessibility in dark and light, its width on a phone, and the
-// console. It stops the page's updates.
+// check examines the page's wording, its accessibility in the dark and the light theme, its width on a phone, and
+// the console errors. As a side effect, the page stops updating itself.
 func (b *tab) check(name string) {
 	b.Helper()
 	// axe-core needs a page that doesn't change. Pretend that the page is hidden, so that it stops polling for
@@ -177,7 +178,8 @@ func (b *tab) check(name string) {
 		b.must(chromedp.Call(b.ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
 			Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: scheme}},
 		}))
-		options := map[string]string{"dark": "runOnly: ['cat.color'], rules: {'color-contrast-enhanced': {enabled: false}}"}[scheme] // only colours differ
+		// In the dark theme, check only the colours, because nothing else differs.
+		options := map[string]string{"dark": "runOnly: ['cat.color'], rules: {'color-contrast-enhanced': {enabled: false}}"}[scheme]
 		if found := b.eval(`axe.run({preload: false, resultTypes: ['violations'], ` + options + `}).then(r =>
 			r.violations.map(v => [v.id, v.nodes[0].html, v.nodes[0].failureSummary].join('\n')))`); found != "" {
 			b.Errorf("%s, %s: %s", name, scheme, found)

@@ -20,18 +20,20 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// customers is a database table whose changes go to two topics: in Debezium's format, and as rows and tombstones.
+// customers simulates a database table whose changes go to two topics. One topic has Debezium's format, and the
+// other has plain rows and tombstones.
 type customers struct {
 	*testing.T
 	client *kgo.Client
 	random *rand.Rand
-	rows   map[int]string // by ID, as the copy prints them
+	rows   map[int]string // the rows by ID, in the form in which the copied table prints them
 	serial int
 	unsent []*kgo.Record
 }
 
-// change makes random changes to a few rows, so that one commit has several changes for each key. As in a
-// snapshot, the first changes include no deletes, so the field "before" is null in the sampled messages.
+// change makes n random changes. It uses only a few rows, so that one commit has several changes for each key. The
+// first changes include no deletes, as in a snapshot. So the field "before" is null in the messages that the
+// planner samples.
 func (c *customers) change(n int) {
 	for range n {
 		c.serial++
@@ -82,7 +84,8 @@ func (c *customers) String() string {
 	return strings.Join(rows, " ")
 }
 
-// The guide's two commands run as streams that are killed, and as incremental jobs. Each copy equals the source.
+// The guide's two commands run both as streams, which are killed, and as incremental jobs. In each case, the
+// copied table must equal the source table.
 func TestChangeCaptureGuide(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -125,7 +128,8 @@ func TestChangeCaptureGuide(t *testing.T) {
 		}
 		runJobs()
 		before := db.query("TABLE stream0 ORDER BY id")
-		for db.query("TABLE stream0 ORDER BY id") == before && stop == syscall.SIGKILL { // the kill comes amid commits
+		// Keep changing rows until the stream commits, so that the kill arrives in the middle of its commits.
+		for db.query("TABLE stream0 ORDER BY id") == before && stop == syscall.SIGKILL {
 			source.change(200)
 		}
 		for _, p := range streams {
@@ -134,7 +138,9 @@ func TestChangeCaptureGuide(t *testing.T) {
 		}
 	}
 	id := slices.Min(slices.Collect(maps.Keys(source.rows)))
-	for range 2 { // only deletes: first no new message shows the columns, then no recent one
+	// Send only deletes, which don't show the table's columns. In the first round, no new message has the columns.
+	// In the second round, no recent message has them either.
+	for range 2 {
 		for range 200 {
 			source.delete(id)
 		}

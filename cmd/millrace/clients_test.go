@@ -23,7 +23,7 @@ func needPython(t *testing.T, modules string) {
 	}
 }
 
-// stubs generates Python code from proto/ alone, and returns its folder.
+// stubs generates Python code using only the files in proto/, and returns the folder with that code.
 func (w *world) stubs() string {
 	w.Helper()
 	protos, err := filepath.Glob("../../proto/millrace/v1/*.proto")
@@ -163,7 +163,7 @@ func TestGrpcurl(t *testing.T) {
 	}
 }
 
-// Clients that verify host names accept the names in the certificates.
+// Clients that verify host names, such as grpcurl, accept the host names in Millrace's certificates.
 func TestGrpcurlWithTLS(t *testing.T) {
 	c := secured(t)
 	for _, more := range [][]string{nil, {"-authority", "coordinator"}} {

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// readSales is a script that prints, for each country, the number of rows, the number of distinct orders, and the
-// sum of the amounts. It reads them from a bucket, first with DuckDB and then with Polars. Its arguments are the
+// readSales is a script that reads sales from a bucket, first with DuckDB and then with Polars. For each country,
+// it prints the number of rows, the number of distinct orders, and the sum of the amounts. Its arguments are the
 // URL and the endpoint.
 const readSales = `
 import pathlib, sys, duckdb, duckdb_extension_httpfs, polars as pl
@@ -82,8 +82,8 @@ func TestBucketJoinWithoutASharedDisk(t *testing.T) {
 	}
 }
 
-// The worker's credentials and environment give it access to everything, so only its data roots protect the
-// secrets.
+// The worker's credentials and environment give it access to everything. So only its data roots keep a client's
+// job from reading the secrets.
 func TestBucketRootsConfineClients(t *testing.T) {
 	needSQL(t)
 	w, b := parallel(t, map[string]string{"local.csv": "k\n1\n"}), storetest.NewBucket(t, "s3")

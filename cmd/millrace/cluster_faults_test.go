@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// asking starts a cluster with the given number of workers. Their function `ask` waits at a gate for each
-// line.
+// asking starts a cluster with the given number of workers, and a gate. The workers have the function `ask`, which
+// blocks on each input line until the test lets that line pass the gate.
 func asking(t *testing.T, workers int, flags ...string) (*cluster, *gate) {
 	t.Helper()
 	return parallel(t, nil).asking(workers, flags...)
@@ -46,8 +46,8 @@ func (c *cluster) has(id, name string, lines int) {
 	c.done(c.run("result", id), strings.Join(numbered(name, lines), "\n")+"\n")
 }
 
-// A killed worker's batches run elsewhere long before their leases expire, because its session and its
-// port are both closed. Its finished batches don't run again, however large their outputs are.
+// When a worker is killed, both its session and its port close. So its batches run elsewhere long before their
+// leases expire. Its finished batches don't run again, however large their outputs are.
 func TestKilledWorker(t *testing.T) {
 	for name, padding := range map[string]int{"small outputs": 0, "large outputs": 100_000} {
 		t.Run(name, func(t *testing.T) {
@@ -189,7 +189,7 @@ func TestCordonOutlivesTheWorker(t *testing.T) {
 	})
 }
 
-// A worker that is suspended for longer than its leases loses them. When it resumes, it does no harm, and
+// If a worker is suspended until its leases expire, it loses those leases. When it resumes, it does no harm, and
 // takes new leases.
 func TestSleepingWorker(t *testing.T) {
 	c, g := asking(t, 2, "--lease", "5s", "--heartbeat", "100ms")
@@ -202,7 +202,8 @@ func TestSleepingWorker(t *testing.T) {
 	c.signalWorker("w1", syscall.SIGSTOP)
 	held["w2"].pass()
 	again := g.next()
-	for again.line != held["w1"].line { // other lines may come first
+	// Let other lines pass until the line that w1 held comes again.
+	for again.line != held["w1"].line {
 		again.pass()
 		again = g.next()
 	}
@@ -211,7 +212,7 @@ func TestSleepingWorker(t *testing.T) {
 	}
 	again.pass()
 	c.signalWorker("w1", syscall.SIGCONT)
-	g.leaves(held["w1"]) // it learns that its lease is gone
+	g.leaves(held["w1"]) // w1 learns that its lease is gone, and stops the batch
 	c.attached("w1")
 	g.opens()
 	c.has(id, "line", 6)
@@ -281,9 +282,10 @@ func TestCoordinatorRestarts(t *testing.T) {
 	c.ends(ended, "done")
 	running := c.asks("line", 6)
 	held := []*question{g.next(), g.next()}
-	c.job(running) // the answer proves that the plan is in the log
+	// Query the job. The coordinator answers only when the job's plan is in the log.
+	c.job(running)
 	c.coordinator.kill()
-	held[0].pass() // while there is no leader
+	held[0].pass() // this batch finishes while there is no leader
 	c.coordinator = c.startCoordinator(c.server(), c.gossip())
 	c.attached("w1")
 	c.attached("w2")
@@ -303,7 +305,8 @@ func TestCoordinatorMoves(t *testing.T) {
 	c, g := asking(t, 1)
 	id := c.asks("line", 3)
 	held := g.next()
-	c.job(id) // the answer proves that the plan is in the log
+	// Query the job. The coordinator answers only when the job's plan is in the log.
+	c.job(id)
 	gossip := c.gossip()
 	c.coordinator.kill()
 	c.coordinator = c.startCoordinator("127.0.0.1:0", gossip)

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// apart starts a worker that sees its own folder at the path of the shared one, as if the share were not
+// apart starts a worker that sees a private folder in place of the shared folder, as if the network share were not
 // mounted on its machine.
 func (c *cluster) apart(name, shared, own string) {
 	c.Helper()
@@ -19,7 +19,9 @@ func (c *cluster) apart(name, shared, own string) {
 	script := c.path(name + ".sh")
 	text := fmt.Sprintf("#!/bin/sh\nexec unshare -m sh -c 'mount --bind \"$1\" \"$2\" && shift 2 && exec \"$@\"' sh '%s' '%s' '%s' \"$@\"\n",
 		c.path(own), c.path(shared), c.program)
-	syscall.ForkLock.RLock() // prevents ETXTBSY: a child of another test could inherit the file while it is open for writing
+	// Block forks while the file is open for writing. Another test's child process could otherwise inherit it, and
+	// executing the file would fail with ETXTBSY.
+	syscall.ForkLock.RLock()
 	err := os.WriteFile(script, []byte(text), 0o755)
 	syscall.ForkLock.RUnlock()
 	if err != nil {
@@ -29,7 +31,7 @@ func (c *cluster) apart(name, shared, own string) {
 	c.attached(name)
 }
 
-// A worker that sees a different folder at the output path writes none of the job's files, and this is
+// If a worker sees a different folder at the output path, it writes none of the job's files, and the problem is
 // reported.
 func TestWorkerWithAnotherFolder(t *testing.T) {
 	w := parallel(t, map[string]string{"share/.keep": "", "own/.keep": ""})

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// sales returns CSV files in which every batch is different.
+// sales returns CSV files with varied rows, so that no two batches have the same content.
 func sales(files, rows int) map[string]string {
 	all := map[string]string{}
 	for i := range files {
@@ -82,7 +82,7 @@ func TestClusterWritesFiles(t *testing.T) {
 		t.Errorf("here %.2000q, there %.2000q", here, there)
 	}
 	got := c.submit(append([]string{"-q", "--output", "there"}, args...)...)
-	w.fails(got, "there") // the folder already has a result
+	w.fails(got, "there") // fails because the folder already has a result
 }
 
 // Concurrent jobs don't interfere with each other.
@@ -120,7 +120,8 @@ func TestSmallJobsNeedNotWait(t *testing.T) {
 		if strings.HasPrefix(q.line, "small") {
 			break
 		}
-		if i >= 25 { // far more batches than the worker has queued
+		// By now, far more batches have run than the worker can have queued.
+		if i >= 25 {
 			t.Fatalf("the small job waits behind the large one: %s\n%+v\n%+v\n%s", q.line, c.run("get", "--explain", small), c.job(small), c.logs())
 		}
 	}

@@ -54,7 +54,8 @@ func TestNextStageOutlivesWorkers(t *testing.T) { countDespiteKill(t) }
 
 func TestKeyedExchangeOutlivesWorkers(t *testing.T) { countDespiteKill(t, "--partitions", "16") }
 
-// countDespiteKill runs a keyed function, and kills a worker that has finished one batch and runs another.
+// countDespiteKill runs a keyed function. It kills a worker after the worker has finished one batch, while it runs
+// a second batch.
 func countDespiteKill(t *testing.T, flags ...string) {
 	c, g := asking(t, 2, "--lease", "10m")
 	id := c.begin(append(flags, "--function", "count", "--batch", "1", c.lines("line", 6))...)

@@ -117,8 +117,8 @@ func TestDataRoots(t *testing.T) {
 	c.done(c.submit("-q", "--function", "same", "--output", "data/out", "data/a.txt"), "")
 }
 
-// A worker that can't see a file leaves the batch to one that can. If no worker can, the job fails, and
-// the error names the file and the workers.
+// If a worker can't see a file, another worker that can see it runs the batch. If no worker can see the file, the
+// job fails, and the error names the file and the workers.
 func TestFilesThatNotAllSee(t *testing.T) {
 	w := parallel(t, map[string]string{"one/a.txt": "a\n", "two/b.txt": "b\n"})
 	w.program = functions
@@ -167,7 +167,8 @@ func TestQuotas(t *testing.T) {
 	}
 }
 
-// A process refuses to listen beyond loopback without security, unless it gets --insecure.
+// Without security, a process refuses to listen on an address other than loopback, unless it is started with
+// --insecure.
 func TestExposure(t *testing.T) {
 	w := parallel(t, nil)
 	for _, args := range [][]string{

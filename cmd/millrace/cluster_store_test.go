@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// hideStore removes the coordinator's probe, so that workers of the same user behave like
-// workers on other machines: they don't find the store, and go through the coordinator.
+// hideStore deletes the probe object by which workers recognize the store. Local workers then behave like workers
+// on other machines: they don't find the store, and access it through the coordinator.
 func (c *cluster) hideStore() {
 	c.Helper()
 	c.waitForLog(c.coordinator, "this coordinator leads")
@@ -18,7 +18,7 @@ func (c *cluster) hideStore() {
 	}
 }
 
-// A worker that can read the store is refused, unless the coordinator shares the store.
+// A worker that can read the store directly is refused, unless the coordinator allows direct access.
 func TestAWorkerThatCanReadTheStore(t *testing.T) {
 	for _, share := range []string{"false", "true"} {
 		t.Run("share="+share, func(t *testing.T) {
@@ -39,8 +39,8 @@ func TestAWorkerThatCanReadTheStore(t *testing.T) {
 	}
 }
 
-// Uploads, large outputs, the inputs of a later stage and logs all pass through the
-// coordinator, and each call needs a sealed lease.
+// With a private store, all data passes through the coordinator: uploads, large outputs, the inputs of a later
+// stage, and logs. Each such call needs a sealed lease.
 func TestAJobWithAPrivateStore(t *testing.T) {
 	c := secured(t)
 	c.startProgram(functions, "w2", append(certificate("worker"), "--allow-command", "*", "--sandbox", "off")...)

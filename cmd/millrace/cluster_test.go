@@ -34,8 +34,8 @@ type cluster struct {
 	members     map[string]*process
 }
 
-// newCluster starts a coordinator with the flags, and the given number of workers, named w1, w2 and so on.
-// Each worker has one slot and all permissions. The processes end with the test.
+// newCluster starts a coordinator with the given flags. It also starts the given number of workers, named w1, w2
+// and so on. Each worker has one slot and all permissions. The processes end with the test.
 func (w *world) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
 	if !longtest.Full() {
@@ -64,8 +64,8 @@ func (c *cluster) startCoordinator(listen, gossip string, flags ...string) *proc
 	return c.launch(millrace, append([]string{"coordinator"}, flags...)...)
 }
 
-// withDefaults prepends default flags to args, except for flags that args already has. The argument pairs
-// alternates between a flag and its value.
+// withDefaults prepends default flags to args, except for flags that args already has. The defaults are given as a
+// flat list: a flag, its value, the next flag, and so on.
 func withDefaults(args []string, pairs ...string) (all []string) {
 	for pair := range slices.Chunk(pairs, 2) {
 		if !slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg+"=", pair[0]+"=") }) {
@@ -103,7 +103,7 @@ func (c *cluster) attached(name string) {
 	c.eventually("worker "+name+" is ready", func() bool { return c.workerState(name) == "ready" })
 }
 
-// eventually polls until a condition holds. Use it for changes that no process logs.
+// eventually polls until a condition holds. Use it to wait for a change that doesn't appear in any process's log.
 func (c *cluster) eventually(what string, is func() bool) {
 	c.Helper()
 	deadline := time.After(patience)
@@ -176,7 +176,7 @@ func (c *cluster) worker(name string) *pb.Worker {
 	return nil
 }
 
-// workerState returns a worker's state as the table of workers shows it.
+// workerState returns a worker's state as the command "millrace workers" prints it.
 func (c *cluster) workerState(name string) string {
 	return jobspec.ShortName(c.worker(name).GetState())
 }
@@ -209,10 +209,10 @@ func (c *cluster) ends(id, state string) {
 type process struct {
 	cmd     *exec.Cmd
 	out     *bufio.Reader
-	printed map[string]string // the "key value" lines that it printed at its start
+	printed map[string]string // the "key value" lines that the process printed at its start
 	log     *log
-	done    chan struct{} // closed when it has ended
-	sick    bool          // it may log errors
+	done    chan struct{} // closed when the process has ended
+	sick    bool          // the process is allowed to log errors
 }
 
 // log collects a process's standard error, and wakes the goroutines that wait for new lines.
@@ -236,8 +236,8 @@ func (l *log) String() string {
 	return l.text.String()
 }
 
-// has reports whether one line contains all the words. If not, it returns a channel that is closed when
-// the log grows.
+// has reports whether any single line of the log contains all the words. If not, it also returns a channel that is
+// closed when the log grows.
 func (l *log) has(words []string) (bool, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -255,7 +255,7 @@ func (c *cluster) launch(program string, args ...string) *process {
 	return c.started(c.spawn(program, args...), args[0])
 }
 
-// started waits until a "coordinator" or a "worker" has printed its addresses.
+// started waits until a process has printed its addresses. The kind is "coordinator" or "worker".
 func (c *cluster) started(p *process, kind string) *process {
 	c.Helper()
 	for _, key := range map[string][]string{"coordinator": {"listen", "gossip"}, "worker": {"name", "gossip"}}[kind] {
@@ -307,7 +307,8 @@ func (c *cluster) spawn(program string, args ...string) *process {
 	}
 	writer.Close()
 	go func() {
-		cmd.Wait() // ProcessState has the exit status
+		// Ignore the error, because ProcessState has the exit status.
+		cmd.Wait()
 		close(p.done)
 	}()
 	c.Cleanup(func() {
@@ -324,7 +325,8 @@ func (c *cluster) spawn(program string, args ...string) *process {
 
 // kill kills the process, and waits until it has exited.
 func (p *process) kill() {
-	p.cmd.Process.Signal(syscall.SIGCONT) // it may be suspended
+	// Resume the process in case it is suspended.
+	p.cmd.Process.Signal(syscall.SIGCONT)
 	p.cmd.Process.Kill()
 	<-p.done
 }

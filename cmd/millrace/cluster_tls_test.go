@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// secured starts a cluster with TLS, a gossip key and one worker. The flags are the coordinator's.
+// secured starts a cluster with TLS, a gossip key and one worker. The flags are passed to the coordinator.
 func secured(t *testing.T, flags ...string) *cluster {
 	t.Helper()
 	w := parallel(t, nil)

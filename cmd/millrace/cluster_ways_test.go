@@ -57,7 +57,7 @@ func TestKilledWorkerOfAFileJob(t *testing.T) {
 	for q := g.next(); q.worker != "w2"; q = g.next() {
 		q.pass()
 	}
-	c.members["w2"].kill() // it has finished one file, and started another
+	c.members["w2"].kill() // w2 has finished one file, and started a second file
 	held["w1"].pass()
 	held["w3"].pass()
 	g.opens()
@@ -132,7 +132,8 @@ func TestGossipKeysRotate(t *testing.T) {
 	}
 	for i, keys := range []string{old + "\n" + fresh, fresh + "\n" + old, fresh} {
 		c.write("pki/next.key", keys+"\n")
-		if err := os.Rename(c.path("pki/next.key"), c.path("pki/gossip.key")); err != nil { // a rename, so that no process reads half of the file
+		// Replace the file by renaming, so that no process reads a half-written key.
+		if err := os.Rename(c.path("pki/next.key"), c.path("pki/gossip.key")); err != nil {
 			t.Fatal(err)
 		}
 		for name, p := range map[string]*process{"the coordinator": c.coordinator, "w1": c.members["w1"]} {

@@ -46,7 +46,8 @@ func TestCommandsThatFail(t *testing.T) {
 		"odd bytes":     {[]string{"--retries", "0", "--shell", "--command", `printf 'a\377b\000c' >&2; exit 4`}, []string{"status 4"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if name == "no JSON" { // DuckDB parses --columns
+			// This case needs SQL support, because DuckDB parses --columns.
+			if name == "no JSON" {
 				needSQL(t)
 			}
 			w := parallel(t, map[string]string{"a.txt": "a\n", "script": "echo no line with the interpreter\n"})
@@ -93,7 +94,7 @@ func TestCommandsThatDoNotListen(t *testing.T) {
 	w.fails(w.run("run", "-q", "--command", "false", "--retries", "0", "a.txt"), "exited with status 1")
 }
 
-// No process that a batch started outlives the batch, even if the process has a new parent.
+// When a batch ends, all processes that it has started end too, even if they have been reparented.
 func TestCommandsThatLeaveChildren(t *testing.T) {
 	for name, shell := range map[string]string{
 		"in the background": "sleep 1001 >&- 2>&- & echo done",
@@ -149,7 +150,8 @@ func TestCommandsThatSayMuch(t *testing.T) {
 
 // ended waits until a process has exited and closed its standard error.
 func ended(cmd *exec.Cmd, stderr *bytes.Buffer) outcome {
-	cmd.Wait() // ProcessState has the exit status
+	// Ignore the error, because ProcessState has the exit status.
+	cmd.Wait()
 	return outcome{"", stderr.String(), cmd.ProcessState.ExitCode()}
 }
 

@@ -13,13 +13,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// deepJSON overflows DuckDB's stack for one record among many.
+// deepJSON is a query that overflows DuckDB's stack on one particular record.
 const deepJSON = "SELECT json_structure(repeat('[', 1000000 + k::INT) || repeat(']', 1000000 + k::INT)) FROM input WHERE k = 1"
 
 // nestedCase is a query of 1 kB that takes DuckDB's parser 2^30 steps.
 var nestedCase = "SELECT " + strings.Repeat("CASE ", 30) + "k" + strings.Repeat(" WHEN 1 THEN 1 WHEN 2 THEN 2 END", 30) + " FROM input"
 
-// keys is a CSV file with the numbers below n.
+// keys returns the content of a CSV file with the numbers below n.
 func keys(n int) string {
 	text := "k\n"
 	for k := range n {
@@ -28,7 +28,7 @@ func keys(n int) string {
 	return text
 }
 
-// child returns the PID of the process in which a worker runs batches.
+// child returns the PID of the worker's child process, which runs the batches.
 func (c *cluster) child(p *process) int {
 	c.Helper()
 	pids, err := longtest.Children(p.cmd.Process.Pid)
@@ -38,7 +38,8 @@ func (c *cluster) child(p *process) int {
 	return pids[0]
 }
 
-// signalWorker sends a signal to both processes of a worker, as if its machine were suspended or resumed.
+// signalWorker sends a signal to a worker's supervisor and to its child process, as if the whole machine were
+// suspended or resumed.
 func (c *cluster) signalWorker(name string, signal syscall.Signal) {
 	c.Helper()
 	p := c.members[name]
@@ -66,8 +67,9 @@ func TestNoQueryTakesAWorkerAway(t *testing.T) {
 		t.Errorf("the job beside them: %+v\n%s", beside, c.logs())
 	}
 	for id, says := range map[string][]string{
-		deep:   {"crashed a worker 3 times", "the process of worker w", "SIGSEGV", "k.csv"},
-		nested: {"plan"}, // it hits the time limit or the memory limit, whichever comes first
+		deep: {"crashed a worker 3 times", "the process of worker w", "SIGSEGV", "k.csv"},
+		// Planning this query hits the time limit or the memory limit, whichever comes first.
+		nested: {"plan"},
 	} {
 		c.ends(id, "failed")
 		message := c.job(id).GetFailure().GetMessage()

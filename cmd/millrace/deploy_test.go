@@ -40,7 +40,8 @@ func TestSystemdUnits(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		text = bytes.ReplaceAll(text, []byte("/usr/local/bin/millrace"), []byte("/bin/true")) // the program must exist
+		// Substitute a program that exists, because systemd checks the path.
+		text = bytes.ReplaceAll(text, []byte("/usr/local/bin/millrace"), []byte("/bin/true"))
 		copies = append(copies, filepath.Join(dir, filepath.Base(unit)))
 		if err := os.WriteFile(copies[len(copies)-1], text, 0o600); err != nil {
 			t.Fatal(err)
@@ -51,7 +52,7 @@ func TestSystemdUnits(t *testing.T) {
 	}
 }
 
-// Under systemd, a worker's stop timeout is longer than its drain.
+// Under systemd, a worker's stop timeout is longer than the time that the worker may take to drain.
 func TestStoppingOutlastsTheDrain(t *testing.T) {
 	t.Parallel()
 	worker := deployed(t, "systemd/millrace-worker@.service")
@@ -60,7 +61,7 @@ func TestStoppingOutlastsTheDrain(t *testing.T) {
 	}
 }
 
-// The worker's unit allows it to create sandboxes and control groups for its programs.
+// The worker's systemd unit allows the worker to create sandboxes and control groups for its programs.
 func TestWorkersMayHoldPrograms(t *testing.T) {
 	t.Parallel()
 	worker := "\n" + deployed(t, "systemd/millrace-worker@.service")
@@ -83,7 +84,7 @@ func deployed(t *testing.T, name string) string {
 	return string(text)
 }
 
-// The manifests of a cluster and of a second pool match the Kubernetes schemas, and have no unknown fields.
+// The Kubernetes manifests for a cluster and for a second pool match their schemas, and have no unknown fields.
 func TestManifestsFollowTheirSchemas(t *testing.T) {
 	validate := needTool(t, "kubernetes-validate", "PyPI: pip install kubernetes-validate")
 	w := parallel(t, nil)

@@ -48,7 +48,8 @@ func TestFullOutputFolder(t *testing.T) {
 		"overwrite": {"--shell", "--command", muchText, "--overwrite"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if args[0] == "--sql" || name == "JSON" { // DuckDB parses --columns
+			// These cases need SQL support. The JSON case does because DuckDB parses --columns.
+			if args[0] == "--sql" || name == "JSON" {
 				needSQL(t)
 			}
 			w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\nz,3\n"})
@@ -62,7 +63,7 @@ func TestFullOutputFolder(t *testing.T) {
 
 func TestFullTemporaryFolder(t *testing.T) {
 	for name, args := range map[string][]string{
-		// Outputs get an eighth of --max-memory.
+		// Outputs may use an eighth of --max-memory, so a low limit forces them into the temporary folder.
 		"results": {"--keep", "0", "--max-memory", "64MiB", "--shell", "--command", muchText},
 		"a sort":  {"--max-memory", "64MiB", "--sql", "SELECT r, hash(r) AS h FROM input, range(4000000) t(r) ORDER BY h"},
 		"stdin":   {"--command", "wc -c"},
@@ -129,11 +130,12 @@ func TestFullStore(t *testing.T) {
 	c.eventually("there is room again", func() bool { return c.submit(append([]string{"-q"}, much...)...).status == 0 })
 }
 
-// A disk fills up while a job runs. The job names the disk, waits, and finishes when there is room again.
+// A disk fills up while a job runs. The job reports which disk is full, waits, and finishes when there is room
+// again.
 func TestAJobWaitsForRoom(t *testing.T) {
 	for name, test := range map[string]struct {
 		disk string
-		left int64 // bytes that stay free
+		left int64 // how many bytes of the disk stay free
 		args []string
 		says string
 	}{
@@ -166,7 +168,8 @@ func TestAJobWaitsForRoom(t *testing.T) {
 				t.Fatal("the file can't be shortened", err)
 			}
 			w.write("go", "")
-			if name == "log" { // the log fails only when an entry is written
+			// The log notices the full disk only when it writes an entry, so attach a worker to cause a write.
+			if name == "log" {
 				c.start("w2")
 			}
 			c.waitForLog(job, test.says)

@@ -131,7 +131,8 @@ func TestExampleClassic(t *testing.T) {
 	}
 	started := time.Now()
 	w.done(w.run("run", "--slots", "2", "--stats", stats, "examples/classic/job.yaml"), want.String(), "10,000 records")
-	if took := time.Since(started); took < 10*time.Second { // 5 s of delay, 10 batches of 1 s on 2 slots
+	// The job needs at least 10 s: a delay of 5 s, plus 10 batches of 1 s on 2 slots.
+	if took := time.Since(started); took < 10*time.Second {
 		t.Errorf("it took %v", took)
 	}
 	data, err := os.ReadFile(stats)
@@ -146,7 +147,8 @@ func TestExampleClassic(t *testing.T) {
 }
 
 func TestExampleGradient(t *testing.T) {
-	needSQL(t) // DuckDB detects the CSV columns
+	// The test needs SQL support, because DuckDB detects the CSV columns.
+	needSQL(t)
 	w := atRoot(t)
 	w.program = gradient
 	got := w.run("run", "-q", "--output-format", "json", "examples/gradient/job.yaml")
@@ -242,7 +244,8 @@ func TestExampleSensors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	files := filepath.Join(t.TempDir(), "files.yaml") // the same job over existing files
+	// Run the same job again, this time over files that already exist.
+	files := filepath.Join(t.TempDir(), "files.yaml")
 	if err := os.WriteFile(files, []byte(strings.Replace(string(job), "follow: {}", "", 1)), 0o644); err != nil {
 		t.Fatal(err)
 	}

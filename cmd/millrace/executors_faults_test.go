@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// streamFaults are the faults of TestStreamsOnManyWorkers. CI injects the first three.
+// streamFaults are the faults that TestStreamsOnManyWorkers injects. CI injects only the first three.
 var streamFaults = []struct {
 	name   string
 	inject func(*streamCluster)
@@ -39,20 +39,21 @@ var streamFaults = []struct {
 	{"Kafka is killed", func(s *streamCluster) { s.restart(s.kafka) }},
 	{"Kafka is frozen", func(s *streamCluster) {
 		s.must(s.kafka.Signal(syscall.SIGSTOP))
-		<-time.After(12 * time.Second) // longer than a request may take
+		// Wait for longer than a request's timeout.
+		<-time.After(12 * time.Second)
 		s.must(s.kafka.Signal(syscall.SIGCONT))
 	}},
 	{"PostgreSQL is killed", func(s *streamCluster) { s.restart(s.postgres) }},
 }
 
-// status returns a stream's job, or nil while the leader can't answer.
+// status returns the job status of the named stream, or nil while the leader can't answer.
 func (s *streamCluster) status(name string) *pb.Job {
 	job, _ := s.leader.Get(s.Context(), s.jobs[name])
 	return job
 }
 
-// holder waits until a live worker holds a stream's lease of the given kind, and returns that worker. It ignores
-// the worker named except.
+// holder waits until a live worker holds a stream's lease of the given kind, and returns that worker. The last
+// argument names a worker to ignore.
 func (s *streamCluster) holder(name string, kind pb.LeaseKind, except string) (worker string) {
 	s.await(fmt.Sprintf("%s has a lease of kind %s", name, kind), func() bool {
 		leases, _ := rpc.Running(s.Context(), s.leader, s.jobs[name])
@@ -79,7 +80,7 @@ func (s *streamCluster) addWorker() {
 	s.start(fmt.Sprint("w", s.added), "--slots", fmt.Sprint(workerSlots))
 }
 
-// replace ends a worker with a signal, and starts another.
+// replace ends a worker with a signal, and starts a new worker in its place.
 func (s *streamCluster) replace(worker string, signal syscall.Signal) {
 	p := s.members[worker]
 	s.signal(p.cmd, signal)

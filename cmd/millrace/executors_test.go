@@ -29,29 +29,31 @@ import (
 
 var allStreamFaults = flag.Bool("all-stream-faults", false, "run streams into every sink, and kill and freeze everything")
 
-// The input needs more slots than one worker has.
+// The input is sized so that processing it needs more slots than one worker has.
 const (
 	waitingFunction = "import time\ndef wait(r):\n    time.sleep(0.05)\n    return r\n"
 	recordEvery     = 15 * time.Millisecond
 	workerSlots     = 3
-	partitions      = 3   // record n is in partition n % partitions, and its event time is second n
-	mostBehind      = 400 // the producer pauses at this backlog, so that a slow machine can catch up
+	partitions      = 3 // record n is in partition n % partitions, and its event time is second n
+	// The producer pauses when it is this many records ahead, so that a slow machine can catch up.
+	mostBehind = 400
 )
 
-// streamCluster is a cluster whose streams run a slow function over numbered records.
+// streamCluster is a cluster whose streams run a slow function over records that contain consecutive numbers.
 type streamCluster struct {
 	*cluster
 	standby         *process
 	leader          *api.Client
 	kafka, postgres *testservers.Server
 	client          *kgo.Client
-	jobs            map[string]string // IDs by name
-	added           int               // workers so far
+	jobs            map[string]string // job IDs by stream name
+	added           int               // the number of workers added so far
 	sent, copied    atomic.Int64
 	copies          []int // the numbers read from the topic "copy"
 }
 
-// Whatever fails, each record reaches each sink once and in its partition's order, and each window is complete.
+// Whatever fails, each record reaches each sink exactly once, in the order of its partition. Each window is
+// complete.
 func TestStreamsOnManyWorkers(t *testing.T) {
 	needSQL(t)
 	if !longtest.Full() || pythonFolders() == "" {
@@ -79,7 +81,8 @@ func TestStreamsOnManyWorkers(t *testing.T) {
 	s.awaitExecutors()
 	stop()
 	minutes := int(s.sent.Load())/60 + 1
-	for int(s.sent.Load()) < minutes*60+30 { // closes all windows but the last
+	// Send enough records to close all windows except the last.
+	for int(s.sent.Load()) < minutes*60+30 {
 		s.send()
 	}
 	s.hasAll("copy", s.readCopies)
@@ -184,7 +187,7 @@ func (s *streamCluster) awaitExecutors() {
 	}
 }
 
-// awaitNewResults waits until the copy includes a record that was sent after this call began.
+// awaitNewResults waits until the output topic has a record that was sent after this call began.
 func (s *streamCluster) awaitNewResults() {
 	s.Helper()
 	sent := s.sent.Load()
@@ -233,7 +236,8 @@ func (s *streamCluster) query(sql string) []int {
 		return db != nil
 	})
 	defer db.Close(s.Context())
-	rows, _ := db.Query(s.Context(), sql) // CollectRows returns the error
+	// Ignore the error, because CollectRows returns it too.
+	rows, _ := db.Query(s.Context(), sql)
 	numbers, err := pgx.CollectRows(rows, pgx.RowTo[int])
 	s.must(err)
 	return numbers

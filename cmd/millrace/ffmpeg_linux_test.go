@@ -7,7 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// loggingFFmpeg counts the runs of ffmpeg. The first run for c.avi stops with half a file.
+// loggingFFmpeg is a wrapper for ffmpeg that logs each run. The first run for c.avi leaves a truncated output
+// file, and then hangs.
 const loggingFFmpeg = `#!/bin/sh
 echo "$2" >>"$HOSTS/runs"
 "$FFMPEG" "$@" || exit

@@ -8,13 +8,14 @@ import (
 	"time"
 )
 
-// firewall adds a chain of nftables to a host.
+// firewall adds a chain of nftables rules to a host.
 func (n *network) firewall(host, chain string) {
 	n.Helper()
 	n.do("ip", "netns", "exec", n.prefix+host, "nft", "table ip wall { chain rules { "+chain+"; }; }")
 }
 
-// Workers that reach only one port of each coordinator follow a failover. A dead worker's lease expires.
+// A firewall lets the workers reach only one port of each coordinator. They still follow a failover, and a dead
+// worker's lease still expires.
 func TestPoolWorkersBehindAFirewall(t *testing.T) {
 	if _, err := exec.LookPath("nft"); err != nil || os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: make pools runs this test, with nftables")

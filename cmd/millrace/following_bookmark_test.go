@@ -15,7 +15,8 @@ import (
 
 const copyNumbers = "SELECT n FROM input"
 
-// streamRuns runs a stream from p/in to p/out again and again. Each record is the next number.
+// streamRuns repeatedly starts and stops a stream that reads p/in and writes p/out. The records are consecutive
+// numbers.
 type streamRuns struct {
 	*cluster
 	project string
@@ -77,7 +78,7 @@ func (s *streamRuns) once(stop syscall.Signal, query string, flags ...string) {
 	s.stop(p, stop)
 }
 
-// wantNote looks for a note among the events of the last run.
+// wantNote checks that the events of the last run include a note of the given kind.
 func (s *streamRuns) wantNote(kind *note.Kind) {
 	s.Helper()
 	if events, _ := os.ReadFile(s.path("events")); !strings.Contains(string(events), `"`+kind.Name+`"`) {
@@ -90,7 +91,7 @@ func (s *streamRuns) stop(p *process, with syscall.Signal) {
 	s.eventually("the stream has stopped", p.exited)
 }
 
-// Both queries write each number once. The count does so only if its state survives the restarts.
+// Both queries must write each number once. The query that counts does so only if its state survives the restarts.
 func TestAStreamContinues(t *testing.T) {
 	for _, query := range []string{copyNumbers, "SELECT count(*) AS n FROM input"} {
 		t.Run(query, func(t *testing.T) {
@@ -131,7 +132,7 @@ func TestAStreamIsRefusedUntilItsAdviceIsFollowed(t *testing.T) {
 	s.shell("rm -r state")
 	refused(changed, note.BookmarkLost, "--overwrite")
 
-	// Simulate an output that is restored from an old backup, which has an earlier job's marker.
+	// Simulate restoring the output from an old backup, by putting an earlier job's marker into it.
 	s.shell("mv p/out/_progress-* .")
 	refused(changed, note.StreamDiffers, "--overwrite")
 	s.shell("rm -r p/out")

@@ -20,8 +20,8 @@ func advisedTypes(text string) string {
 	return strings.Join(types, ", ")
 }
 
-// The stream reports each unknown field that a query would have read. With the recommended types, it gives the
-// same result as an ordinary job.
+// The stream reports each field that it doesn't know but that the query would have read, and recommends types.
+// With these types, the stream gives the same result as an ordinary job.
 func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
 	needSQL(t)
 	const first = `{"id":1,"u":{"a":1},"l":[{"x":1}]}` + "\n"
@@ -63,8 +63,8 @@ func (c *cluster) waitForLines(name string, want int) {
 	}
 }
 
-// A quiet stream reports each kind of lost data while it runs. A later run rereads the records after the
-// bookmark's checkpoint, but neither erases nor duplicates a dead letter.
+// Even with --quiet, a stream reports each kind of lost data while it runs. A later run rereads the records that
+// follow the bookmark's checkpoint, but it neither erases nor duplicates a dead letter.
 func TestAStreamTellsItsLosses(t *testing.T) {
 	s := newStreamRuns(t)
 	s.write("in.json", `{"ts":"2026-01-01 00:00:00","n":1,"u":{"a":1}}`+"\n"+`{"ts":"2026-01-01 01:00:00","n":2,"u":{"a":1}}`+"\n")
@@ -99,7 +99,8 @@ func TestTotalsContinueWithWiderTypes(t *testing.T) {
 		s.stop(p, syscall.SIGINT)
 	}
 	until("10,10")
-	s.shell("rm p/in/a.csv; printf 'extra,n\\nx,0.5\\n' > p/in/b.csv") // only the checkpoint has the 10 now
+	// Delete the first input file, so that its value 10 survives only in the checkpoint.
+	s.shell("rm p/in/a.csv; printf 'extra,n\\nx,0.5\\n' > p/in/b.csv")
 	until("10.5,10.0", "--types", "n DOUBLE")
 	s.fails(s.run(s.command(total, "--types", "n BIGINT")...), "can't be continued")
 }
@@ -132,7 +133,8 @@ func TestRetryContinuesALocalStream(t *testing.T) {
 	s.fails(s.run("retry"), "repeat its command")
 }
 
-// A failed stream is kept longer than a job that ended after it. It reports its lost data in `get` and in its log.
+// A failed stream is still kept when a job that ended later has expired. The stream reports its lost data in the
+// output of `get` and in its log.
 func TestRetryContinuesAStreamOnACluster(t *testing.T) {
 	s := newStreamRuns(t)
 	s.cluster = s.newCluster(1, "--keep-for", "1s")
@@ -185,8 +187,8 @@ func TestAQuietStreamShowsWhyItWaits(t *testing.T) {
 	s.stop(p, syscall.SIGINT)
 }
 
-// Ctrl-C arrives after record 3 has failed, while it waits behind a slow call. The record is not set aside yet, so
-// the next run must produce its result.
+// Record 3 has failed, but an earlier record's slow call is still running when Ctrl-C arrives. Record 3 is not set
+// aside yet, so the next run must produce its result.
 func TestAnUnorderedStreamRepeatsARecordThatHasFailedEarly(t *testing.T) {
 	s := newStreamRuns(t)
 	s.write("down", "")

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// A query gives the same result over a pipe that ends, a growing file, and fixed files.
+// A query gives the same result over three kinds of input: a pipe that ends, a growing file, and fixed files.
 func TestFollowedInput(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -127,7 +127,7 @@ func (w *world) parts(folder string) []string {
 	return all
 }
 
-// When a job replaces another on a cluster, each window is emitted once, with all of its records.
+// When one stream replaces another stream on a cluster, each window is emitted once, with all of its records.
 func TestUpdate(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -186,7 +186,7 @@ func TestCutFilesKeepTheirOwnHeaders(t *testing.T) {
 	}
 }
 
-// A stream says why it waits, also with --quiet.
+// A stream says why it is waiting, even with --quiet.
 func TestStreamExplainsAnUnreachableSink(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.json": "{\"id\":1}\n"})

@@ -14,20 +14,22 @@ import (
 	"time"
 )
 
-// gate controls the function `ask`. For each line, that function sends the line and its process ID to the
-// gate, and waits for an answer. So a test knows which worker holds which batch, and decides for how long.
+// gate lets a test control the worker function `ask`. For each input line, that function sends the line and its
+// own process ID to the gate, and waits for an answer. So the test knows which worker holds which batch, and
+// decides when the batch continues.
 type gate struct {
 	*cluster
 	asked chan *question
 	over  chan struct{}
 
-	mu    sync.Mutex
-	open  bool
-	holds func(line string) bool // selects the lines that wait while the gate is closed; nil selects all
-	seen  []string               // lines in the order in which they were asked for
+	mu   sync.Mutex
+	open bool
+	// holds selects the lines that must wait while the gate is closed. If it is nil, all lines wait.
+	holds func(line string) bool
+	seen  []string // the lines in the order of their arrival at the gate
 }
 
-// question is a line that waits at the gate.
+// question is an input line whose function call is waiting at the gate.
 type question struct {
 	worker string
 	line   string
@@ -38,7 +40,8 @@ type question struct {
 // newGate starts a gate. Only workers that start after this call use it.
 func (c *cluster) newGate() *gate {
 	c.Helper()
-	folder, err := os.MkdirTemp("", "gate-") // a socket's path must be short
+	// Don't use t.TempDir, because a socket's path must be short.
+	folder, err := os.MkdirTemp("", "gate-")
 	if err != nil {
 		c.Fatal(err)
 	}
@@ -127,7 +130,7 @@ func (g *gate) leaves(q *question) {
 	}
 }
 
-// opens lets all lines pass from now on, except those that next has already returned.
+// opens lets all lines pass from now on. Lines that the method next has already returned keep waiting.
 func (g *gate) opens() {
 	g.mu.Lock()
 	g.open = true
@@ -151,7 +154,7 @@ func (g *gate) begun() []string {
 	return slices.Clone(g.seen)
 }
 
-// ran checks that each line arrived once, and each lost line twice.
+// ran checks that each line has arrived at the gate once. The lines listed as lost must have arrived twice.
 func (g *gate) ran(lines []string, lost ...string) {
 	g.Helper()
 	times := map[string]int{}

@@ -20,7 +20,8 @@ const guides = "../../docs/guides/"
 // serverGuides are the guides that need a cluster manager or a broker. They have their own tests.
 var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md", "postgres.md"}
 
-// guideStep is a command of a guide, with the machine in its prompt and its output.
+// guideStep is one command in a guide. It includes the machine named in the command's prompt, and the output that
+// the guide shows.
 type guideStep struct{ machine, command, output string }
 
 // readGuide returns the commands in a page's console blocks.
@@ -52,7 +53,7 @@ var noise = []struct {
 	{regexp.MustCompile(`\b[0-9][0-9.m]*[mµ]?s\b`), "DURATION"},
 	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5,8}-([0-9]+)\b`), "${1}JOB-$2"},
 	{regexp.MustCompile(` 0\.[0-9]+\.[0-9]+\S*`), " VERSION"},
-	{regexp.MustCompile(`(\S)  +`), "$1  "}, // the width of a column
+	{regexp.MustCompile(`(\S)  +`), "$1  "}, // ignore differences in column widths
 }
 
 func withoutNoise(output string) string {
@@ -62,8 +63,8 @@ func withoutNoise(output string) string {
 	return output
 }
 
-// showsError reports whether the guide's output has an error message, but no job summary and no note about a retry
-// or a key.
+// showsError reports whether the guide expects the command to fail. That is assumed if the output has an error
+// message, but no job summary and no note about a retry or a key.
 func (s guideStep) showsError() bool {
 	succeeds := regexp.MustCompile(`\ndone in |continuing job |so nothing runs`)
 	return regexp.MustCompile(`^(millrace|\S+:\d+:\d+): `).MatchString(s.output) && !succeeds.MatchString(s.output)
@@ -77,8 +78,8 @@ func (s guideStep) matches(got outcome) bool {
 	return s.showsError() == (got.status != 0) && regexp.MustCompile("(?s)^"+want+"$").MatchString(printed)
 }
 
-// check runs the step, and returns an error if its outcome differs from the guide. It repeats
-// a command that lists processes, because these may still be starting.
+// check runs the step, and returns an error if its outcome differs from the guide. If the command lists processes,
+// check retries it, because the processes may still be starting.
 func (s guideStep) check(run func() outcome) error {
 	lists := regexp.MustCompile(`^millrace (workers|admin coordinators)($| [^a-z])`).MatchString(s.command)
 	deadline := time.Now().Add(patience)
@@ -130,7 +131,8 @@ func TestGuidesAsWritten(t *testing.T) {
 			needToolsOf(t, steps)
 			w.copyTracked("examples", "proto", "scripts/cluster")
 			w.env = []string{"MILLRACE=" + millrace, "PATH=" + filepath.Dir(millrace) + ":" + os.Getenv("PATH")}
-			for i, s := range steps { // the test's folder is not a Go module, so run go in the repository
+			// Run the go command in the repository, because the test's folder is not a Go module.
+			for i, s := range steps {
 				steps[i].command = strings.Replace(s.command, "go run ", fmt.Sprintf("go -C %q run ", root), 1)
 			}
 			w.followGuide(steps)
@@ -153,7 +155,7 @@ func needToolsOf(t *testing.T, steps []guideStep) {
 	}
 }
 
-// copyTracked copies the files that git tracks below some paths of the repository.
+// copyTracked copies the given paths from the repository into the world. It copies only files that git tracks.
 func (w *world) copyTracked(paths ...string) {
 	const script = `cd ../.. && git ls-files -z "$@" | xargs -0 cp --parents -t "$0"`
 	cmd := exec.Command("bash", append([]string{"-o", "pipefail", "-c", script, w.dir}, paths...)...)
@@ -198,7 +200,8 @@ func (w *world) atTerminal(command string) outcome {
 		text, _ := io.ReadAll(screen) // ends with EIO when the terminal is closed
 		shown <- string(text)
 	}()
-	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap 'export -p >.variables' EXIT\n"+command) // no time limit: it may compile
+	// The command gets no time limit, because it may have to compile the program.
+	cmd := exec.Command("bash", "-c", "set -a; source ./.variables; trap 'export -p >.variables' EXIT\n"+command)
 	cmd.Dir, cmd.Env, cmd.Stdout = w.dir, append(os.Environ(), w.env...), terminal
 	got := w.finish(cmd)
 	terminal.Close()

@@ -8,12 +8,12 @@ import (
 	"testing"
 )
 
-// networkGuides are the guides whose prompts name machines. Each guide continues from the previous guide in its
-// list.
+// networkGuides are the guides that run on several machines, which their prompts name. Within each inner list, a
+// guide continues where the previous guide has ended.
 var networkGuides = [][]string{{"shared-cluster.md"}, {"standby.md", "upgrade.md"}}
 
-// onMachine begins a script. It mounts the machine's own disk at /srv and, on coordinators,
-// a shared disk at /mnt. It replaces scp by a copy to another machine's disk.
+// onMachine is the start of a script that simulates one machine. It mounts the machine's own disk at /srv and, on
+// coordinators, a shared disk at /mnt. It replaces scp with a plain copy to the other machine's disk.
 const onMachine = `mount --bind "%[1]s/%[2]s" /srv && mount --bind "%[1]s/hosts" /etc/hosts && cd /srv/home || exit
 case %[2]s in head*) mount --bind "%[1]s/shared" /mnt || exit; esac
 unset XDG_STATE_HOME XDG_CONFIG_HOME
@@ -38,8 +38,8 @@ func TestNetworkGuidesAsWritten(t *testing.T) {
 	}
 }
 
-// addMachines gives each machine of the steps a network namespace, a host name and a disk.
-// It returns their shells, by name.
+// addMachines creates each machine that the steps name, with a network namespace, a host name and a disk. It
+// returns a shell for each machine, by name.
 func (n *network) addMachines(steps []guideStep) map[string]string {
 	shells, hosts := map[string]string{}, ""
 	for _, s := range steps {
@@ -55,7 +55,7 @@ func (n *network) addMachines(steps []guideStep) map[string]string {
 	return shells
 }
 
-// followGuideOnMachines runs each step on the machine of its prompt.
+// followGuideOnMachines runs each step on the machine that the step's prompt names.
 func (n *network) followGuideOnMachines(steps []guideStep) {
 	shells := n.addMachines(steps)
 	c := &cluster{world: n.world, members: map[string]*process{}}
@@ -69,7 +69,8 @@ func (n *network) followGuideOnMachines(steps []guideStep) {
 			}
 			continue
 		}
-		if earlier := c.members[s.machine]; earlier != nil { // a restart: the guide has told the process to exit
+		// This step restarts a process. The guide has already told the old process to exit, so wait for that.
+		if earlier := c.members[s.machine]; earlier != nil {
 			c.eventually("the process on "+s.machine+" exits", earlier.exited)
 		}
 		kind := strings.Fields(command)[1]

@@ -16,8 +16,8 @@ const (
 	sortRows = "FROM input ORDER BY v"
 )
 
-// sorts checks that a command sorts the rows as DuckDB does in one process. It returns the log, and what each machine has
-// received and sent.
+// sorts checks that a command sorts the rows in the same way as a single DuckDB process. It returns the command's
+// log, and the bytes that each machine has received and sent.
 func (s *linkSite) sorts(command ...string) (log string, received, sent map[string]int64) {
 	s.Helper()
 	if _, err := os.Stat(filepath.Join(s.hosts.Shared(), "in")); err != nil {
@@ -42,7 +42,7 @@ func (s *linkSite) sorts(command ...string) (log string, received, sent map[stri
 	return log, received, sent
 }
 
-// closePorts lets only ssh reach a node.
+// closePorts blocks all ports of a node except for ssh.
 func (s *linkSite) closePorts(node string) {
 	const rules = "add table inet f; add chain inet f in { type filter hook input priority 0; }; add rule inet f in iif eth0 tcp dport != 22 tcp flags syn / syn,ack drop"
 	if out, err := s.hosts.RootCommand(node, "nft", rules).CombinedOutput(); err != nil {
@@ -92,7 +92,8 @@ func TestPoolRunSSHExchangesDirectly(t *testing.T) {
 	command := []string{"run", "--ssh", s.sshList()}
 	_, direct, _ := s.sorts(command...)
 	_, indirect, _ := s.sorts(slices.Concat(command, []string{"--exchange-port", "none"})...)
-	if direct["head"] > indirect["head"]*2/3 { // the result arrives in both cases
+	// The head receives the result in both cases, so its traffic drops only by a part.
+	if direct["head"] > indirect["head"]*2/3 {
 		t.Errorf("the origin has received %d bytes, and %d without ports", direct["head"], indirect["head"])
 	}
 }

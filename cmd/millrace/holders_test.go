@@ -41,7 +41,7 @@ func sortedPart(file int) (lines []string) {
 type heldSort struct {
 	*cluster
 	id     string
-	holder string // a worker that has outputs
+	holder string // a worker that holds outputs on its own disk
 	goOn   chan struct{}
 }
 
@@ -74,7 +74,8 @@ func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...strin
 func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
 	var file int
 	fmt.Sscanf(r.URL.Path, "/%d.csv", &file)
-	if file == sortedFiles-1 && len(s.held("*")) > 0 { // once there are outputs, planning is over
+	// Withhold the last file only after planning, which is certainly over once a worker holds outputs.
+	if file == sortedFiles-1 && len(s.held("*")) > 0 {
 		select {
 		case <-s.goOn:
 		case <-r.Context().Done():
@@ -84,7 +85,7 @@ func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("v,id\n"+strings.Join(sortedPart(file), "")))
 }
 
-// held returns the files of a worker's outputs.
+// held returns the output files that a worker holds on its own disk.
 func (s *heldSort) held(worker string) []string {
 	files, _ := filepath.Glob(s.path("temp-" + worker + "/*/held-*"))
 	return files
@@ -96,7 +97,8 @@ func (s *heldSort) signalAll(signal syscall.Signal) {
 	}
 }
 
-// finishes lets the job end, and checks its answer, and whether it has started again.
+// finishes lets the job end, and checks its result. It also checks that the job has restarted if and only if
+// restarts is true.
 func (s *heldSort) finishes(restarts bool) {
 	s.Helper()
 	close(s.goOn)
@@ -177,7 +179,8 @@ func TestHoldersSurvive(t *testing.T) {
 			if notes := s.job(s.id).GetNotes(); note.RetryStartsOver.In(notes) == nil {
 				s.Errorf("the cancelled job has the notes %v", notes)
 			}
-			s.spawn(millrace, "retry", s.id) // it waits for the result
+			// Run the retry in the background, because it waits for the result.
+			s.spawn(millrace, "retry", s.id)
 			s.eventually("the job runs again", func() bool { return len(s.held("*")) > 0 })
 		}},
 	} {

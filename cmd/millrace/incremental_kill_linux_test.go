@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// runUntilKilled runs the program, and reports whether it was killed. It calls arm with the process ID before the
-// program starts.
+// runUntilKilled runs the program, and reports whether it was killed. Before the program starts, it passes the
+// process ID to the function arm, which sets up the kill.
 func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) bool {
 	w.Helper()
 	cmd := w.command(args...)
@@ -36,8 +36,9 @@ func (w *world) runUntilKilled(args []string, arm func(pid int), env ...string) 
 	return err != nil
 }
 
-// killAtRequest kills a run just before its nth change to a bucket, counting only requests whose description
-// contains text. Changes reach the server one at a time, and no change reaches it after the kill.
+// killAtRequest runs the program, and kills it just before its nth write request to a bucket. Only requests whose
+// description contains the given text are counted. Writes reach the server one at a time, and no write reaches it
+// after the kill.
 func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n int) bool {
 	var turn sync.Mutex
 	proxy := storetest.NewProxy(w.T, b.Server.Endpoint())
@@ -62,7 +63,8 @@ func (w *world) killAtRequest(b *storetest.Bucket, args []string, text string, n
 // partitioned is a job that writes the column x to a folder for each value of k.
 var partitioned = []string{"--sql", "SELECT x, x % 3 AS k FROM input", "--partition-by", "k", "--output-format", "json"}
 
-// threeRecords returns the nth input file, from 0, which has a record for each partition.
+// threeRecords returns the content of input file n, counting from 0. The file has one record for each of the three
+// partitions.
 func threeRecords(n int) string { return fmt.Sprintf("x\n%d\n%d\n%d\n", 3*n, 3*n+1, 3*n+2) }
 
 // recordsOf returns the sorted output for the first n files.
@@ -75,7 +77,7 @@ func recordsOf(n int) string {
 	return strings.Join(lines, " ")
 }
 
-// take moves the finished files out of the folder "out", as a reader may.
+// take moves the finished files out of the folder "out", as a consumer of the output might do.
 func (w *world) take() {
 	for name, text := range w.tree("out") {
 		if strings.HasPrefix(name, "k=") {
@@ -87,7 +89,8 @@ func (w *world) take() {
 	}
 }
 
-// The input and the store are in a bucket. After each kill, another file arrives.
+// The input and the store are in a bucket. A run is killed at each step, and a new input file arrives after each
+// kill.
 func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -96,8 +99,8 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 		text string
 		n    int
 	}
-	// check kills one run at the given step, and reports whether the run reached that step. It kills the first
-	// run, unless the flags overwrite the output.
+	// check kills a run at the given step, and reports whether the run has reached that step. Normally it kills
+	// the first run. If the flags overwrite the output, it lets the first run finish and kills the second.
 	check := func(t *testing.T, toBucket bool, at step, flags ...string) (killed bool) {
 		t.Run(fmt.Sprint(at, flags), func(t *testing.T) {
 			w, b, out := place(t, nil), server.NewBucket(t), "out/"
@@ -110,7 +113,8 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			}
 			b.Put("in/1.csv", threeRecords(1))
 			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
-			if at.text == "/state-" { // at this step, no copy is in progress
+			// At this step no file is being copied, so a consumer can safely take the finished files.
+			if at.text == "/state-" {
 				for _, key := range b.Keys("out/k=") {
 					w.write(key, b.Get(key))
 					b.Remove(key)
@@ -154,7 +158,8 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	}
 }
 
-// Everything is local. The kernel kills the run when it first adds a name to a folder.
+// The input, the store and the output are local folders. The kernel kills the run as soon as it creates a name in
+// a chosen folder.
 func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"in/0.csv": threeRecords(0)})
@@ -191,7 +196,7 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 		w.holds("out", "")
 	}
 
-	// Output that is deleted during its commit is produced again.
+	// If output files are deleted during their commit, the next run produces them again.
 	killAt("out/k=0")
 	staging, _ := filepath.Glob(w.path("out/_millrace*"))
 	if len(staging) == 0 || os.RemoveAll(staging[0]) != nil {
@@ -205,7 +210,8 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 	w.keepsNoJob()
 }
 
-// One write of a run is delayed until its lease is gone, and another run has done all the work.
+// One of a run's writes is delayed until the run has lost its lock, and another run has done all the work. The
+// late write must leave nothing behind.
 func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 	t.Parallel()
 	server := storetest.NewBucket(t, "gs").Server

@@ -57,7 +57,8 @@ func TestExampleBackupToABucket(t *testing.T) {
 	w.fails(script("restore", b.URL("ada"), "again", "--retries", "0"), "noise.bin.gz")
 }
 
-// The new version of the object has the same size, and usually the same modification time to the second.
+// The new version of the object has the same size, and usually the same modification time in whole seconds. It
+// must still be noticed.
 func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
 	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
 	w.env = b.Env()
@@ -93,7 +94,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 	}
 	run("", 0, "1")
 	w.write("in/2.csv", "x\n2\n")
-	run("ALTER TABLE t ADD CONSTRAINT small CHECK (x < 2)", 1, "1") // it fails in its commit
+	run("ALTER TABLE t ADD CONSTRAINT small CHECK (x < 2)", 1, "1") // the constraint makes this run fail in its commit
 	w.write("in/3.csv", "x\n3\n")
 	run("ALTER TABLE t DROP CONSTRAINT small", 0, "1 2 3")
 	w.write("in/1.csv", "x\n10\n")
@@ -117,7 +118,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 		}
 	}
 
-	// A killed stream continues in the same way.
+	// A stream that is killed continues from its bookmark, just like an incremental job.
 	c := &cluster{world: w}
 	for i, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
 		w.write(fmt.Sprint("log/", i, ".csv"), fmt.Sprint("x\n", i, "\n"))

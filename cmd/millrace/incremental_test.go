@@ -18,10 +18,11 @@ func incrementally(args ...string) []string {
 	return append([]string{"run", "--incremental", "--store", "state"}, args...)
 }
 
-// printingNew is like incrementally, but for a job that prints its result to standard output.
+// printingNew is like the helper named incrementally, but for a job that prints its result to standard output.
 func printingNew(args ...string) []string { return incrementally(append(args, "--key", "k")...) }
 
-// tree returns the contents of all files below a folder, by their relative paths. It leaves out markers of bookmarks.
+// tree returns the contents of all files below a folder, keyed by their relative paths. It leaves out the marker
+// files of bookmarks.
 func (w *world) tree(folder string) map[string]string {
 	files := map[string]string{}
 	_ = fs.WalkDir(os.DirFS(w.path(folder)), ".", func(name string, entry fs.DirEntry, err error) error {
@@ -33,7 +34,8 @@ func (w *world) tree(folder string) map[string]string {
 	return files
 }
 
-// holds checks the sorted lines of all files in an output folder, and that nothing is staged there.
+// holds checks that the sorted lines of all files in an output folder equal want. It also checks that the folder
+// has no staged files.
 func (w *world) holds(folder, want string) {
 	w.Helper()
 	lines := strings.Fields(strings.Join(slices.Collect(maps.Values(w.tree(folder))), ""))
@@ -43,7 +45,7 @@ func (w *world) holds(folder, want string) {
 	}
 }
 
-// keepsNoJob checks that no record in the store waits for a retry.
+// keepsNoJob checks that the store keeps no run for a later retry.
 func (w *world) keepsNoJob() {
 	w.Helper()
 	if got := w.run("list", "--store", "state", "--json"); got.status != 0 || regexp.MustCompile(`"retriable":\s*true`).MatchString(got.stdout) {
@@ -51,7 +53,7 @@ func (w *world) keepsNoJob() {
 	}
 }
 
-// advisedRetry returns the arguments of the retry that a run has advised.
+// advisedRetry returns the arguments of the retry command that a run has suggested in its output.
 func (w *world) advisedRetry(got outcome) []string {
 	w.Helper()
 	advice := regexp.MustCompile(`millrace (retry \w+-1 --store state)`).FindStringSubmatch(got.stderr)
@@ -81,7 +83,8 @@ func TestIncrementalRunsSurviveLinksMovesAndALostStore(t *testing.T) {
 
 func TestIncrementalRuns(t *testing.T) {
 	w := parallel(t, nil)
-	run := func(command string, more ...string) outcome { // the input folder contains the output and the store
+	// Note that the input folder also contains the output and the store.
+	run := func(command string, more ...string) outcome {
 		return w.run(incrementally(append(more, "--command", command, ".", "-o", "out/")...)...)
 	}
 	w.done(run("cat {}"), "", "nothing new")
@@ -157,7 +160,8 @@ func TestIncrementalOutputNames(t *testing.T) {
 	}
 }
 
-// The joined table is larger than the new files. The new files lack some fields, and contain only whole numbers.
+// An incremental query keeps its columns and types in later runs. Here the new files are smaller than the joined
+// table, lack some fields, and contain only whole numbers.
 func TestIncrementalQueryKeepsItsColumns(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{
@@ -296,7 +300,8 @@ func TestIncrementalRunSkipsBrokenLinksAndNames(t *testing.T) {
 	args := printingNew("--command", "cat", "in", "-q")
 	w.done(w.run(args...), "a\n", "1 broken link")
 	w.write("later", "b\n")
-	if os.WriteFile(w.path("in/\xff.txt"), nil, 0o600) == nil { // some file systems refuse the name
+	// Some file systems refuse this name, so use the file only if it can be created.
+	if os.WriteFile(w.path("in/\xff.txt"), nil, 0o600) == nil {
 		w.want(w.run(args...), 1, "b\n", `\xff.txt": rename it`)
 	}
 }

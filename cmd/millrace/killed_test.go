@@ -13,8 +13,8 @@ import (
 	"testing"
 )
 
-// busy starts a job, and waits until its program has opened the pipe "life". The pipe stays open while the
-// program or one of its children lives.
+// busy starts a job, and waits until the job's program has opened the pipe "life". The pipe stays open as long as
+// the program or one of its children is alive.
 func (w *world) busy(args ...string) (cmd *exec.Cmd, life *os.File, stderr *bytes.Buffer) {
 	w.Helper()
 	w.fifo("life")
@@ -49,10 +49,12 @@ func TestKilled(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
 	cmd, life, _ := w.busy("run", "--shell", "--command", lives, "--output", "out", "a.txt")
 	w.signal(cmd, syscall.SIGKILL)
-	if _, err := io.ReadAll(life); err != nil { // returns when all holders of the pipe have exited
+	// ReadAll returns when all processes that have the pipe open have exited.
+	if _, err := io.ReadAll(life); err != nil {
 		t.Error(err)
 	}
-	cmd.Wait() // the error only reports the kill
+	// Ignore the error, which only reports the kill.
+	cmd.Wait()
 	if left, err := os.ReadDir(w.temp); err != nil || len(left) != 1 {
 		t.Errorf("left by the dead: %v %v", left, err)
 	}
@@ -98,7 +100,8 @@ func TestInterruptedTwice(t *testing.T) {
 	if status := ended(cmd, &bytes.Buffer{}).status; status != 130 && status != 143 {
 		t.Errorf("status %d", status)
 	}
-	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "") // removes the temporary files
+	// Another run removes the temporary files that were left behind.
+	w.done(w.run("run", "-q", "--function", "silent", "a.txt"), "")
 }
 
 // When the reader closes the pipe, as head does, the job stops and the exit status is 0.

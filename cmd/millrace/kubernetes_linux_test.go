@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// A pool's whole life on a real Kubernetes with running pods. The script has the steps.
+// This test takes a pool through its whole life on a real Kubernetes cluster with running pods. The steps are in
+// the script that it runs.
 func TestPoolOnKubernetes(t *testing.T) {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: make pools runs it")

@@ -31,13 +31,14 @@ type request struct {
 
 // answer is the response to a request.
 type answer struct {
-	lost    bool // no response: the call may have taken effect, or still may
+	lost    bool // no response came; the call may have taken effect, or may do so later
 	job     string
 	over    bool   // the job has ended
-	refused string // the reason
+	refused string // why the request was refused
 }
 
-// keyed is the state of the job with one key. There is no worker, so a job ends only when it is cancelled.
+// keyed is the model's state for the job with one key. There is no worker, so a job ends only when it is
+// cancelled.
 type keyed struct {
 	phase phase
 	job   string // empty until a client has received the ID
@@ -95,7 +96,8 @@ func (s keyed) step(r request, a answer) (bool, keyed) {
 	if a.lost {
 		return true, next
 	}
-	if s.job == "" && a.job != "" { // the submitter never received the ID
+	// The submitter never received the job's ID, so learn it from this answer.
+	if s.job == "" && a.job != "" {
 		next.job, right.job = a.job, a.job
 	}
 	right.over = right.refused == "" && next.phase == cancelled
@@ -109,18 +111,18 @@ func (s keyed) step(r request, a answer) (bool, keyed) {
 type caller struct {
 	number int
 	at     map[string]pb.JobServiceClient
-	where  []string // the addresses; the first one gets the next call
+	where  []string // the coordinators' addresses; the next call goes to the first
 	book   *history
 }
 
-// history records the requests and answers of all callers, and the jobs that they know.
+// history records the requests and answers of all callers, and the job IDs that the callers have learned.
 type history struct {
 	began time.Time
 	heard chan struct{} // gets one value per answer
 
 	mu   sync.Mutex
 	list []porcupine.Operation
-	jobs map[string]string // by their key
+	jobs map[string]string // job IDs by key
 }
 
 func (h *history) now() int64 { return int64(time.Since(h.began)) }
@@ -158,7 +160,8 @@ func (v *caller) visit(ctx context.Context) {
 		o := porcupine.Operation{ClientId: v.number, Input: v.book.draw(), Call: v.book.now()}
 		a, standsBy := v.ask(ctx, o.Input.(request))
 		if standsBy || a.lost && o.Input.(request).do == "get" {
-			continue // the call had no effect
+			// Don't record the call, because it had no effect.
+			continue
 		}
 		o.Output, o.Return = a, v.book.now()
 		if a.lost {
@@ -196,15 +199,16 @@ func (v *caller) ask(ctx context.Context, r request) (a answer, standsBy bool) {
 func (v *caller) turn() { v.where[0], v.where[1] = v.where[1], v.where[0] }
 
 func (v *caller) call(ctx context.Context, at pb.JobServiceClient, r request) (*pb.Job, error) {
-	wait := grpc.WaitForReady(true) // wait, because a killed coordinator is restarted
+	// Wait for the connection, because a killed coordinator is restarted.
+	wait := grpc.WaitForReady(true)
 	switch r.do {
 	case "submit":
 		spec := &pb.JobSpec{
 			Source: &pb.Source{Records: []string{"a"}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "same"}}},
 		}
-		// Use a temporary key. A permanent key would also retry a cancelled job, which would be a second
-		// operation.
+		// Use a temporary key. With a permanent key, the submission would also retry a cancelled job, and so
+		// perform two operations in one call.
 		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key, TemporaryKey: true}, wait)
 		return response.GetJob(), err
 	case "get":

@@ -20,8 +20,8 @@ func (s *linkSite) share(name string, content []byte) {
 	}
 }
 
-// hashRows returns a CSV file with the numbers below n and their hashes. The function form returns a row's format
-// string, with one verb for the number and one for the hash.
+// hashRows returns a CSV file with the numbers below n and their hashes. The callback returns each row's Printf
+// format, which must have one verb for the number and one for the hash.
 func hashRows(n int, form func(id int) string) []byte {
 	text := []byte("id,v\n")
 	for id := range n {
@@ -32,7 +32,7 @@ func hashRows(n int, form func(id int) string) []byte {
 
 func unquoted(int) string { return "%d,%x\n" }
 
-// noWorkerDied checks the logs of a cluster and its job.
+// noWorkerDied checks that the cluster's log reports no detached worker, and that the job's log reports no retry.
 func (s *linkSite) noWorkerDied(cluster *process, job string) {
 	s.Helper()
 	if strings.Contains(cluster.log.String(), "worker detached") || !strings.Contains(job, " 0 retries") {
@@ -55,7 +55,8 @@ func TestPoolBusyLinkIsAlive(t *testing.T) {
 			t.Errorf("%s prints %q", job[0], out)
 		}
 	}
-	// These outputs are inline, so they travel in the session, in front of the heartbeats.
+	// These outputs are small enough to be sent inline. So they travel in the worker's session, where they delay
+	// the heartbeats.
 	_, log := s.succeeds(append([]string{"submit", "--wait", "--batch", "1", "-o", "result.txt", "--shell", "--command", "head -c {} /dev/urandom | base64", ":::"},
 		strings.Fields(strings.Repeat("45000 ", 30))...)...)
 	s.noWorkerDied(up, log)

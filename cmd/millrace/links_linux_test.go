@@ -39,7 +39,8 @@ func (s *linkSite) on(host string, args ...string) *process {
 	return p
 }
 
-// succeeds runs the program on head, and returns its output and its log. The output must fit into a pipe.
+// succeeds runs the program on the machine "head", and returns its output and its log. The output must fit into a
+// pipe's buffer.
 func (s *linkSite) succeeds(args ...string) (out, log string) {
 	s.Helper()
 	p := s.on("head", args...)
@@ -48,7 +49,7 @@ func (s *linkSite) succeeds(args ...string) (out, log string) {
 	return string(printed), p.log.String()
 }
 
-// sshList is the value of --ssh for one slot on each node.
+// sshList returns the value of --ssh that gives each node one slot.
 func (s *linkSite) sshList() string { return "1/" + strings.Join(s.nodes, ",1/") }
 
 // up starts a cluster with one slot on each node and /srv as its data root, and waits for all its workers.

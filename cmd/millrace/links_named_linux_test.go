@@ -8,12 +8,13 @@ import (
 	"testing"
 )
 
-// The file takes 12 s to cross a link, however it is compressed.
+// When a slow link limits a job, the summary names that link. The test file takes 12 s to cross a link, however it
+// is compressed.
 func TestPoolLinksAreNamed(t *testing.T) {
 	for name, c := range map[string]struct {
 		rate string
 		args []string
-		want string // in the summary; empty if no link may be named
+		want string // text expected in the summary; empty if it must name no link
 	}{
 		"origin":      {"2mbit", []string{"run", "--ssh", "1/n1", "--command", "sha256sum {}"}, "the machine that runs --ssh"},
 		"coordinator": {"2mbit", []string{"submit", "--wait", "--upload", "--command", "sha256sum {}"}, "a bucket as --store"},

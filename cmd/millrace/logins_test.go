@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// company is a test's view of a broker with ACLs. Its user has only the rights needed to copy the topic USER-in to
-// USER-out.
+// company is one test's setup on a Kafka broker with ACLs. The test's user has only the rights needed to copy the
+// topic USER-in to USER-out.
 type company struct {
 	*world
 	*testservers.Secured
@@ -24,7 +24,7 @@ type company struct {
 	client            *kgo.Client // has all rights, and reads USER-out
 }
 
-// serveSecured is serve for a broker with ACLs.
+// serveSecured starts a broker with ACLs, or skips the test if the broker is not installed.
 func serveSecured(t *testing.T) (broker *testservers.Secured) {
 	serve(t, func() (_ *testservers.Server, err error) {
 		if broker, err = testservers.SecuredKafka(); err != nil {
@@ -90,7 +90,8 @@ func (c *company) receives(n int) {
 	}
 }
 
-// fill replaces USER and the names in angle brackets in a URL, a rule or a variable.
+// fill expands the placeholders in a URL, a rule or a variable. The placeholders are USER and the names in angle
+// brackets.
 func (c *company) fill(text string) string {
 	endpoint, _ := url.Parse(c.TokenURL)
 	return strings.NewReplacer("USER", c.user, "<open>", c.Address, "<certificates>", c.Certificates, "<logins>", c.Logins, "<token>", c.TokenURL,
@@ -114,8 +115,8 @@ func (c *company) with(variables string, args ...string) outcome {
 	return got
 }
 
-// logins has, for each way to log in, the environment variables, the URL with a placeholder for the topic's
-// suffix, and a worker's rules.
+// logins lists the ways to log in. Each entry has the environment variables, the topic's URL and the rules that a
+// worker needs. The URL has a placeholder for the topic's suffix.
 var logins = []struct{ variables, url, rules string }{
 	{"KAFKA_CA=<ca> KAFKA_CERT=<cert>", "kafka://<certificates>/USER-%s", "<certificates>?ca=<ca>&cert=<cert>"},
 	{"KAFKA_CA=<ca> KAFKA_PASSWORD=<password>", "kafka://USER@<logins>/USER-%s?security.protocol=SASL_SSL&sasl.mechanism=SCRAM-SHA-512", "<logins>=SECRET?ca=<ca>"},
@@ -128,7 +129,7 @@ func withoutMarks(c *company) {
 	c.check(c.AddTopics(c.Context(), "millrace-progress"))
 }
 
-// Each stream fails by itself, and says how to log in.
+// With a wrong login, each stream fails without being stopped, and its error says how to log in.
 func wrongLogins(c *company) {
 	const scram, oauth = "USER@<logins>/t?mechanism=SCRAM-SHA-256", "USER@<logins>/t?token_url=<token>"
 	for _, wrong := range []struct{ variables, url, want string }{
@@ -150,8 +151,8 @@ func wrongLogins(c *company) {
 	c.fails(c.with("KAFKA_CA=<ca> KAFKA_PASSWORD=x", "run", "--follow", "FROM input", "a.json", "-o", "kafka://"+scram), "refuses the user")
 }
 
-// Each documented right is needed, and the error names it when it is missing. The user gets Describe in its place,
-// which makes the topic visible, so that the job gets far enough to need the right.
+// Each documented right is needed, and the error names the right that is missing. In place of that right, the user
+// gets the right Describe. It makes the topic visible, so that the job gets far enough to need the missing right.
 func missingRights(c *company) {
 	in, out, rights := fmt.Sprintf(logins[0].url, "in"), fmt.Sprintf(logins[0].url, "out"), c.leastRights()
 	for i, right := range rights {
@@ -173,8 +174,8 @@ func loginsAlone(c *company) {
 	}
 }
 
-// Streams copy a topic with each kind of login, and report to a consumer group. The last stream outlives its
-// tokens.
+// Streams copy a topic with each kind of login, and report their progress to a consumer group. The last stream
+// keeps running after its login tokens expire.
 func loginsOnWorkers(c *company) {
 	c.addUser(c.user, "Read Group lag")
 	c.env = append(c.env, "SECRET="+testservers.Password)

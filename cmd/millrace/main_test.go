@@ -21,7 +21,8 @@ import (
 	"testing"
 	"time"
 
-	_ "github.com/millrace/millrace/cmd/cli" // invalidates cached test results when the program changes
+	// Import the program's code, so that go test discards its cached results when that code changes.
+	_ "github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -30,17 +31,18 @@ import (
 var millrace, functions, wordcount, gradient string
 
 func TestMain(m *testing.M) {
-	// Most of these tests wait for timers and other processes, so two run on each core.
-	// The command line is parsed afterwards and can change that.
+	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
+	// parsed later, and can override this.
 	if err := flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))); err != nil {
 		panic(err)
 	}
 	flag.Parse()
-	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
+	// Skip all tests in a quick run. The quick tests of the command line are in internal/cli.
+	if !longtest.Enabled() {
 		tellTerminal(skipNotice)
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
-		// go test hides the line above unless it is run with -v, but it shows the next line as "[no tests to
-		// run]".
+		// Without -v, go test hides the notice above. But it recognizes the following line, and shows "[no tests
+		// to run]".
 		fmt.Println("testing: warning: no tests to run")
 		// Don't call m.Run: go test would then cache this result, and reuse it with LONG_TESTS=1.
 		return
@@ -48,12 +50,14 @@ func TestMain(m *testing.M) {
 	os.Exit(buildAndRun(m))
 }
 
-// skipNotice says what `go test ./...` leaves out. This package shows it, because its quick result is never cached.
+// skipNotice says which tests a plain `go test ./...` skips. This package prints the notice because its result is
+// never cached in such a run, so the notice appears every time.
 const skipNotice = `Without LONG_TESTS=1, go test skips cmd/millrace, the tests that start the program (but for TestEndToEnd),
 those with servers or large sizes, and other slow ones. "make skipped" names them, and "make long" runs them.
 `
 
-// tellTerminal writes to the user's terminal, if there is one. go test hides what a passing package prints.
+// tellTerminal writes directly to the user's terminal, if there is one, because go test hides the output of a
+// package that passes.
 func tellTerminal(text string) {
 	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
 		fmt.Fprint(terminal, text)
@@ -69,7 +73,8 @@ func buildAndRun(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
-	os.Setenv("MILLRACE_TEST_VERIFY", "1") // run verifies its plans as a cluster would
+	// Make "millrace run" verify its plans, as a cluster would.
+	os.Setenv("MILLRACE_TEST_VERIFY", "1")
 	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
@@ -82,7 +87,8 @@ func build(dir string) error {
 	millrace = filepath.Join(dir, "millrace")
 	functions, wordcount, gradient = filepath.Join(dir, "functions"), filepath.Join(dir, "wordcount"), filepath.Join(dir, "gradient")
 	args := []string{"build", "-o", dir}
-	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") { // keep the user's flags, which may select a faster linker
+	// Add linker flags only if the user has set none. The user's flags may select a faster linker.
+	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") {
 		args = append(args, "-ldflags=-s -w")
 	}
 	cmd := exec.Command("go", append(args, ".", "./testdata/functions", "../../examples/wordcount", "../../examples/gradient")...)
@@ -95,7 +101,7 @@ func build(dir string) error {
 // patience is the timeout for a process that hangs. A passing test never reaches it.
 const patience = 5 * time.Minute
 
-// world is a folder to run processes in.
+// world is a test's temporary folder and environment, in which it runs processes.
 type world struct {
 	*testing.T
 	dir, temp string
@@ -109,7 +115,8 @@ func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	dir := awkward.Folder(t)
 	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace}
-	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()} // list and retry must not see the runs of other tests
+	// Use a private state folder, so that the commands list and retry don't see the runs of other tests.
+	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()}
 	if err := os.Mkdir(w.temp, 0o777); err != nil {
 		t.Fatal(err)
 	}
@@ -163,8 +170,8 @@ func (w *world) list(folder string) []string {
 	return names
 }
 
-// written checks that an output folder has an empty _SUCCESS. It returns the contents of the other files, in
-// order.
+// written checks that an output folder has an empty file named _SUCCESS. It returns the contents of the other
+// files, in order.
 func (w *world) written(folder string) []string {
 	w.Helper()
 	if mark := w.read(folder + "/_SUCCESS"); mark != "" {
@@ -252,8 +259,8 @@ func firstLine(text string) string {
 	return line
 }
 
-// nothingRuns checks that this world's processes and their children have ended. It finds
-// them by the world's temporary folder in their environment.
+// nothingRuns checks that this world's processes and their children have ended. It recognizes such processes by
+// their environment, which names the world's temporary folder.
 func (w *world) nothingRuns() {
 	w.Helper()
 	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // empty on systems without /proc

@@ -14,24 +14,25 @@ import (
 	"time"
 )
 
-// memoryS3 serves the bucket s3://lake for reading. Unlike an emulator, it can be filled instantly.
+// memoryS3 is a read-only S3 server for the bucket s3://lake. Unlike a real S3 emulator, it can be filled
+// instantly.
 type memoryS3 struct {
 	url string
 
 	lock    sync.Mutex
 	objects map[string]string
-	keys    []string       // sorted; nil after a change
-	asked   map[string]int // the requests for each key; "" for listings
-	sent    int            // bytes of objects
-	// lookups is the set of listings and HEAD requests. Repeats count once, because a slow run repeats these
-	// requests for its fingerprint.
+	keys    []string       // the sorted keys; reset to nil when an object changes
+	asked   map[string]int // the number of requests for each key; listings count under ""
+	sent    int            // the total bytes of the objects sent
+	// lookups is the set of distinct listings and HEAD requests. It is a set and not a count, because a slow run
+	// repeats these requests to compute its fingerprint.
 	lookups map[string]bool
-	// before is called for each request for an object. If it returns a nonzero status, that status is the
-	// response.
+	// before is a hook that runs before each request for an object. If it returns a nonzero status, the server
+	// responds with that status.
 	before func(key string, r *http.Request) (status int)
 }
 
-// serveS3 starts a server, and makes it the S3 of the world's processes.
+// serveS3 starts an S3 server, and configures the world's processes to use it.
 func (w *world) serveS3() *memoryS3 {
 	s := &memoryS3{objects: map[string]string{}, asked: map[string]int{}, lookups: map[string]bool{}}
 	server := httptest.NewServer(s)
@@ -41,7 +42,7 @@ func (w *world) serveS3() *memoryS3 {
 	return s
 }
 
-// put writes an object. Its version is its length.
+// put writes an object. The length of the content serves as the object's version.
 func (s *memoryS3) put(key, content string) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -54,7 +55,8 @@ func (s *memoryS3) intercept(before func(key string, r *http.Request) int) {
 	s.before = before
 }
 
-// counts returns the requests for keys that contain a text, and all bytes sent. It resets both.
+// counts returns the number of requests for keys that contain the given text, and the total bytes sent for all
+// keys. It resets both counters.
 func (s *memoryS3) counts(text string) (requests, bytes int) {
 	s.lock.Lock()
 	defer s.lock.Unlock()

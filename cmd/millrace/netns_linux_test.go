@@ -35,7 +35,8 @@ func newSpread(n *network, address string) *spread {
 	return &spread{cluster: c, gate: c.newGate(), net: n}
 }
 
-// work starts a worker on a host, and names it after the host. The worker gets only the address to join.
+// work starts a worker on a host, and gives the worker the host's name. The only address that the worker is told
+// is the address to join.
 func (s *spread) work(host string) {
 	s.cluster.Helper()
 	s.startProgram(s.net.on(host, functions), host, "--data-root", s.dir, "--insecure", "--gossip-profile", "local")
@@ -75,7 +76,8 @@ func TestCutOffWorker(t *testing.T) {
 			t.Logf("taken back after %v", time.Since(began))
 			held["w2"].pass()
 			<-time.After(netLease - time.Since(began)) // make the outage outlast the lease, however soon it was detected
-			if w&from != 0 {                           // w1 could not report its outcome
+			// If the packets from w1 were dropped, w1 could not report its outcome, so w2 must repeat the line.
+			if w&from != 0 {
 				s.again(held["w1"].line, "w2")
 			}
 			s.net.spoil("w1", w, fault{})
@@ -95,7 +97,7 @@ func TestCutOffWorker(t *testing.T) {
 	}
 }
 
-// again lets lines pass until the given worker asks for the given line.
+// again lets lines pass the gate until the given line arrives from the given worker.
 func (s *spread) again(line, worker string) {
 	s.cluster.Helper()
 	for q := s.next(); ; q = s.next() {
@@ -106,8 +108,8 @@ func (s *spread) again(line, worker string) {
 	}
 }
 
-// comesBack waits until the given worker asks for a line that starts with lines. It blocks all other workers
-// meanwhile.
+// comesBack waits until a line with the given prefix arrives at the gate from the given worker. It blocks all
+// other workers meanwhile.
 func (s *spread) comesBack(worker, lines string) {
 	s.cluster.Helper()
 	for {
@@ -130,8 +132,8 @@ func (s *spread) holds(name string) int {
 	return int(w.GetRunning() + w.GetWaiting())
 }
 
-// With a fixed batch size, a job writes the same files over a slow network with 20 % packet loss as over a
-// good one.
+// With a fixed batch size, a job writes the same files over a good network and over a slow network with 20 %
+// packet loss.
 func TestBadNetwork(t *testing.T) {
 	s := near(t, "w1", "w2")
 	s.opens()
@@ -158,7 +160,8 @@ func TestWorkersApart(t *testing.T) {
 	s.net.part("w1", "w2")
 	id := s.begin("--function", "ask", "--batch", "1", "-o", s.path("out"), "--single", s.lines("line", 12))
 	held := map[string]*question{}
-	for len(held) < 3 { // until each worker has a batch
+	// Wait until each worker has a batch.
+	for len(held) < 3 {
 		q := s.next()
 		held[q.worker] = q
 	}
@@ -175,8 +178,8 @@ func TestWorkersApart(t *testing.T) {
 	}
 }
 
-// A worker in another subnet joins the cluster. It advertises the address from which it reaches the
-// others.
+// A worker in another subnet joins the cluster. It advertises the local address that it uses to reach the other
+// members.
 func TestWorkerBehindARouter(t *testing.T) {
 	n := newNetwork(parallel(t, nil))
 	s := newSpread(n, n.host("c")+":0")

@@ -18,8 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// network is a set of hosts, each a network namespace with a device eth0. This process carries their
-// packets, and delays or drops them as the test says.
+// network is a set of simulated hosts. Each host is a network namespace with a device eth0. The test process
+// forwards the packets between the hosts, and delays or drops them as the test requires.
 type network struct {
 	*world
 	prefix string
@@ -32,11 +32,11 @@ type network struct {
 	draw  *rand.Rand
 }
 
-// host is the network's end of a host's link.
+// host is the simulated network's view of one host: its device, its faults and its incoming packets.
 type host struct {
 	name     string
 	tun      *os.File
-	from, to fault       // the faults of its link, in each direction
+	from, to fault       // the faults of the host's link, in each direction
 	arrive   chan packet // packets for this host
 }
 
@@ -60,11 +60,11 @@ const (
 	to                   // the packets that are sent to the host
 )
 
-// The addresses. Most hosts share one subnet, and a host behind a router has its own.
+// The network's addresses. Most hosts share one subnet. A host behind a router has its own subnet.
 const (
 	nearNet = "10.77.0."
 	nearSix = "fd00:77::"
-	// onTheWay limits the packets in transit to one host.
+	// onTheWay limits the number of packets in transit to one host.
 	onTheWay = 4096
 	// networkSeed decides which packets are lost.
 	networkSeed = 7
@@ -103,7 +103,7 @@ func (n *network) probe() error {
 	return tun.Close()
 }
 
-// try runs a tool.
+// try runs a command-line tool, and returns an error if the tool fails.
 func try(args ...string) error {
 	if out, err := exec.Command(args[0], args[1:]...).CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", strings.Join(args, " "), err, out)
@@ -116,7 +116,8 @@ func openTUN(namespace string) (tun *os.File, err error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		runtime.LockOSThread() // never unlocked, so the thread ends with this goroutine
+		// Never unlock the thread, so that it ends with this goroutine and is not reused in the wrong namespace.
+		runtime.LockOSThread()
 		tun, err = openTUNHere("/run/netns/" + namespace)
 	}()
 	<-done
@@ -170,7 +171,7 @@ func (n *network) six(name string) string {
 	return ""
 }
 
-// behind adds a host in its own subnet, and returns its address.
+// behind adds a host behind a router, in a subnet of its own, and returns the host's address.
 func (n *network) behind(name string) string {
 	n.Helper()
 	address := fmt.Sprintf("10.%d.0.1", 78+len(n.hosts))
@@ -259,7 +260,8 @@ func (n *network) carry(h *host) {
 		if there, delay := n.route(h, data); there != nil {
 			select {
 			case there.arrive <- packet{data, time.Now().Add(delay)}:
-			default: // the queue is full
+			// Drop the packet, because the queue is full.
+			default:
 			}
 		}
 	}
@@ -287,7 +289,8 @@ func destination(data []byte) (a netip.Addr) {
 	return a
 }
 
-// deliver writes a host's packets to its device, in order, when they are due.
+// deliver writes each incoming packet to the host's device when the packet's delay has passed. It keeps the
+// packets in order.
 func (h *host) deliver(over <-chan struct{}) {
 	for {
 		select {
@@ -301,7 +304,8 @@ func (h *host) deliver(over <-chan struct{}) {
 				case <-time.After(wait):
 				}
 			}
-			h.tun.Write(p.data) // the device may already be down
+			// Ignore errors, because the device may already be down.
+			h.tun.Write(p.data)
 		}
 	}
 }
@@ -311,7 +315,9 @@ func (n *network) on(host, program string) string {
 	n.Helper()
 	path := filepath.Join(n.path("on"), host)
 	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s%s %s \"$@\"\n", n.prefix, host, program)
-	syscall.ForkLock.RLock() // prevents ETXTBSY: a child of another test could inherit the file while it is open for writing
+	// Block forks while the file is open for writing. Another test's child process could otherwise inherit it, and
+	// executing the file would fail with ETXTBSY.
+	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
 	if err := errors.Join(os.MkdirAll(n.path("on"), 0o755), os.WriteFile(path, []byte(text), 0o755)); err != nil {
 		n.Fatal(err)

@@ -15,8 +15,8 @@ import (
 	"time"
 )
 
-// auctionEvents returns people, auctions and bids around a midnight, as CSV. Their times are distinct, and out of
-// order by less than a second.
+// auctionEvents returns a CSV text with events about people, auctions and bids. The events' times are distinct,
+// lie around midnight, and are out of order by less than a second.
 func auctionEvents() string {
 	var text strings.Builder
 	text.WriteString("kind,ts,id,person,name,region,category,price,channel,url\n")
@@ -57,7 +57,8 @@ func compareStreamQueries(t *testing.T, path string) {
 			query, plain, _ := strings.Cut(parts[i+1], "-- plain\n")
 			run := func(query string, flags ...string) outcome {
 				input := []string{"events.csv"}
-				if isStream := slices.Contains(flags, "--follow"); isStream && rule == "files" { // a dry run writes no files
+				// A dry run writes no files, so feed this stream from standard input instead.
+				if isStream := slices.Contains(flags, "--follow"); isStream && rule == "files" {
 					input = []string{"--format=csv", "-"}
 				} else if isStream {
 					input = append(input, "--dry-run")
@@ -96,8 +97,8 @@ func compareStreamQueries(t *testing.T, path string) {
 	}
 }
 
-// latestRows returns the sorted lines of a CSV text. If keys is positive, the first keys columns form a key, and
-// only the last row for each key is kept.
+// latestRows returns the sorted lines of a CSV text. If the argument keys is positive, that many leading columns
+// form a key, and only the last row for each key is kept.
 func latestRows(text string, keys int) []string {
 	if keys == 0 {
 		return slices.Sorted(strings.Lines(text))
@@ -109,7 +110,8 @@ func latestRows(text string, keys int) []string {
 	return slices.Sorted(maps.Values(last))
 }
 
-// partitionedRows returns the rows of the CSV files in a folder, each after the name of its partition.
+// partitionedRows returns the rows of the CSV files in a folder. Each row is prefixed with the name of its
+// partition.
 func partitionedRows(t *testing.T, folder string) string {
 	var all strings.Builder
 	files, _ := filepath.Glob(folder + "/*=*/*.csv")

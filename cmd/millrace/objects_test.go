@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// withS3 returns a world with SQL and an empty bucket.
+// withS3 returns a world with an empty bucket. It skips the test if the build has no SQL support.
 func withS3(t *testing.T) (*world, *memoryS3) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -175,7 +175,9 @@ func TestBucketOfSmallObjects(t *testing.T) {
 			const afterPlanning, atOnce = 200, 64
 			var arrived atomic.Int64
 			enough := make(chan struct{})
-			s3.intercept(func(_ string, r *http.Request) int { // the job hangs unless enough requests run at once
+			// Block the requests until enough of them run at once. If the job read the objects one by one, it
+			// would hang.
+			s3.intercept(func(_ string, r *http.Request) int {
 				if n := arrived.Add(1); n == afterPlanning+atOnce {
 					close(enough)
 				} else if n > afterPlanning {
@@ -210,8 +212,8 @@ func TestObjectsThatAFolderLeavesOut(t *testing.T) {
 			t.Errorf("%d requests to a %s file that is left out", requests, ext)
 		}
 	}
-	// No object may be skipped here. In the first query, the condition only appears to be about folders. The
-	// second query needs a column from the other objects.
+	// Neither query may skip an object. In the first query, the condition looks like a filter on partition
+	// folders, but isn't. The second query needs a column that only the other objects have.
 	w.done(w.answerOf("SELECT count(*) AS n FROM input WHERE country = 'DE'", "s3://lake/own"), "n\n3\n")
 	w.done(w.answerOf("SELECT DE, US FROM input WHERE country = 'DE'", "s3://lake/other"), "DE,US\n1,\n")
 }
@@ -247,7 +249,7 @@ func TestObjectThatFailsDuringAJob(t *testing.T) {
 	s3.put("a.csv.gz", gzipOf(table))
 	s3.put("a.arrow", w.read("n.arrow"))
 	s3.intercept(func(_ string, r *http.Request) int {
-		const denied = 9_000_000 // a byte beyond the sample and the first block
+		const denied = 9_000_000 // the offset of a byte beyond the sample and the first block
 		var from, last int
 		if _, _ = fmt.Sscanf(r.Header.Get("Range"), "bytes=%d-%d", &from, &last); from <= denied && denied <= last {
 			return http.StatusForbidden

@@ -15,7 +15,8 @@ import (
 
 var outage = flag.Duration("outage", 0, "how long a called service stays down after each stream has said that it waits")
 
-// The service is down while the file `down` exists, and always refuses record 13.
+// These programs simulate a service. The service is down while the file `down` exists, and it always refuses
+// record 13.
 const (
 	serviceModule = `import os
 def plain(line):
@@ -65,7 +66,8 @@ func TestStreamsOutlastAnOutage(t *testing.T) {
 	for name, step := range steps {
 		cmd := w.command(append([]string{"run", "--follow", "--format=lines", "--output-format=lines", "in.txt"}, step...)...)
 		cmd.Stdout, cmd.Stderr = w.appendTo(name+".out"), w.appendTo(name+".err")
-		cmd.Cancel = nil // the outage may outlast the usual patience
+		// Remove the usual timeout for a process, because the outage may last longer.
+		cmd.Cancel = nil
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}

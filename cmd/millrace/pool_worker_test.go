@@ -17,7 +17,8 @@ import (
 // nowhere is an address that refuses connections.
 const nowhere = "127.0.0.1:1"
 
-// withKeys makes the folder pki, which coordinators and clients then use. The world's program has the function ask.
+// withKeys returns a world with a key folder named pki, which its coordinators and clients use. The world's
+// program has the function ask.
 func withKeys(t *testing.T) *world {
 	w := parallel(t, nil)
 	if got := w.run("admin", "certs", "pki"); got.status != 0 {
@@ -48,7 +49,7 @@ func (c *cluster) startInPool(program, name string, flags ...string) *process {
 	return c.members[name]
 }
 
-// A pool's worker needs no gossip and no home, uses its token only once, and drains on SIGHUP.
+// A pool's worker needs neither gossip nor a home folder. It uses its token only once, and drains on SIGHUP.
 func TestLifeOfAWorkerInAPool(t *testing.T) {
 	c := withKeys(t).newCluster(0, "--lease", "10m", "--heartbeat", "1m")
 	g := c.newGate()
@@ -73,7 +74,8 @@ func TestLifeOfAWorkerInAPool(t *testing.T) {
 	if names := c.list("home"); len(names) > 0 {
 		t.Errorf("the worker has made %q in its home", names)
 	}
-	if signal.Ignored(syscall.SIGHUP) { // the tests run under nohup
+	// Under nohup, the worker would ignore SIGHUP, so send SIGTERM instead.
+	if signal.Ignored(syscall.SIGHUP) {
 		c.signalWorker("w1", syscall.SIGTERM)
 	} else {
 		c.signalWorker("w1", syscall.SIGHUP)
@@ -88,7 +90,7 @@ func TestLifeOfAWorkerInAPool(t *testing.T) {
 	}
 }
 
-// A launcher shows only the last line of a worker that fails.
+// When a worker fails, a launcher shows only the last line of its log. So that line must explain the failure.
 func TestLastLineOfAFailedWorker(t *testing.T) {
 	w := withKeys(t)
 	w.writeToken("127.0.0.1:2", nowhere)

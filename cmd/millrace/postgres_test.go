@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// schema is one test's part of a PostgreSQL server.
+// schema is a PostgreSQL schema that belongs to one test.
 type schema struct {
 	*world
 	server, name string
@@ -48,7 +48,7 @@ func TestJobsWriteTables(t *testing.T) {
 
 const stagingTables = "SELECT tablename FROM pg_tables WHERE schemaname = current_schema AND starts_with(tablename, '_millrace')"
 
-// url names a table of the schema, at the server or at a proxy.
+// url returns the URL of a table in the schema. The address is that of the server or of a proxy.
 func (s *schema) url(address, table string) string {
 	return fmt.Sprintf("postgres://postgres@%s/postgres?sslmode=disable&table=%s.%s", address, s.name, table)
 }
@@ -57,7 +57,7 @@ func (s *schema) load(table string, args ...string) outcome {
 	return s.run(append([]string{"run", "-o", s.url(s.server, table)}, args...)...)
 }
 
-// query returns the last statement's rows, separated by spaces.
+// query runs SQL statements, and returns the rows of the last statement, separated by spaces.
 func (s *schema) query(sql string) string {
 	s.Helper()
 	results, err := s.conn.Exec(s.Context(), sql).ReadAll()
@@ -78,8 +78,9 @@ func (s *schema) is(sql, want string) {
 	}
 }
 
-// tripwire starts a proxy, and returns its address. Once clients have sent the texts in the given order, the proxy
-// withholds the server's answer to the last text, calls trip, and closes that connection.
+// tripwire starts a proxy for the database, and returns its address. The proxy waits until clients have sent all
+// the given texts, in order. It then withholds the server's answer to the last text, calls the function trip, and
+// closes that connection.
 func (s *schema) tripwire(trip func(), texts ...string) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -130,7 +131,7 @@ func (s *schema) tripwire(trip func(), texts ...string) string {
 	return listener.Addr().String()
 }
 
-// relay copies until a connection ends, or passes returns false.
+// relay copies data until a connection ends, or until the callback returns false for a chunk.
 func relay(to io.Writer, from io.Reader, passes func([]byte) bool) {
 	for buffer := make([]byte, 64<<10); ; {
 		n, err := from.Read(buffer)
@@ -160,8 +161,8 @@ func tableModes(s *schema) {
 	s.is("TABLE keyed ORDER BY k", "a|4 b|2")
 }
 
-// Each value is written as a literal in DuckDB's SQL, and is compared with the value that PostgreSQL parses from
-// the same literal.
+// Each value is written as a literal in DuckDB's SQL. The value that arrives in the table must equal the value
+// that PostgreSQL parses from the same literal.
 func tableTypes(s *schema) {
 	values := [][3]string{
 		{"true", "BOOLEAN", "boolean"}, {"-128", "TINYINT", "smallint"}, {"-9223372036854775808", "BIGINT", "bigint"},
@@ -185,7 +186,7 @@ func tableTypes(s *schema) {
 	}
 }
 
-// A late value widens its column after the first batches have been staged.
+// A value late in the input needs a wider column type, after the first batches have already been staged.
 func tableRestart(s *schema) {
 	const query = "FROM input WHERE id = 2"
 	s.write("z.csv", "id,zip\n"+strings.Repeat("1,12345\n", 900_000)+"2,01234\n"+strings.Repeat("1,12345\n", 50_000))
@@ -197,7 +198,7 @@ func tableRestart(s *schema) {
 	s.is("SELECT zip FROM n", "1234")
 }
 
-// A job that fails leaves the table as it was, also if it overwrites.
+// A job that fails leaves the table unchanged, even if the job was meant to overwrite the table.
 func tableFaults(s *schema) {
 	s.query("CREATE TABLE t (id serial, k text UNIQUE, n int); INSERT INTO t (k) VALUES ('old')")
 	for query, said := range map[string]string{
@@ -212,13 +213,14 @@ func tableFaults(s *schema) {
 	s.is("TABLE t", "1|old|")
 }
 
-// The texts that a client sends with the commit's first statement, and with any COMMIT.
+// These texts identify requests to the database. The first appears in the first statement of a job's commit, and
+// the second in every COMMIT.
 const (
 	sendsReceipt = "WHERE marker ="
 	sendsCommit  = "commit\x00"
 )
 
-// The process is killed after each step, and the same command finishes the job.
+// The process is killed after each step of the commit. Running the same command again finishes the job.
 func tableKills(s *schema) {
 	const before, after = "old|0", "old|0 a|1 b|2 a|3 a|4"
 	s.query("CREATE TABLE t (k text, n int)")
@@ -247,7 +249,8 @@ func tableKills(s *schema) {
 	}
 }
 
-// A worker has the password, loses the answer to COMMIT, and later adds the row of a dead letter.
+// On a cluster, the database password comes from the worker. The worker loses the answer to its COMMIT, and a
+// later retry adds the row for a dead letter.
 func tableOnCluster(s *schema) {
 	s.query("CREATE ROLE guarded LOGIN PASSWORD '" + tablePassword + "'; GRANT ALL ON SCHEMA fleet TO guarded")
 	proxy := s.tripwire(func() {}, sendsReceipt, sendsCommit)
@@ -271,8 +274,8 @@ func tableOnCluster(s *schema) {
 	}
 }
 
-// refusesRewrite checks that a retry is refused if it would have to replace a row. The job sets a record aside,
-// and writes one row with x in the column k.
+// refusesRewrite checks that a retry is refused if it would have to replace a row. The test's job sets one record
+// aside, and writes one row whose column k has the value x.
 func (w *world) refusesRewrite(sink, reason string) {
 	w.Helper()
 	w.write("xy.txt", "x\ny\n")
@@ -290,7 +293,8 @@ func tableRetries(s *schema) {
 	s.refusesRewrite("{postgres: {url: '"+s.url(s.server, "v")+"'}}", "it is a view")
 
 	for table, flags := range map[string][]string{"plain": {"--key=k"}, "incremental": {"--incremental"}} {
-		for i, bad := range []string{"y", "y", "none"} { // the first retry adds nothing
+		// The record y fails in the first run and in the first retry. Only the second retry adds its row.
+		for i, bad := range []string{"y", "y", "none"} {
 			s.env = append(s.env, "BAD="+bad)
 			if table == "incremental" && i > 0 {
 				s.run("retry", "--store", table)

@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A query that is invalid, or reaches beyond its input, is refused before any batch runs.
+// A query is refused before any batch runs if it is invalid, or if it accesses anything other than its input.
 func TestQueriesThatAreRefused(t *testing.T) {
 	needSQL(t)
 	for query, said := range map[string][]string{
@@ -120,7 +120,7 @@ func TestOutputFolders(t *testing.T) {
 func TestOverwritingWaitsForSuccess(t *testing.T) {
 	w := parallel(t, map[string]string{"in/a.txt": "a\n", "in/b.txt": "b\n", "out/old.csv": "old\n", "out/_SUCCESS": ""})
 	w.fails(w.run("run", "--retries", "0", "--overwrite", "--output", "out", "--command", "grep a", "in"), "exited with status 1", "b.txt")
-	// The staging folder is kept for a retry if a.txt finished first.
+	// Ignore the staging folder, which is kept for a retry if a.txt finished before the failure.
 	isStaging := func(name string) bool { return strings.HasPrefix(name, "_millrace-") }
 	if got := strings.Join(slices.DeleteFunc(w.list("out"), isStaging), " "); got != "_SUCCESS old.csv" {
 		t.Errorf("out holds %s", got)

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// unsampled is the number of good records before a bad one. It keeps the bad record out of the file's
-// sample.
+// unsampled is the number of good records that precede a bad record. It is large enough that the planner's sample
+// of the file doesn't include the bad record.
 const unsampled = 600_000
 
 // badRecord is a malformed record far from the start of a file.
@@ -51,8 +51,8 @@ func good(file string, n int) (record, query, answer string) {
 	return "a line\n", "SELECT count(*) AS n, max(line) AS m FROM input", fmt.Sprintf("n,m\n%d,a line\n", n)
 }
 
-// Each bad record fails the job, and the error has its position and the reason. With --max-bad, the record
-// is set aside, the result covers the other records, and the exit status is not 0.
+// Each bad record fails the job, and the error gives the record's position and the reason. With --max-bad, the
+// record is set aside instead, and the result covers the other records. The exit status is then still not 0.
 func TestBadRecords(t *testing.T) {
 	needSQL(t)
 	for _, c := range badRecords {
@@ -113,17 +113,19 @@ func TestCommandsGetBytes(t *testing.T) {
 
 // Go functions with struct records find the same bad records as SQL.
 func TestBadRecordsOfFunctions(t *testing.T) {
-	needSQL(t) // DuckDB detects the CSV columns
+	// The test needs SQL support, because DuckDB detects the CSV columns.
+	needSQL(t)
 	w := parallel(t, map[string]string{"a.jsonl": "{\"k\":\"x\",\"v\":1}\n{\"k\":\"y\",\n{\"k\":\"z\",\"v\":3}\n", "a.csv": "k,v\nx,1\ny,2,3\nz,3\n"})
 	w.program = functions
 	for file, place := range map[string]string{"a.jsonl": "a.jsonl at offset 16", "a.csv": "a.csv at offset 8"} {
 		run := func(more ...string) outcome {
-			if file == "a.csv" { // too short for detection
+			// This file is too short for its dialect to be detected, so state the dialect.
+			if file == "a.csv" {
 				more = append(more, "--csv-delimiter", ",", "--csv-header")
 			}
 			return w.run(append([]string{"run", "--function", "double", "--output-format", "csv", file}, more...)...)
 		}
-		// Use a single batch, or an earlier batch might print its output.
+		// Use a single batch. Otherwise a batch before the bad record might print its output.
 		w.fails(run("--batch", "1/1"), "a bad record in "+w.path(file), place, "--max-bad")
 		w.want(run("--max-bad", "1"), 1, "k,v\nx,2\nz,6\n", "1 bad record was set aside", place)
 	}

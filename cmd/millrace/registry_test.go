@@ -32,7 +32,7 @@ type registryWorld struct {
 	*world
 	broker   *testservers.Secured
 	registry *srfake.Registry
-	address  string // of the registry
+	address  string // the registry's address
 	down     atomic.Bool
 }
 
@@ -86,8 +86,8 @@ func (w *registryWorld) client(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// orders makes a topic, and returns a function that sends the IDs [from, to) in a version of the schema. The second
-// version has the field coupon, and a wider ID.
+// orders creates a topic, and returns a function that sends orders to it. That function sends the IDs [from, to),
+// encoded with the given version of the schema. Version 2 adds the field coupon, and has a wider type for the ID.
 func (w *registryWorld) orders(topic string) (send func(version, from, to int)) {
 	w.must(w.broker.AddTopics(w.Context(), topic))
 	cmd := w.client("orders", topic)
@@ -102,8 +102,8 @@ func (w *registryWorld) orders(topic string) (send func(version, from, to int)) 
 	}
 }
 
-// protobufAsText returns a registry that serves Protobuf schemas as text, as Confluent's registry does after
-// converting their descriptors.
+// protobufAsText returns a fake registry that serves Protobuf schemas as text. Confluent's registry does the same,
+// even for schemas that were registered as descriptors.
 func (w *registryWorld) protobufAsText() *srfake.Registry {
 	registry := srfake.NewRegistry()
 	for _, names := range [][2]string{{"place.proto", "place.proto"}, {"protobuf-value", "order.proto"}} {
@@ -162,8 +162,9 @@ func registryFormats(w *registryWorld) {
 	w.done(w.run("run", "--until", "now", "--time-zone=UTC", "--output-format=json", typed, in("protobuf")), want("protobuf"))
 }
 
-// A user with a client certificate and only the right to read copies a topic into two tables. The schema gains a field
-// while the registry is down, and the streams are killed. Each message arrives once.
+// Two streams copy a topic into two tables. Their user logs in with a client certificate, and may only read. The
+// schema gains a field while the registry is down, and the streams are killed. Each message must still arrive
+// exactly once.
 func gainedField(w *registryWorld) {
 	send := w.orders("orders")
 	certificate, err := w.broker.AddUser(w.Context(), "shop", testservers.ToRead("orders")...)
@@ -218,8 +219,8 @@ func gainedField(w *registryWorld) {
 	}
 }
 
-// On a cluster, a slow function gets the new field on other slots too. A keeper on another worker knows the field from
-// the checkpoint.
+// The schema gains a field while a stream runs on a cluster. A slow function sees the new field in the stream's
+// executors too. When the keeper moves to another worker, it learns the field from the checkpoint.
 func growingExecutors(w *registryWorld) {
 	send := w.orders("slow")
 	w.must(w.broker.AddTopics(w.Context(), "slow-out"))

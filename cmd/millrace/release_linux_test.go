@@ -14,7 +14,8 @@ import (
 
 var release = flag.String("release", "", "the folder that scripts/release has filled, for TestRelease")
 
-// Each way to install a release gives the README's results, with neither Go nor a compiler on the PATH.
+// A release is installed in each supported way, with neither Go nor a compiler on the PATH. Each installation must
+// give the results that the README shows.
 func TestRelease(t *testing.T) {
 	if *release == "" {
 		t.Skip("SKIPPED: make release runs this test")

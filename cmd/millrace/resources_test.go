@@ -11,7 +11,8 @@ import (
 	"testing"
 )
 
-// realPython returns the interpreter itself, because a version manager's script doesn't run in a sandbox.
+// realPython returns the path of the actual Python interpreter. A version manager's wrapper script would not run
+// in a sandbox.
 func realPython(t *testing.T) string {
 	t.Helper()
 	path, err := exec.Command("python3", "-c", "import sys; print(sys.executable, end='')").Output()
@@ -52,7 +53,7 @@ func TestImpossibleNeedsAreRefused(t *testing.T) {
 	}
 }
 
-// Each process waits until all six have started.
+// Each of the six processes waits until all six have started, so the job finishes only if they all run at once.
 func TestRunFillsItsGPUs(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("a\n", 6)})
 	w.env = append(w.env, "CUDA_VISIBLE_DEVICES=3,5,GPU-7", "GOMAXPROCS=2")
@@ -106,7 +107,8 @@ func TestRateHoldsWhenAWorkerIsKilled(t *testing.T) {
 	}
 	slices.Sort(times)
 	var windows []int
-	for i, at := range times[:250] { // later windows may reach the job's end
+	// Use only the first 250 calls as window starts, because later windows may extend past the job's end.
+	for i, at := range times[:250] {
 		end, _ := slices.BinarySearch(times, at+10)
 		windows = append(windows, end-i)
 	}

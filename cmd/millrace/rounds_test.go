@@ -11,8 +11,8 @@ import (
 
 var pageRankRounds = flag.Int("pagerank-rounds", 6, "the rounds of TestPageRankSurvivesKills")
 
-// The job also computes each page's age: the sum of its ranks over all rounds. The ranks alone converge, and so
-// would hide a lost or repeated round.
+// pageRankJob computes PageRank, and also each page's "age": the sum of its ranks over all rounds. The age reveals
+// a lost or repeated round. The ranks would not, because they converge anyway.
 const pageRankJob = `
 source: {files: [links.csv]}
 batch: {partitions: 2}

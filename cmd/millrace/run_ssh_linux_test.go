@@ -15,8 +15,9 @@ import (
 	"testing"
 )
 
-// standInSSH runs a host on this machine, where it sees neither the working directory nor the temporary files of
-// the command. The test and its hosts share $HOSTS. The login first runs the script $HOSTS/NAME/login.
+// standInSSH is a fake ssh that simulates a remote host on this machine. The host sees neither the working
+// directory nor the temporary files of the command that logs in. The test and its hosts share the folder $HOSTS.
+// Each login first runs the script $HOSTS/NAME/login.
 const standInSSH = `#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
 export TZ=UTC HOST=$1 PATH="$HOSTS/$1:$PATH" hidden="$PWD"
@@ -25,7 +26,8 @@ cd /
 exec unshare --map-root-user --mount sh -c 'mount -t tmpfs none "$hidden" && mount -t tmpfs none "$TMPDIR" && TMPDIR=$HOSTS/tmp exec sh'
 `
 
-// hostsCache returns a cache folder that has the program already. The tests of package ssh copy it.
+// hostsCache returns a cache folder for the hosts that already contains the program, so that it need not be copied
+// to them. The tests of package ssh cover the copying.
 var hostsCache = sync.OnceValues(func() (string, error) {
 	cache := filepath.Join(filepath.Dir(wordcount), "hosts-cache")
 	program, err := os.ReadFile(wordcount)
@@ -33,7 +35,8 @@ var hostsCache = sync.OnceValues(func() (string, error) {
 	return cache, errors.Join(err, os.MkdirAll(folder, 0o700), os.Link(wordcount, folder+"/millrace"))
 })
 
-// withStandIns returns a world whose ssh is standInSSH, and whose program has a Go function. $HOSTS is ../hosts.
+// withStandIns returns a world that uses standInSSH in place of ssh, and whose program has a Go function. The
+// variable $HOSTS is set to ../hosts.
 func withStandIns(t *testing.T, files map[string]string) *world {
 	if err := exec.Command("unshare", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "none", os.TempDir()).Run(); err != nil {
 		t.Skipf("a folder can't be hidden with unshare: %v", err)
@@ -49,8 +52,8 @@ func withStandIns(t *testing.T, files map[string]string) *world {
 	return w
 }
 
-// writeScript writes an executable script. It keeps other tests' forks from inheriting the open file, which would
-// make the script fail to start.
+// writeScript writes an executable script. It blocks forks while the file is open. If another test's child process
+// inherited the open file, the script would fail to start.
 func (w *world) writeScript(name, text string) {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
@@ -60,7 +63,8 @@ func (w *world) writeScript(name, text string) {
 	}
 }
 
-// runScript runs a script in which `run` is `millrace run --quiet` with the given flags.
+// runScript runs a shell script. Within the script, the command `run` stands for `millrace run --quiet` with the
+// given flags.
 func (w *world) runScript(flags, script string) outcome {
 	cmd := w.command()
 	cmd.Path, cmd.Args = "/bin/sh", []string{"sh", "-ec", `run() { "$0" run --quiet ` + flags + ` "$@"; }; ` + script, w.program}
@@ -126,7 +130,7 @@ func TestRunSSHUsesALateHost(t *testing.T) {
 	w.done(w.run("run", "--ssh", "1/a,1/b", "--shell", "--command", script, ":::", "1", "2"), "a 1\nb 2\n", "said on a", "said on b")
 }
 
-// The only host with the program logs in after the others have failed.
+// Only one host has the job's program, and it logs in after the other hosts have failed.
 func TestRunSSHNamesHostsThatFail(t *testing.T) {
 	w := withStandIns(t, map[string]string{"in": "", "../hosts/down/login": "echo No route to host >&2; exit 255", "../hosts/b/login": `cat "$HOSTS/go"`})
 	w.writeScript("../hosts/b/tool", "#!/bin/sh\necho $HOST\n")
@@ -144,7 +148,7 @@ func TestRunSSHNamesHostsThatFail(t *testing.T) {
 	w.want(w.run("run", "--ssh=-oProxyCommand=x", "--command", "cat", "in"), 2, "", "begins with -")
 }
 
-// Host a finishes one file, and dies in the next one. Host b logs in then.
+// The host "a" finishes one file, and dies while it processes the next file. Only then does the host "b" log in.
 func TestRunSSHSurvivesAHost(t *testing.T) {
 	w := withStandIns(t, map[string]string{
 		"in/1": "", "in/2": "", "../hosts/b/login": `cat "$HOSTS/go"`,
@@ -158,7 +162,7 @@ func TestRunSSHSurvivesAHost(t *testing.T) {
 	}
 }
 
-// The first run finishes one file on host a. The second does the rest on host b.
+// The first run finishes one file on the host "a". The second run processes the remaining files on the host "b".
 func TestRunSSHContinues(t *testing.T) {
 	t.Parallel()
 	for _, flag := range []string{"--key=hosts", "--key="} {
@@ -170,7 +174,8 @@ func TestRunSSHContinues(t *testing.T) {
 			w.fails(first, "exited with status 1")
 			if flag == "--key=" {
 				args = []string{"retry"}
-				w.fails(w.run(args...), "exited with status 1") // on host a again
+				// The retry uses the host "a" again, so it fails again.
+				w.fails(w.run(args...), "exited with status 1")
 			}
 			w.done(w.run(append(args, "--ssh=b")...), "", "continuing job")
 			if logs := w.run("logs", regexp.MustCompile(`\w{8}-1`).FindString(first.stderr)); !strings.Contains(logs.stdout, "on b") {
@@ -204,7 +209,7 @@ func TestRunSSHGuideAsWritten(t *testing.T) {
 	w.followGuide(readGuide(t, guides+"ssh.md"))
 }
 
-// Host a fails every run at once. Host b logs in only after the first failures.
+// Every run fails immediately on the host "a". The host "b" logs in only after the first failures.
 func TestRunSSHAsksASecondHost(t *testing.T) {
 	t.Parallel()
 	const values = 30
@@ -231,7 +236,8 @@ func TestRunSSHAsksASecondHost(t *testing.T) {
 	}
 }
 
-// Host a has no room for the input. Host b logs in only after the user has been told about the full disk.
+// The host "a" has no disk space for the input. The host "b" logs in only after the user has been told about the
+// full disk.
 func TestRunSSHNamesAFullHost(t *testing.T) {
 	w := withStandIns(t, map[string]string{"in": strings.Repeat("x", 2<<20), "../hosts/b/login": `cat "$HOSTS/go"`, "../hosts/a/login": `
 		export XDG_CONFIG_HOME=$HOSTS/a

@@ -22,12 +22,13 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// outputTopic is one test's topic, with one partition and a consumer of committed messages.
+// outputTopic is a Kafka topic that belongs to one test. It has one partition, and a consumer that reads only
+// committed messages.
 type outputTopic struct {
 	*world
 	name, url string
 	client    *kgo.Client
-	messages  []string // each is a key and its value
+	messages  []string // each entry holds a message's key and value
 }
 
 func TestJobsWriteTopics(t *testing.T) {
@@ -64,7 +65,8 @@ func (o *outputTopic) poll() {
 	fetches.EachRecord(func(r *kgo.Record) { o.messages = append(o.messages, string(r.Key)+string(r.Value)) })
 }
 
-// got checks all messages since the last call. It produces a sentinel message to find their end.
+// got checks that the topic has received exactly these messages since the last call. To know when it has read them
+// all, it produces a sentinel message.
 func (o *outputTopic) got(want ...string) {
 	o.Helper()
 	if err := o.client.ProduceSync(o.Context(), &kgo.Record{Topic: o.name, Value: []byte("end")}).FirstErr(); err != nil {
@@ -103,7 +105,8 @@ func (o *outputTopic) orders(n int) (messages []string) {
 	return messages
 }
 
-// The sender dies after its first transaction. Later the coordinator dies, together with the second sender.
+// The worker that sends the result dies after its first transaction. Later, the coordinator dies together with the
+// second sending worker.
 func topicKills(o *outputTopic) {
 	want, b := o.orders(600_000), storetest.NewBucket(o.T, "s3")
 	b.PutFile("orders/1.parquet", o.path("orders.parquet"))
@@ -145,8 +148,9 @@ func topicInterrupt(o *outputTopic) {
 	o.got(want...)
 }
 
-// Sending stops halfway, at a message that is too large, both for a job and for its retry. Neither result may be
-// recomputed, even though the records that were set aside would succeed by then.
+// Sending stops halfway at a message that is too large. This happens once for a job, and once for its retry. In
+// both cases the stored result must not be recomputed, even though the records that were set aside would succeed
+// by then.
 func topicRetries(o *outputTopic) {
 	file := func(name string, large int) []string {
 		lines := append(slices.Repeat([]string{name}, 30_000), strings.Repeat(name, large))

@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// sharedMachine is the head node of the ssh hosts, on which another user attacks the user who owns the jobs.
+// sharedMachine is the head node of the ssh hosts, with two users. One user owns the jobs, and the other user
+// attacks them.
 type sharedMachine struct {
 	*cluster
 	hosts *sshhosts.Hosts
@@ -37,7 +38,7 @@ func TestSharedMachine(t *testing.T) {
 	}
 }
 
-// shell returns the arguments that run a script, with a new state folder for each attack.
+// shell returns the arguments for running a script. Each attack gets a new state folder.
 func (m sharedMachine) shell(script string) []string {
 	const setup = `umask 022; export TMPDIR=~/tmp XDG_STATE_HOME=~/state/$0; mkdir -p ~/tmp; `
 	return []string{"PATH=/usr/bin:/bin:" + filepath.Dir(millrace), "sh", "-ec", setup + script, m.Name()}
@@ -62,7 +63,7 @@ func (m sharedMachine) serve(cmd *exec.Cmd) *process {
 	return p
 }
 
-// refuses checks that a worker reports another user's process, and doesn't attach.
+// refuses checks that a worker refuses to attach to a process of another user, and reports why.
 func (m sharedMachine) refuses(worker *process) {
 	m.Helper()
 	attached := func() bool { return strings.Contains(worker.log.String(), "attached") }
@@ -133,13 +134,14 @@ func (m sharedMachine) gossipNamesOther() {
 
 func (m sharedMachine) fileNameIsCode() {
 	m.done(m.finish(m.other(`mkdir names; echo x >'names/$(touch RAN).txt'`)), "")
-	m.finish(m.owner(`millrace run --retries 0 --command "bash -o pipefail -c 'cat \"{}\" | wc -l'" ../other/names`)) // it may be refused
+	// Ignore the outcome, because this command may be refused.
+	m.finish(m.owner(`millrace run --retries 0 --command "bash -o pipefail -c 'cat \"{}\" | wc -l'" ../other/names`))
 	m.done(m.finish(m.owner(`millrace run --shell=bash --command 'cat {} | wc -l' ../other/names`)), "1\n")
 	m.done(m.finish(m.owner("find . -name RAN")), "")
 }
 
-// swapFolder is a script that replaces a folder with a symbolic link, while the owner's process is still busy with
-// the preceding folder.
+// swapFolder is the attacker's script. It replaces a folder with a symbolic link, while the owner's process is
+// still cleaning up the preceding folder.
 const swapFolder = `umask 0; cd /home/shared; mkdir millrace-worker-0 millrace-worker-1
 (cd millrace-worker-0; touch lock $(seq 3000)); echo ready
 while [ -e millrace-worker-0/1 ]; do :; done
@@ -150,7 +152,8 @@ func (m sharedMachine) folderBecomesLink() {
 	m.done(m.finish(m.owner("mkdir -m 700 cluster; touch cluster/lock cluster/keys")), "")
 	m.serve(m.other(swapFolder))
 
-	// The job runs until the folder of a dead worker of the owner is removed. That folder is cleaned up last.
+	// Create a folder that looks like it was left by one of the owner's dead workers. It is cleaned up last, and
+	// the job runs until it is gone.
 	m.done(m.finish(m.owner(`export TMPDIR=/home/shared; dead=$TMPDIR/millrace-worker-2; mkdir -m 700 $dead; touch $dead/lock
 millrace run --timeout 5m --retries 0 --shell --command 'while [ -e {} ]; do :; done' ::: $dead`)), "")
 	m.done(m.finish(m.owner("cat cluster/keys /home/shared/millrace-worker-0/1")), "")

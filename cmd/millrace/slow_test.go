@@ -11,11 +11,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The slow jobs in these tests never end. The cause of their slowness grows until it is reported, so a loaded
-// machine can only delay the report.
+// The slow jobs in these tests never end. The cause of their slowness keeps growing until it is reported. So on a
+// busy machine the report may come later, but the test doesn't fail.
 
-// isSlow calls step repeatedly, until the job's first reason for being slow has the given kind and `top` shows the
-// words.
+// isSlow calls the function step repeatedly until the job is reported as slow. The job's first reason must have
+// the given kind, and `top` must show the given words.
 func (c *cluster) isSlow(id string, step func(), kind, words string) {
 	c.Helper()
 	var reasons []*pb.SlowReason
@@ -84,7 +84,7 @@ func TestSlowBecauseOfTheRate(t *testing.T) {
 	c.isSlow(c.asks("line", 1000, "--rate=1/s", "-j2"), func() {}, "rate", "the rate of 1/s")
 }
 
-// Each job runs long enough that a reason could be reported.
+// Healthy jobs are not reported as slow. Each job here runs long enough that such a report would be possible.
 func TestHealthyJobsHaveNoReason(t *testing.T) {
 	files := map[string]string{}
 	for i := range 6 {

@@ -16,10 +16,10 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// slurmSite is a real Slurm. The world's program runs on its login node.
+// slurmSite is a real Slurm cluster. The world's program runs on the cluster's login node.
 type slurmSite struct {
 	*cluster
-	enter []string // the arguments with which nsenter runs a command there
+	enter []string // the nsenter arguments for running a command on the login node
 	polls <-chan time.Time
 }
 
@@ -65,7 +65,7 @@ func (s *slurmSite) try(command string) outcome {
 	return s.run(slices.Concat(s.enter, []string{"sh", "-c", command})...)
 }
 
-// sh is like try for a command that must succeed, and returns its output.
+// sh runs a shell command on the login node, and returns its output. The command must succeed.
 func (s *slurmSite) sh(command string) string {
 	s.Helper()
 	got := s.try(command)
@@ -75,7 +75,8 @@ func (s *slurmSite) sh(command string) string {
 	return strings.TrimSpace(got.stdout)
 }
 
-// poll is like sh for a command that is repeated. It limits the rate, to leave the processor to other tests.
+// poll is like sh, but for a command that is run in a loop. It limits the rate of calls, to leave CPU time for
+// other tests.
 func (s *slurmSite) poll(command string) string {
 	s.Helper()
 	<-s.polls
@@ -88,7 +89,8 @@ func (s *slurmSite) shows(command, text string) {
 	s.eventually(command+" shows "+text, func() bool { return strings.Contains(s.poll(command), text) })
 }
 
-// up starts a command of `millrace up`. When the test ends, it stops the command and waits for an empty queue.
+// up starts the given `millrace up` command. When the test ends, it stops the command and waits until Slurm's
+// queue is empty.
 func (s *slurmSite) up(command string) {
 	p := s.spawn("nsenter", slices.Concat(s.enter, []string{"sh", "-c", "exec " + command})...)
 	s.members["up"] = p
@@ -100,7 +102,7 @@ func (s *slurmSite) up(command string) {
 	})
 }
 
-// upForSteps starts a pool for the jobs of submitSteps.
+// upForSteps is the command that starts a pool for the jobs that submitSteps submits.
 const upForSteps = "millrace up slurm --data-root . --allow-env WORK "
 
 // queueBecomes waits until the user's jobs have these states, such as "R R PD".
@@ -114,7 +116,8 @@ func (s *slurmSite) submitted() int {
 	return strings.Count(s.read("../slurm/slurmctld.log"), "_slurm_rpc_submit_batch_job: JobId=")
 }
 
-// submitSteps submits a job of n batches. Each adds a line to the file ran, and runs the shell command with its number as $N.
+// submitSteps submits a job of n batches. Each batch appends a line to the file "ran", and then runs the shell
+// command. The variable $N holds the batch's number.
 func (s *slurmSite) submitSteps(n int, command string) (id string) {
 	s.write("ran", "")
 	for i := range n {
@@ -145,7 +148,7 @@ func (s *slurmSite) ranOnce(id string, n int) {
 	}
 }
 
-// The guide runs as written, also in the environment of another allocation.
+// The guide's commands work as written, even inside the environment of another Slurm allocation.
 func TestSlurmGuideAsWritten(t *testing.T) {
 	needSQL(t)
 	s := newSlurm(t)
@@ -154,7 +157,8 @@ func TestSlurmGuideAsWritten(t *testing.T) {
 	s.want(s.try("millrace up slurm -- --exclusive job.sh"), 2, "", "check the arguments after --")
 	for _, step := range readGuide(t, guides+"slurm.md") {
 		if command, background := strings.CutSuffix(step.command, " &"); background {
-			command = strings.Replace(command, "--max 20", "--max 1 --idle-exit 1h", 1) // one worker stays for the checks below
+			// Change the flags so that one worker stays alive for the checks below.
+			command = strings.Replace(command, "--max 20", "--max 1 --idle-exit 1h", 1)
 			s.up("env SLURM_JOB_END_TIME=1 CUDA_VISIBLE_DEVICES=0 SBATCH_ARRAY_INX=1-2 " + command)
 		} else if err := step.check(func() outcome { return s.try(step.command) }); err != nil {
 			t.Fatalf("%v\n%s", err, s.logs())
@@ -183,13 +187,15 @@ func TestPoolSlurmGrowsAndShrinks(t *testing.T) {
 	s.begun(4)
 	t.Logf("four workers were busy after %.1f s", time.Since(began).Seconds())
 	s.queueBecomes("R R R R")
-	s.sh("touch go0 go1 go2") // the newest worker stays busy
+	// Release the first three batches, so that only the newest worker stays busy.
+	s.sh("touch go0 go1 go2")
 	s.queueBecomes("R")
 	s.sh("touch go3")
 	s.ranOnce(id, 4)
 }
 
-// Two batches fit into an allocation of a minute, and a third would be stopped.
+// An allocation lasts one minute, which is enough for two batches. A third batch would be cut off, so the worker
+// must not get it.
 func TestPoolSlurmTimeLimit(t *testing.T) {
 	s := fullSlurm(t)
 	s.up(upForSteps + "--max 1 -- --time=1")
@@ -208,14 +214,16 @@ func TestPoolSlurmFullCluster(t *testing.T) {
 	id := s.submitSteps(4, "true")
 	s.shows("millrace workers 2>&1", "Resources")
 	s.shows("millrace get --explain "+id, "Resources")
-	s.sh(stranger + " -J $(squeue --me -h -o %j)x") // another user's job, with a name of the pool
+	// Submit a job as another user, with a name like the names of the pool's jobs.
+	s.sh(stranger + " -J $(squeue --me -h -o %j)x")
 
 	s.sh("millrace cancel " + id)
 	cancelled := time.Now()
 	s.queueBecomes("")
 	t.Logf("the queue was empty %.1f s after cancel", time.Since(cancelled).Seconds())
 
-	s.submitSteps(1, "true") // stopping the pool cancels this worker
+	// This job makes the pool request a worker. Stopping the pool must cancel that request.
+	s.submitSteps(1, "true")
 	s.queueBecomes("PD")
 	s.done(s.try("squeue -h --user=65534 --sort=i -o %t"), "R\nPD\n")
 }
@@ -240,7 +248,7 @@ func TestPoolSlurmGPUs(t *testing.T) {
 	s.done(s.try("millrace submit --wait --gpus 2 --command 'printenv {}' ::: CUDA_VISIBLE_DEVICES"), "0,1\n")
 }
 
-// The job takes three minutes on four workers.
+// This test logs how much of the allocated time stays unused. Its job takes three minutes on four workers.
 func TestPoolSlurmUnusedTime(t *testing.T) {
 	const batches, seconds = 72, 10
 	s := fullSlurm(t)
@@ -250,7 +258,8 @@ func TestPoolSlurmUnusedTime(t *testing.T) {
 		s.sh("SLURM_TIME_FORMAT=%s squeue -h --states=all -o '%S %e' | awk '{sum += $2 - $1} END {print sum}'"))
 }
 
-// Slurm signals the worker and its programs. Some of them trap the signal, and exit with a status of their own.
+// When an allocation is cancelled, Slurm signals both the worker and its programs. Some of the programs trap the
+// signal, and exit with a status of their own.
 func TestPoolSlurmCancelledWorkers(t *testing.T) {
 	const values = 100
 	s := fullSlurm(t)
@@ -272,7 +281,8 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 	}
 }
 
-// Unless the pool avoids n1, Slurm places every worker there, because n1 has room for two.
+// The node n1 is broken. Slurm would place every worker there, because n1 has room for two workers, so the pool
+// must avoid it explicitly.
 func TestPoolSlurmAvoidsABrokenNode(t *testing.T) {
 	s := fullSlurm(t)
 	s.up(upForSteps + "--allow-env SLURMD_NODENAME -- --exclude=n2")

@@ -70,7 +70,7 @@ func TestSourcesWithoutPermission(t *testing.T) {
 	w.done(run("open"), "a\n")
 }
 
-// asNobody runs a command as the user nobody if the test runs as root, because root ignores file
+// asNobody makes a command run as the user "nobody" if the test runs as root, because root ignores file
 // permissions.
 func (w *world) asNobody(cmd *exec.Cmd) {
 	const nobody = 65534
@@ -152,7 +152,7 @@ func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
 	w.done(w.run(run("--batch", "1/1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }
 
-// A file that has changed since planning is detected, and not read as if it were unchanged.
+// If a file changes after planning, the change is detected, and the file is not read as if it were unchanged.
 func TestFilesThatChange(t *testing.T) {
 	long := strings.Repeat("x,1\n", 1000)
 	for how, change := range map[string]func(path string) error{
@@ -223,7 +223,8 @@ func TestTablesThatChange(t *testing.T) {
 					t.Error(err)
 				}
 			})
-			cmd.Wait() // ProcessState has the exit status
+			// Ignore the error, because ProcessState has the exit status.
+			cmd.Wait()
 			w.fails(outcome{"", said, cmd.ProcessState.ExitCode()}, "a."+format, "changed")
 		})
 	}

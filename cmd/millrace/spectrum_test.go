@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
-// Each CSV file of the csv-spectrum suite yields the records in its JSON twin.
+// Each CSV file of the csv-spectrum suite yields the records in the suite's JSON file of the same name.
 func TestCSVSpectrum(t *testing.T) {
 	needSQL(t)
 	folder := corpus.Path(t, "csv-spectrum")
@@ -41,8 +41,8 @@ func TestCSVSpectrum(t *testing.T) {
 	}
 }
 
-// twin returns the expected records of a CSV file, from JSON that holds a list or a single record. Some
-// copies of the suite have lost their carriage returns.
+// twin returns the expected records for a CSV file. It reads them from the matching JSON file, which holds a list
+// or a single record. It allows for copies of the suite that have lost their carriage returns.
 func twin(t *testing.T, file, path string) []map[string]any {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -56,7 +56,7 @@ func twin(t *testing.T, file, path string) []map[string]any {
 	if !bytes.Contains(csv, []byte("\r")) {
 		text = bytes.ReplaceAll(text, []byte(`\r\n`), []byte(`\n`))
 	}
-	// The JSON of this case has a different phone number than its CSV file.
+	// Fix an error in the suite: in this case, the JSON file and the CSV file have different phone numbers.
 	text = bytes.ReplaceAll(text, []byte(`"Contact Phone Number": "1234567890"`), []byte(`"Contact Phone Number": "2095257564"`))
 	if text = bytes.TrimSpace(text); text[0] == '{' {
 		text = append(append([]byte("["), text...), ']')
@@ -84,7 +84,7 @@ func objects(t *testing.T, text string) []map[string]any {
 	}
 }
 
-// plain converts all values to text, because the JSON twins have only strings. An empty field counts as
+// plain converts all values to text, because the suite's JSON files contain only strings. An empty field counts as
 // missing.
 func plain(records []map[string]any) []map[string]string {
 	all := make([]map[string]string, len(records))

@@ -24,8 +24,8 @@ type sshSite struct {
 
 var sshNodes = []string{"node1", "node2"}
 
-// holdScript appends its argument to data/began, waits for data/go, and prints the argument and its machine. It
-// survives SIGTERM if data/stubborn exists.
+// holdScript appends its argument to data/began, and waits until data/go exists. It then prints the argument and
+// the name of its machine. It ignores SIGTERM if data/stubborn exists.
 const holdScript = `#!/bin/sh
 cd /home/try/data
 exec 2>/dev/null
@@ -54,7 +54,7 @@ func fullSSHSite(t *testing.T) *sshSite {
 	return newSSHSite(t)
 }
 
-// onHead starts the program on head.
+// onHead starts the program on the machine "head".
 func (s *sshSite) onHead(args ...string) *process {
 	cmd := s.hosts.Command("head", append([]string{"TMPDIR=/home/try/tmp", millrace}, args...)...)
 	p := s.spawn(cmd.Path, cmd.Args[1:]...)
@@ -75,7 +75,7 @@ func (s *sshSite) bothBegin() {
 	s.eventually("both nodes run a batch", func() bool { return len(s.notes("node1", "began")) > 0 && len(s.notes("node2", "began")) > 0 })
 }
 
-// notes returns the words of a file in a machine's folder data.
+// notes returns the words of a file in the folder "data" on the given machine.
 func (s *sshSite) notes(node, name string) []string {
 	text, _ := os.ReadFile(filepath.Join(s.hosts.Home(node), "data", name))
 	return strings.Fields(string(text))
@@ -95,7 +95,8 @@ func (s *sshSite) completes(p *process, nodes ...string) {
 	}
 }
 
-// nothingStays waits until the user has no process on the machines, and checks their temporary files.
+// nothingStays waits until the user has no processes left on the machines, and checks that no temporary files
+// remain.
 func (s *sshSite) nothingStays(machines ...string) {
 	s.Helper()
 	for _, host := range machines {
@@ -108,7 +109,8 @@ func (s *sshSite) nothingStays(machines ...string) {
 
 func TestSSHGivesTheResultOfTwoHosts(t *testing.T) {
 	s := newSSHSite(t)
-	p := s.runHeld("1/node1,1/try@node2,10.79.0.1") // known_hosts has no key for the address
+	// The last host is given by its IP address, for which known_hosts has no key.
+	p := s.runHeld("1/node1,1/try@node2,10.79.0.1")
 	s.waitForLog(p, "10.79.0.1", "Host key verification failed")
 	s.completes(p, sshNodes...)
 	s.nothingStays("head", "node1", "node2")
@@ -216,7 +218,8 @@ func TestPoolSSHUpKeepsItsSecrets(t *testing.T) {
 		s.filesHaveNoSecret(host)
 	}
 	s.completes(job, sshNodes...)
-	s.nothingStays(sshNodes...) // idle workers leave
+	// Idle workers exit, so nothing may remain on the nodes.
+	s.nothingStays(sshNodes...)
 	s.exits(s.onHead(append([]string{"submit", "--wait"}, holdJob...)...), 0)
 	s.signal(up.cmd, os.Interrupt)
 	s.exits(up, 0)
@@ -231,8 +234,8 @@ func (s *sshSite) hasNoSecret(place, text string) {
 	}
 }
 
-// filesHaveNoSecret checks that no new file on a node contains a secret. On head, it checks only the files that
-// other users can read.
+// filesHaveNoSecret checks that no new file on a node contains a secret. On the machine "head", it checks only the
+// files that other users can read.
 func (s *sshSite) filesHaveNoSecret(host string) {
 	for _, folder := range []string{s.hosts.Home(host), s.hosts.Temp(host)} {
 		filepath.Walk(folder, func(path string, info fs.FileInfo, err error) error {

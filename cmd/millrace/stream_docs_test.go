@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// documentedQuery is a query in the docs about streams.
+// documentedQuery is a query that appears in the documentation of streams.
 type documentedQuery struct {
 	sql  string
 	late string // the value of --late on the query's line, if any
@@ -28,7 +28,8 @@ type documentedQuery struct {
 }
 
 var (
-	// queryPlaces matches a query as a block of SQL, as a stage of a job file, in quotes, or in backticks.
+	// queryPlaces matches the four forms in which the docs show a query: an SQL code block, a stage of a job file,
+	// a quoted string, and text in backticks.
 	queryPlaces = regexp.MustCompile("```sql\n([^`]+)```" + `|- sql: \|\n((?: {6}.*\n)+)|- sql: (.+)` +
 		`|"((?:SELECT|FROM|WITH) [^"\n]+)"|'((?:SELECT|FROM|WITH) [^'\n]+)'|` + "`((?:SELECT|FROM|WITH) [^`\n]+)`")
 	readsInput = regexp.MustCompile(`(?i)\bFROM\s+input\b`)
@@ -60,8 +61,8 @@ func documentedQueries(t *testing.T, page string) (queries []documentedQuery) {
 	return queries
 }
 
-// lastYear is the year of the last event, which closes all earlier windows. In a stream, that event's own windows
-// stay open.
+// lastYear is the year of the last event. That event closes all earlier windows. Its own windows stay open in a
+// stream, so their rows are not compared.
 const lastYear = "2021-"
 
 // produceEvents fills the topic "events" with records that have all the columns used in the docs. Some records are
@@ -79,7 +80,8 @@ func produceEvents(t *testing.T, broker string) (first string) {
 	var messages []*kgo.Record
 	for i := range count + 1 {
 		at := time.Date(2020, 6, 1, 11, 50, 0, 0, time.UTC).Add(time.Duration(i) * 2 * time.Second)
-		if i >= count/2 { // a pause ends the sessions
+		// Insert a pause halfway through the events, so that session windows end.
+		if i >= count/2 {
 			at = at.Add(40 * time.Minute)
 		}
 		if i == count {
@@ -97,7 +99,8 @@ func produceEvents(t *testing.T, broker string) (first string) {
 	return string(messages[0].Value) + "\n"
 }
 
-// Each query in the docs about streams gives the same rows as an ordinary job, both locally and on a cluster.
+// Each query in the documentation of streams gives the same rows as a stream and as an ordinary job, both locally
+// and on a cluster.
 func TestDocumentedStreamQueries(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -122,7 +125,8 @@ func TestDocumentedStreamQueries(t *testing.T) {
 
 func (c *cluster) checkDocumented(name string, q documentedQuery, broker string) {
 	job := func(folder string, follows bool) string {
-		sql, _ := json.Marshal(q.sql) // encoding a string can't fail
+		// Ignore the error: encoding a string can't fail.
+		sql, _ := json.Marshal(q.sql)
 		follow, every := "", ""
 		if follows {
 			if follow, every = "follow: {}", ", every: 1s"; q.late != "" {
@@ -152,7 +156,8 @@ func (c *cluster) checkDocumented(name string, q documentedQuery, broker string)
 				c.Fatalf("%s has failed:\n%s\n%v", q.sql, alone.log, c.job(id).GetFailure())
 			}
 			keys := 0
-			if totals, _ := alone.log.has([]string{"running totals"}); totals { // only a key's last row is promised
+			// With running totals, only the last row for each key is guaranteed, so compare only those rows.
+			if totals, _ := alone.log.has([]string{"running totals"}); totals {
 				keys = 1
 			}
 			return slices.Equal(c.closedRows(name+folder, keys), want)
@@ -163,7 +168,8 @@ func (c *cluster) checkDocumented(name string, q documentedQuery, broker string)
 	<-alone.done
 }
 
-// closedRows is latestRows for the CSV files in a folder, without their headers and the rows of lastYear.
+// closedRows applies latestRows to the CSV files in a folder. It omits the headers, and the rows from lastYear,
+// whose windows are still open.
 func (w *world) closedRows(folder string, keys int) []string {
 	var text strings.Builder
 	for _, name := range w.list(folder) {

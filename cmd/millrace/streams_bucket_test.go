@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// numbersToParquet is a job file, because no flag sets `every`.
+// numbersToParquet is a job file. The test needs a file because the option `every` has no command-line flag.
 const numbersToParquet = `
 source: {kafka: {brokers: ['%s'], topics: [numbers]}}
 follow: {}
@@ -23,7 +23,8 @@ stages: [{sql: FROM input}]
 sink: {format: parquet, files: {folder: '%s', partition_by: [key], every: 1s}}
 `
 
-// readNumbers prints the numbers of rows, IDs and keys in a folder, as DuckDB, pyarrow and Polars read it.
+// readNumbers is a script that reads a folder with DuckDB, pyarrow and Polars. For each of them, it prints how
+// many rows, IDs and keys it finds.
 const readNumbers = `
 import sys, duckdb, polars as pl, pyarrow.parquet as pq
 folder = sys.argv[1]

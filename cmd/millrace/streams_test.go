@@ -28,7 +28,8 @@ var (
 	strikes  = flag.Uint64("strikes", 1, "the seed of what is struck when")
 )
 
-// numbers produces numbered messages at a steady rate until ctx ends, and returns their count.
+// numbers produces messages with consecutive numbers at a steady rate until ctx ends, and returns how many it has
+// produced.
 func numbers(ctx context.Context, t *testing.T, broker string) int {
 	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic("numbers"), kgo.AllowAutoTopicCreation(), kgo.AlwaysRetryEOF(), kgo.UnknownTopicRetries(-1))
 	if err != nil {
@@ -69,7 +70,8 @@ func (c *cluster) injectFault(r *rand.Rand, kafka, postgres *testservers.Server,
 	case 0:
 		c.members[name].kill()
 		delete(c.members, name)
-		c.start(fmt.Sprint("fresh", fresh), "--slots", "4") // a stream keeps its slot until it ends
+		// The worker needs several slots, because each stream keeps its slot until it ends.
+		c.start(fmt.Sprint("fresh", fresh), "--slots", "4")
 		return "killed " + name
 	case 1:
 		c.signalWorker(name, syscall.SIGSTOP)
@@ -96,9 +98,9 @@ func (c *cluster) injectFault(r *rand.Rand, kafka, postgres *testservers.Server,
 	return fmt.Sprintf("killed %s for %v", what, pause)
 }
 
-// While processes and servers are killed or suspended, each message reaches each sink exactly once. Each
-// window is emitted once, with all of its messages except the late ones: a broker may be down for longer
-// than a window waits.
+// While processes and servers are killed or suspended, each message reaches each sink exactly once. Each window is
+// emitted once, with all of its messages except for late messages. Messages can be late because a broker may be
+// down for longer than a window waits.
 func TestStreamsAreExact(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
@@ -153,7 +155,9 @@ func TestStreamsAreExact(t *testing.T) {
 		}
 		return answer
 	}
-	comes := func(query, want string) { // waits while there is progress: the backlog may be large after an outage
+	// comes waits for a query's expected result as long as the stream makes progress, because the backlog may be
+	// large after an outage.
+	comes := func(query, want string) {
 		for last, since := "", time.Now(); last != want; <-time.After(100 * time.Millisecond) {
 			if now := asks(query); now != last {
 				last, since = now, time.Now()
@@ -226,7 +230,8 @@ func copied(t *testing.T, broker string, n int) {
 	}
 }
 
-// forWindows returns the options if the query has a time window. Other streams refuse them.
+// forWindows returns the given options if the query has a time window, and "" otherwise. A stream without a window
+// would refuse these options.
 func forWindows(query, options string) string {
 	if strings.Contains(query, "time_bucket") {
 		return options

@@ -23,13 +23,13 @@ var rounds = flag.Int("rounds", 2, "how often processes are killed in tests that
 // many is the number of batches of each job in these tests.
 const many = 500
 
-// midway reports whether the gate holds a line. It holds ten lines in the middle of the job.
+// midway reports whether a line must wait at the gate. It selects ten lines in the middle of the job.
 func midway(line string) bool {
 	n, _ := strconv.Atoi(line[len(line)-len("0000"):])
 	return n%(many/20) == 0 && many/4 <= n && n < many*3/4
 }
 
-// pair is a cluster with two coordinators. The field coordinator is the leader.
+// pair is a cluster with two coordinators. The embedded cluster's coordinator is the current leader.
 type pair struct {
 	*cluster
 	gate    *gate
@@ -49,14 +49,16 @@ func (w *world) newPair(workers int, flags ...string) *pair {
 	if err != nil {
 		w.Fatal(err)
 	}
-	c.waitForLog(c.coordinator, "this coordinator leads") // otherwise the standby might win the first term
+	// Wait before starting the standby, which might otherwise win the first term.
+	c.waitForLog(c.coordinator, "this coordinator leads")
 	p := &pair{c, g, c.startCoordinator("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1], "--join", c.gossip())}
 	c.waitForLog(p.standby, "another coordinator leads")
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.standby.printed["listen"])
 	return p
 }
 
-// succeeds waits until the standby leads, and then swaps the two coordinators' fields.
+// succeeds waits until the standby has become the leader, and then swaps the fields for the leader and the
+// standby.
 func (p *pair) succeeds() {
 	p.Helper()
 	p.waitForLog(p.standby, "this coordinator leads")
@@ -71,13 +73,13 @@ func (p *pair) returns(old *process) *process {
 	return again
 }
 
-// longJob starts a client that submits a job of many lines and waits for its result.
+// longJob starts a client that submits a job with a long input file, and waits for its result.
 func (c *cluster) longJob(name string) *process {
 	c.Helper()
 	return c.spawn(c.program, "submit", "--wait", "-q", "--function", "ask", "--batch", "1", "--speculate=false", c.long(name))
 }
 
-// long writes a file of many lines.
+// long writes an input file with one line for each batch of a long job.
 func (c *cluster) long(name string) string {
 	c.Helper()
 	c.write(name+".txt", strings.Join(longLines(name), "\n")+"\n")
@@ -92,7 +94,7 @@ func longLines(name string) []string {
 	return lines
 }
 
-// whole checks that the waiting client printed all lines, and no error.
+// whole checks that the waiting client has printed all lines of the result, and no error.
 func (c *cluster) whole(waiting *process, name string) {
 	c.Helper()
 	text, err := io.ReadAll(waiting.out)
@@ -110,7 +112,7 @@ func TestCoordinatorsFail(t *testing.T) {
 	for name, injectFault := range map[string]func(*pair){
 		"one is killed": func(p *pair) {
 			p.coordinator.kill()
-			p.gate.next().pass() // while there is no leader
+			p.gate.next().pass() // this batch finishes while there is no leader
 			p.succeeds()
 		},
 		"both are killed": func(p *pair) {
@@ -141,7 +143,9 @@ func TestCoordinatorsFail(t *testing.T) {
 			p := newPair(t, 3)
 			waiting := p.longJob("line")
 			held := p.gate.next()
-			p.run("list") // the answer proves that finished batches are in the log, so a slow disk can't fail the test
+			// The coordinator answers only when the finished batches are in the log. Without this call, a slow
+			// disk could fail the test.
+			p.run("list")
 			injectFault(p)
 			held.pass()
 			p.gate.opens()

@@ -64,7 +64,8 @@ func (w *world) stats(name string) *pb.Summary {
 	return summary
 }
 
-// until reads all of in, and returns it. It calls act when a line first contains the words.
+// until reads its input to the end, and returns the text. It calls the function act once, at the first line that
+// contains the words.
 func (w *world) until(in io.Reader, words string, act func()) string {
 	w.Helper()
 	var all strings.Builder

@@ -11,9 +11,9 @@ import (
 	"testing"
 )
 
-// TestUpgrade replaces a cluster while a job runs. First a standby replaces the coordinator, and then each worker
-// is replaced. The old cluster runs this version, unless scripts/upgrade sets MILLRACE_BEFORE to a released
-// program.
+// TestUpgrade upgrades a cluster while a job runs. First a standby replaces the coordinator, and then each worker
+// is replaced. By default, the old cluster runs the current version too. scripts/upgrade sets MILLRACE_BEFORE to
+// use a released program instead.
 func TestUpgrade(t *testing.T) {
 	w := parallel(t, nil)
 	before := cmp.Or(os.Getenv("MILLRACE_BEFORE"), w.program)
@@ -53,7 +53,8 @@ func TestUpgrade(t *testing.T) {
 	c.coordinator = standby
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server())
 	for _, name := range names {
-		c.attached(name) // the old workers serve the new coordinator
+		// The old workers must attach to the new coordinator.
+		c.attached(name)
 		worker := c.members[name]
 		c.start("new-" + name)
 		c.attached("new-" + name)

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// laptop holds files that no worker can see.
+// laptop holds the files of a simulated user's laptop, which no worker can see.
 var laptop = map[string]string{
 	"laptop/data/country=AT/one.csv": "n,word\n1,a\n2,b\n",
 	"laptop/data/country=DE/two.csv": "n,word\n3,c\n",
@@ -104,7 +104,7 @@ func TestUploads(t *testing.T) {
 	c.eventually("the worker keeps its lock alone", func() bool { return len(c.find("temp-w1")) == 1 })
 }
 
-// An uploaded program runs only on workers that allow all programs.
+// An uploaded program runs only on workers that allow all programs. Allowing the program's name is not enough.
 func TestUploadedProgramsAreNotAllowedByName(t *testing.T) {
 	w := parallel(t, laptop)
 	c := w.newCluster(0)

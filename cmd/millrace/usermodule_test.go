@@ -12,16 +12,16 @@ import (
 	"testing"
 )
 
-// buildUserModule copies testdata/usermodule out of the repository, makes it a module that requires Millrace, and
-// builds its programs. It returns their folder. The compiler doesn't let such a module import internal packages.
-// The build is offline: all dependencies are in the module cache.
+// buildUserModule builds the programs in testdata/usermodule as a separate module, and returns the folder that
+// contains them. It copies the module out of the repository and makes it require Millrace, so the compiler forbids
+// imports of internal packages. The build works offline, because all dependencies are in the module cache.
 func buildUserModule(t *testing.T) string {
 	t.Helper()
 	repository, errAbs := filepath.Abs("../..")
 	ourMod, errMod := os.ReadFile("../../go.mod")
 	sums, errSums := os.ReadFile("../../go.sum")
 	module, programs := t.TempDir(), t.TempDir()
-	// The module keeps our requirements, because go mod tidy would need the network to add them.
+	// Copy the requirements from Millrace's go.mod, because go mod tidy would need the network to add them.
 	goMod := strings.Replace(string(ourMod), "module github.com/millrace/millrace", "module example.com/user", 1) + fmt.Sprintf(`
 require github.com/millrace/millrace v0.0.0
 replace github.com/millrace/millrace => %q

@@ -26,15 +26,16 @@ stages:
     exchange: sort
 `
 
-// TestPoolWorkersWanted runs jobs on pools of real processes, which start and end with no workers. It only logs
-// the times. The ledger's tests check the times, on a virtual clock.
+// TestPoolWorkersWanted runs jobs on pools of real processes. Each pool starts and ends with no workers. This test
+// only logs how long things take. The ledger's tests check those times, on a virtual clock.
 func TestPoolWorkersWanted(t *testing.T) {
 	if os.Getenv("POOL_TESTS") != "full" {
 		t.Skip("SKIPPED: runs in make pools")
 	}
 	t.Parallel()
 	const sleep = "--command=xargs sleep"
-	var running sync.WaitGroup // the jobs only sleep, so all run at once
+	// Run all jobs at once. They only sleep, so they don't slow each other down.
+	var running sync.WaitGroup
 	defer running.Wait()
 	for _, row := range []struct {
 		name                      string
@@ -59,7 +60,7 @@ func TestPoolWorkersWanted(t *testing.T) {
 	}
 }
 
-// upWithProcesses starts a cluster whose pool has workers of one slot on this machine.
+// upWithProcesses starts a cluster with a pool of local worker processes, each with one slot.
 func (c *cluster) upWithProcesses(most int) {
 	launcher, err := filepath.Abs("../../examples/launcher/local")
 	if err != nil {
@@ -104,7 +105,8 @@ func (c *cluster) followPool(id string, want int) {
 		c.Errorf("up to %d workers were wanted, want %d and no repeated record: %v\n%s", most, want, stats, c.logs())
 	}
 	for _, life := range lives {
-		paid += life + time.Second/2 // on average, a worker left halfway between two polls
+		// Add half a polling interval, because on average a worker has left halfway between two polls.
+		paid += life + time.Second/2
 	}
 	c.Logf("%d workers wanted after %.1f s; done after %.1f s; %.1f %% of the workers' time unused",
 		most, mostAfter.Seconds(), stats.Elapsed.AsDuration().Seconds(), 100-100*stats.SlotTime.Useful.AsDuration().Seconds()/paid.Seconds())

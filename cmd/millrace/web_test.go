@@ -53,7 +53,7 @@ func (c *cluster) closePage(p *process, status int) {
 	c.exits(p, status)
 }
 
-// request gets a page, or posts to it if there is a key. It checks the status.
+// request fetches a page, and checks the response's status. It uses POST if a key is given, and GET otherwise.
 func (w *world) request(status int, address string, key ...string) string {
 	w.Helper()
 	send := http.Get
@@ -72,13 +72,14 @@ func (w *world) request(status int, address string, key ...string) string {
 	return string(body)
 }
 
-// firstPage returns the address to which a printed link leads.
+// firstPage follows a link that the program has printed, and returns the address to which it redirects.
 func (w *world) firstPage(link string) string {
 	to := regexp.MustCompile(`<a href="/(.*?)"`).FindStringSubmatch(w.request(http.StatusOK, link))
 	return strings.TrimSuffix(link, path.Base(link)) + to[1]
 }
 
-// pageHas checks that a page has the texts, and neither a secret nor an attacker's element.
+// pageHas checks that a page contains the given texts. It also checks that the page contains no secret, and no
+// HTML element injected by an attacker.
 func (w *world) pageHas(html string, texts ...string) {
 	w.Helper()
 	_, body, _ := strings.Cut(html, "<body")

@@ -1,7 +1,7 @@
-// Package admission decides which calls a coordinator accepts, and how much memory callers may use.
-// It checks the caller's role before it reads a call, and limits each caller's open calls, requests
-// being read, and large messages. It also writes the audit log; access to single jobs is decided
-// elsewhere.
+// Package admission decides which calls a coordinator accepts, and how much memory callers may use. It checks the
+// caller's role before it reads a request. For each caller, it limits the open calls, the requests that are being
+// received, and the large messages. It also writes the audit log. Package coordinator decides about access to
+// individual jobs.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package admission
@@ -23,19 +23,21 @@ import (
 )
 
 const (
-	// callBytes is charged for an open call: its client may fill the stream's window.
+	// callBytes is the memory charged for each open call. It equals the stream's flow-control window, because the
+	// client may fill that window.
 	callBytes = 256 << 10
 	// watchBytes is charged for a WatchJob call once the client has closed its side of the stream. It covers the
 	// headers, the request and two goroutines.
 	watchBytes = 48 << 10
-	// minMessageBytes is the memory for large answers that a caller always gets.
+	// minMessageBytes is the memory for large answers that each caller is guaranteed, even if the budget is used
+	// up.
 	minMessageBytes = 4 << 20
 )
 
-// NoMemory is the start of the error message for a budget that --max-memory limits.
+// NoMemory starts the error message when one of the memory budgets set by --max-memory is used up.
 const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 
-// Gate admits calls.
+// Gate decides whether to accept each gRPC call, based on the caller's role and memory use.
 type Gate struct {
 	log      *slog.Logger
 	calls    *Budget // bytes of open calls
@@ -43,9 +45,9 @@ type Gate struct {
 	messages *Budget // bytes of large submissions and answers
 }
 
-// New returns a gate. The argument memory is the budget for open calls, and also the budget for large messages, in
-// bytes. Requests that are being read get half as much. In addition, each caller is guaranteed a minimum of
-// permits and of memory for large messages, so that a few callers can't lock out the others.
+// New returns a gate. Open calls and large messages each get a budget of the given number of bytes. Requests that
+// are being received get half as much. Each caller is also guaranteed a few permits to read requests, and some
+// memory for large messages, so that a few callers can't lock out the others.
 func New(log *slog.Logger, memory int64) *Gate {
 	g := &Gate{
 		log:      log,
@@ -57,8 +59,8 @@ func New(log *slog.Logger, memory int64) *Gate {
 	return g
 }
 
-// Options returns the options for the server that is passed to Guard. They make the server check each call before
-// it reads the request.
+// Options returns gRPC server options that check each call before its request is read. The server that is passed
+// to Guard must be created with them.
 func (g *Gate) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(raw.Codec()),
@@ -74,8 +76,8 @@ func (g *Gate) Options() []grpc.ServerOption {
 	}
 }
 
-// admit checks the caller's role, and charges the call to its budget. It returns the call's new
-// context. The server itself rejects unknown methods.
+// admit checks the caller's role, and charges the call to the caller's budget. It returns the call's new context.
+// It leaves unknown methods to the gRPC server, which rejects them.
 func (g *Gate) admit(ctx context.Context, method string) (context.Context, error) {
 	may := roles[method]
 	if len(may) == 0 {
@@ -98,20 +100,23 @@ func (g *Gate) admit(ctx context.Context, method string) (context.Context, error
 	return context.WithValue(ctx, callKey{}, c), nil
 }
 
-// call is an admitted call. Its context holds it under callKey.
+// call is the state of an admitted call. It is stored in the call's context under callKey.
 type call struct {
-	caller        string
-	compressed    bool   // the client has asked for compression
-	releaseWindow func() // lowers the charge from callBytes to watchBytes; nil for a trusted method
+	caller     string
+	compressed bool // the client has asked for compression
+	// releaseWindow lowers the call's memory charge from callBytes to watchBytes. It is nil for methods that only
+	// workers and coordinators may call.
+	releaseWindow func()
 }
 
 type callKey struct{}
 
-// observer is a gRPC stats handler. It gives each connection its context, and notes which calls
-// are compressed.
+// observer is a gRPC stats handler. It creates a context for each connection, and records which calls are
+// compressed.
 type observer struct{}
 
-// connection holds a context that ends with the connection. A call's context holds it under connKey.
+// connection holds a context that is cancelled when a client's connection closes. It is stored in each call's
+// context under connKey.
 type connection struct {
 	ctx context.Context
 	end context.CancelFunc
@@ -132,7 +137,8 @@ func (observer) HandleConn(ctx context.Context, s stats.ConnStats) {
 
 func (observer) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
 
-// HandleRPC gets a call's header in the call's goroutine, before its handler starts.
+// HandleRPC records whether a call is compressed. gRPC calls it with the call's header, in the call's goroutine
+// and before the handler starts.
 func (observer) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	if header, ok := s.(*stats.InHeader); ok && header.Compression != "" && header.Compression != encoding.Identity {
 		if c, admitted := ctx.Value(callKey{}).(*call); admitted {
@@ -151,11 +157,12 @@ func trusted(method string) bool {
 	return true
 }
 
-// Caller returns the name that budgets charge for a call: the name in the certificate, or else the
-// remote host.
+// Caller returns the name under which a call is charged to the budgets. This is the name in the caller's
+// certificate, or the remote host if there is no certificate.
 func Caller(ctx context.Context) string {
 	if p, ok := identity.PeerOf(ctx); ok {
-		if !p.Has(identity.Client, identity.Operator) { // a worker chooses its own name
+		// Add a prefix, because a worker chooses its own name and could otherwise use up a user's budget.
+		if !p.Has(identity.Client, identity.Operator) {
 			return "worker " + p.Name
 		}
 		return p.Name

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// outbound is the memory reserved for a call's answer. A client may read the answer late or never.
-// So the memory is released when the last byte is written or the connection ends.
+// outbound is the memory reserved for a call's answer. A client may read the answer late or never, so the memory
+// stays reserved until the last byte is written or the connection ends.
 type outbound struct {
 	gate   *Gate
 	caller string
@@ -38,7 +38,8 @@ func (o *outbound) take(ctx context.Context, bytes int64) error {
 	return nil
 }
 
-// send reserves memory for a large answer, and wraps the answer so that writing releases it.
+// send reserves memory for a large answer. It returns the answer in a wrapper that releases the memory once the
+// answer is written.
 func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	m, ok := answer.(proto.Message)
 	if size := proto.Size(m); o.has == 0 && size > smallMessage {

@@ -29,12 +29,12 @@ func (largeAnswers) GetJob(context.Context, *pb.GetJobRequest) (*pb.GetJobRespon
 	return &pb.GetJobResponse{Job: &pb.Job{Name: strings.Repeat("x", answerBytes)}}, nil
 }
 
-// GetBatch reserves much memory for a small answer.
+// GetBatch reserves a large amount of memory, but returns a small answer.
 func (largeAnswers) GetBatch(ctx context.Context, _ *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
 	return &workpb.GetBatchResponse{}, Reserve(ctx, answerBytes)
 }
 
-// stallingConn stops reading when stall is closed.
+// stallingConn is a connection that stops reading when its stall channel is closed.
 type stallingConn struct {
 	net.Conn
 	stall, closed chan struct{}

@@ -41,7 +41,7 @@ func ReadOnly(ctx context.Context) bool {
 	return isCall && !changing[method]
 }
 
-// maxAudited is the longest subject in an audit line, in bytes.
+// maxAudited limits the length of the subject in a line of the audit log, in bytes.
 const maxAudited = 200
 
 // audit logs a call that changes something, whether it succeeded or not.
@@ -50,7 +50,7 @@ func (g *Gate) audit(ctx context.Context, method string, request, answer any, er
 	if err != nil {
 		result = api.CodeOf(err).String()
 	}
-	caller := "" // unknown without TLS
+	caller := "" // stays empty without TLS, because the caller is then unknown
 	if p, ok := identity.PeerOf(ctx); ok {
 		caller = p.Name
 	}
@@ -69,7 +69,7 @@ func (s *auditedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(m)
 }
 
-// subject returns the job, the workers or the name that a call is about.
+// subject returns the subject of a call for the audit log: the job, the workers or the name that the call affects.
 func subject(request, answer any) string {
 	switch a := answer.(type) {
 	case *pb.SubmitJobResponse:

@@ -11,47 +11,47 @@ import (
 )
 
 const (
-	// maxWait is how long Take waits.
+	// maxWait is how long Take waits for room in a budget.
 	maxWait = 10 * time.Second
 	// maxWaiting is how many requests of one caller may wait at a time.
 	maxWaiting = 1_000
 )
 
-// Budget is a limit in bytes or calls, which callers share by the rule of [plan.Fair]. It is safe
-// for concurrent use.
+// Budget is a limited amount of a resource, counted in bytes or in calls. Callers share it by the rule of
+// [plan.Fair]. It is safe for concurrent use.
 type Budget struct {
 	size     int64
 	minimum  int64  // a caller gets this much even if the budget is used up
 	shortage string // the start of the error message
 
 	mu      sync.Mutex
-	all     int64 // the sum of taken
+	all     int64 // the total amount that all callers have taken
 	taken   map[string]int64
 	waiting []*waiter // oldest first
 }
 
-// waiter is a call of Take that waits.
+// waiter is a blocked call to Take.
 type waiter struct {
 	caller string
 	n      int64
 	ready  chan struct{} // closed when the amount is granted
 }
 
-// NewBudget returns a budget of the given size. When the budget is used up, its error message starts with
-// shortage.
+// NewBudget returns a budget of the given size. The argument shortage is the start of the error message that
+// callers get when the budget is used up.
 func NewBudget(size int64, shortage string) *Budget {
 	return &Budget{size: size, shortage: shortage, taken: make(map[string]int64)}
 }
 
-// Try takes an amount for a caller, if it is available now.
+// Try takes n units of the budget for a caller if they are available now, and reports whether it did.
 func (b *Budget) Try(caller string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.take(caller, b.capped(n))
 }
 
-// Take waits until an amount is available, and takes it for a caller. After maxWait it returns an
-// *api.Error with code Full.
+// Take waits until n units of the budget are available, and takes them for a caller. After maxWait, it gives up
+// and returns an *api.Error with code Full.
 func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
 	return b.wait(ctx, caller, n, maxWait)
 }
@@ -73,7 +73,8 @@ func (b *Budget) wait(ctx context.Context, caller string, n int64, limit time.Du
 	if b.leave(a) {
 		return err
 	}
-	return nil // the amount arrived at the last moment
+	// The amount was granted just as the wait ended, so the call succeeds.
+	return nil
 }
 
 // Give returns an amount to the budget.
@@ -93,7 +94,8 @@ func (b *Budget) Give(caller string, n int64) {
 	b.waiting = still
 }
 
-// grow exchanges an amount that a caller has taken for a larger one, if that is available now.
+// grow increases an amount that a caller has already taken, and reports whether the larger amount was available.
+// It doesn't wait.
 func (b *Budget) grow(caller string, from, to int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -113,7 +115,8 @@ func (b *Budget) add(caller string, n int64) {
 	}
 }
 
-// capped limits an amount to the whole budget, so that a huge request can still run alone.
+// capped returns n, or the size of the whole budget if that is smaller. This lets a request that exceeds the
+// budget still run when it is alone.
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(caller string, n int64) bool {
@@ -124,7 +127,8 @@ func (b *Budget) take(caller string, n int64) bool {
 	return fair
 }
 
-// ask takes an amount, or queues a waiter for it.
+// ask takes n units of the budget if they are available. Otherwise it queues a waiter for them, and returns the
+// waiter.
 func (b *Budget) ask(caller string, n int64) (*waiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

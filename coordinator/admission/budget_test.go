@@ -36,7 +36,8 @@ func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
 	}
 }
 
-// A caller that has used its share blocks no other caller. A wait that times out returns Full.
+// A caller that has used up its share doesn't block other callers. A wait that times out returns an error with
+// code Full.
 func TestBudgetWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(100, "")

@@ -15,18 +15,18 @@ import (
 const (
 	// copies is how many copies of a large submission a call holds: received, decoded and stored.
 	copies = 3
-	// maxSubmissionLists limits the memory for the decoded lists of a large submission. It has room
-	// for a job with the most uploads and inline records.
+	// maxSubmissionLists limits the memory for the repeated fields of a large submission once they are decoded. It
+	// is enough for a job with the maximum numbers of uploads and inline records.
 	maxSubmissionLists = 64 << 20
-	// A large submission must arrive within arrivalGrace plus its size at minBytesPerSecond, because
-	// other callers wait for its memory.
+	// A large submission must arrive within a time limit, because other callers may be waiting for its memory. The
+	// limit is arrivalGrace plus the time needed to transfer the submission at minBytesPerSecond.
 	arrivalGrace, minBytesPerSecond = 10 * time.Second, 1 << 20
-	// shrinkAdvice ends the error for a submission that is too large even in pieces.
+	// shrinkAdvice is appended to the error message when a submission is too large even for SubmitLargeJob.
 	shrinkAdvice = "put records in a file, and name folders or patterns in place of files"
 )
 
-// WithSubmission receives the pieces of a large submission, and calls submit with the request. It
-// holds memory for the announced size until submit returns.
+// WithSubmission receives the pieces of a large submission, and calls submit with the complete request. It
+// reserves memory for the size that the first piece announces, and keeps that memory until submit returns.
 func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit func(*pb.SubmitJobRequest) error) error {
 	first, err := stream.Recv()
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -34,7 +34,8 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	}
 	size, caller := first.GetSizeBytes(), Caller(stream.Context())
 	switch {
-	case size <= 0 || len(first.GetData()) > 0: // a first piece with data would hold a permit while waiting for memory
+	// The first piece must have no data. Otherwise the call would keep its read permit while it waits for memory.
+	case size <= 0 || len(first.GetData()) > 0:
 		return rpc.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
 	case size > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, shrinkAdvice)
@@ -57,7 +58,9 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	if err != nil {
 		return err
 	}
-	if lists > memory { // many short entries; don't wait, because the data is already in memory
+	// Many short list entries can need more memory than was reserved. Reserve the extra memory without waiting,
+	// because this call already holds its data in memory.
+	if lists > memory {
 		if !g.messages.grow(caller, memory, memory+lists) {
 			return g.messages.Full()
 		}
@@ -69,7 +72,8 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	return submit(request)
 }
 
-// join receives pieces until the client closes the stream. They must add up to size.
+// join receives pieces until the client closes the stream, and returns their joined data. It fails if the data
+// doesn't have the given size.
 func join(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error) {
 	data := make([]byte, 0, size)
 	for {

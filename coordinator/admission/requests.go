@@ -23,41 +23,45 @@ import (
 // reserves memory for the largest possible request. The call also holds the permit while it waits for its client,
 // so each request must arrive within a time limit.
 const (
-	// permitBytes is the memory that a permit reserves, and gRPC's size limit for a request. It is larger than
-	// maxRequest so that most oversized requests get our error message and not gRPC's.
+	// permitBytes is the memory reserved for reading one request. It is also the size limit that gRPC enforces. It
+	// is larger than maxRequest, so that most oversized requests get Millrace's error message instead of gRPC's.
 	permitBytes = 4 << 20
-	// minPermits is how many permits an account always gets.
+	// minPermits is how many read permits each caller is guaranteed in each account (group of methods).
 	minPermits = 2
-	// maxRequest limits a request, in bytes: a piece of data and its fields.
+	// maxRequest limits the size of a request, in bytes. It has room for one piece of data plus the request's
+	// other fields.
 	maxRequest = protocol.MaxPieceBytes + 1<<10
 	// maxRequestLists limits the memory for a request's decoded lists. The lists and two copies of the request
 	// must fit into permitBytes.
 	maxRequestLists = 2 << 20
-	// smallMessage is the size up to which a request or an answer is covered by the call's own charge, and needs
-	// no extra memory.
+	// smallMessage is the size up to which a request or an answer needs no extra memory from a budget. The fixed
+	// charge for each open call covers it.
 	smallMessage = 64 << 10
-	// maxWatchRequest is the largest request for which a call is charged watchBytes.
+	// maxWatchRequest is a size limit for WatchJob requests. Only a call with a request up to this size gets the
+	// lower charge watchBytes.
 	maxWatchRequest = 1 << 10
 )
 
-// largeAdvice ends the error for a request that is too large.
+// largeAdvice is appended to the error message for a request that is too large.
 const largeAdvice = "send a large job with SubmitLargeJob, and other data in several requests"
 
-// account is a group of methods. A caller has a separate share of the permits in each account, so
-// its slow or idle streams don't delay its other calls.
+// account is a group of methods that share read permits. A caller has a separate share of permits in each account,
+// so its slow or idle streams don't delay its other calls.
 type account struct {
 	name    string
 	arrival time.Duration // the time limit for one request, once its call has a permit
 }
 
-// requestArrival is the time limit for one request of most calls.
+// requestArrival is how long one request may take to arrive. It applies to most calls.
 const requestArrival = arrivalGrace + time.Second // enough for maxRequest at minBytesPerSecond
 
 // The accounts.
 var (
-	calls       = account{"calls", requestArrival}
-	uploads     = account{"uploads", 20 * time.Minute}  // longer than a job waits for its files
-	reflections = account{"reflection", requestArrival} // tools leave these streams open
+	calls = account{"calls", requestArrival}
+	// The time limit for an upload's request is longer than a job waits for its files.
+	uploads = account{"uploads", 20 * time.Minute}
+	// Reflection has its own account, because tools leave its streams open.
+	reflections = account{"reflection", requestArrival}
 )
 
 func accountFor(method string) account {
@@ -70,7 +74,7 @@ func accountFor(method string) account {
 	return calls
 }
 
-// reader reads the requests of one call. It keeps the permit of a large request until the next read,
+// reader reads the requests of one call. After reading a large request, it keeps its permit until the next read,
 // or until the call's handler has returned.
 type reader struct {
 	*call
@@ -79,12 +83,13 @@ type reader struct {
 	arrival time.Duration   // the account's time limit for one request
 	ctx     context.Context // the call's context
 	handled context.Context // ends when the handler returns, which may be long after a cancellation
-	// keep cancels the scheduled release of the permit that was kept from the last read. It returns false if the
-	// permit was already released. It is nil if no permit was kept.
+	// keep is set if the last read has kept its permit, which is then scheduled for release. Calling keep cancels
+	// that release, and returns false if the release has already happened.
 	keep func() bool
 }
 
-// newReader returns the reader of an admitted call. Call done when its handler has returned.
+// newReader returns the reader for an admitted call. The caller must call the returned function when the call's
+// handler has returned.
 func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done func()) {
 	c, a := ctx.Value(callKey{}).(*call), accountFor(method)
 	r = &reader{call: c, permits: g.permits, holder: a.name + " of " + c.caller, arrival: a.arrival, ctx: ctx}
@@ -95,7 +100,8 @@ func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done fu
 // read decodes the call's next request into m, using gRPC's receive function. Don't call read again after an
 // error.
 func (r *reader) read(receive func(any) error, m any) error {
-	if r.compressed { // refused: decompression can be slow, and answers would be compressed too
+	// Refuse compressed requests. Decompression can be slow, and gRPC would compress the answers too.
+	if r.compressed {
 		return rpc.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
 	}
 	if err := r.takePermit(); err != nil {
@@ -114,7 +120,8 @@ func (r *reader) read(receive func(any) error, m any) error {
 	} else {
 		r.keep = context.AfterFunc(r.handled, r.givePermit)
 	}
-	if errors.Is(err, errLate) { // clients retry after Unavailable
+	// Use the code Unavailable for a late request, so that the client retries.
+	if errors.Is(err, errLate) {
 		return rpc.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.arrival)
 	}
 	return err
@@ -122,8 +129,8 @@ func (r *reader) read(receive func(any) error, m any) error {
 
 var errLate = errors.New("the data did not arrive in time")
 
-// receiveWithin calls receive, and returns errLate if that takes longer than limit. The call's
-// handler must then return, which ends the read.
+// receiveWithin calls the function receive, and returns errLate if it doesn't finish within the time limit. The
+// call's handler must then return, because only that unblocks the pending read.
 func receiveWithin(limit time.Duration, receive func() (raw.Message, error)) (raw.Message, error) {
 	var data raw.Message
 	received := make(chan error, 1)
@@ -140,8 +147,8 @@ func receiveWithin(limit time.Duration, receive func() (raw.Message, error)) (ra
 	}
 }
 
-// takePermit waits for a permit. It first releases the permit kept from the last read, so that a caller's uploads
-// take turns. It waits longer than an idle call can hold a permit.
+// takePermit waits for a permit to read a request. It first releases the permit kept from the last read, so that a
+// caller's uploads take turns. Its timeout is longer than the time for which an idle call can hold a permit.
 func (r *reader) takePermit() error {
 	if r.keep != nil && r.keep() {
 		r.givePermit()
@@ -155,7 +162,8 @@ func (r *reader) takePermit() error {
 
 func (r *reader) givePermit() { r.permits.Give(r.holder, 1) }
 
-// decodeRequest checks a request, and decodes it. It returns the memory that m takes.
+// decodeRequest validates an encoded request, and decodes it into m. It returns how much memory the decoded
+// request uses.
 func decodeRequest(data raw.Message, m any) (int64, error) {
 	if len(data) > maxRequest {
 		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
@@ -171,8 +179,8 @@ func decodeRequest(data raw.Message, m any) (int64, error) {
 	return int64(len(data)) + lists, decode(data, m.(proto.Message))
 }
 
-// countLists returns the memory that a request's lists will take once decoded. If that exceeds limit, it returns
-// an error whose message ends with advice.
+// countLists returns how much memory a request's repeated fields will use once they are decoded. If that exceeds
+// the limit, it returns an error, and appends the given advice to the error's message.
 func countLists(data []byte, request proto.Message, limit int64, advice string) (int64, error) {
 	lists, err := protolist.Bytes(data, request.ProtoReflect().Descriptor())
 	switch {
@@ -191,7 +199,8 @@ func decode(data []byte, into proto.Message) error {
 	return nil
 }
 
-// guardedStream is a stream that receives through a reader.
+// guardedStream is a server stream that reads its requests through a reader, which enforces the size and time
+// limits.
 type guardedStream struct {
 	grpc.ServerStream
 	reader *reader
@@ -206,8 +215,8 @@ func (s *guardedStream) RecvMsg(m any) error {
 	return err
 }
 
-// lowerCharge waits until the client has closed its side of the stream. The stream's window stays
-// empty from then on, so the call costs only watchBytes.
+// lowerCharge waits until the client has closed its side of the stream, and then lowers the call's memory charge
+// to watchBytes. The client can send no more data, so the stream's window stays empty.
 func (s *guardedStream) lowerCharge() error {
 	switch err := s.RecvMsg(new(raw.Message)); {
 	case err == nil:

@@ -25,8 +25,8 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// guarded is a server behind a gate. It accepts every submission. A submission with the key "hold" blocks until
-// its call ends.
+// guarded is a test server with admission control. It accepts every submission. A submission with the key "hold"
+// blocks until its call ends.
 type guarded struct {
 	pb.UnimplementedJobServiceServer
 	t      *testing.T
@@ -66,7 +66,7 @@ func (g *guarded) UploadFile(stream pb.JobService_UploadFileServer) error {
 	return stream.SendAndClose(&pb.UploadFileResponse{})
 }
 
-// from is a listener whose connections come from one host.
+// from is a listener whose connections all appear to come from one host.
 type from struct {
 	net.Listener
 	host byte
@@ -84,7 +84,8 @@ func (l from) Accept() (net.Conn, error) {
 
 func (c connFrom) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, c.host)} }
 
-// dial returns a connection from the caller with the given host number.
+// dial returns a connection that appears to come from the host with the given number. Each host counts as a
+// separate caller.
 func (g *guarded) dial(host byte) *grpc.ClientConn {
 	listener := bufconn.Listen(1 << 20)
 	go g.server.Serve(from{listener, host}) //nolint:errcheck // it ends with the test
@@ -158,7 +159,8 @@ func TestPermitsLimitEachCaller(t *testing.T) {
 		const permits = 16
 		inGuarded(t, 2*permits*permitBytes, func(t *testing.T, g *guarded) {
 			ctx, cancel := context.WithCancel(t.Context())
-			for host, want := range []int64{8, 12, 14, 16, 18} { // each caller gets half of what is left, and at least minPermits
+			// Each caller gets half of the remaining permits, and at least minPermits.
+			for host, want := range []int64{8, 12, 14, 16, 18} {
 				conn := g.dial(byte(host))
 				for range permits {
 					go call(ctx, conn)
@@ -178,8 +180,9 @@ func TestPermitsLimitEachCaller(t *testing.T) {
 	}
 }
 
-// Without TLS, or with a shared certificate, many processes are one caller. Some of them open
-// streams and send nothing, as grpcurl does with reflection while it watches a job.
+// Without TLS, or with a shared certificate, many processes count as one caller. Some of these processes open
+// streams and send nothing, as grpcurl does with reflection while it watches a job. Such idle streams must not
+// block the caller's other calls.
 func TestIdleStreamsDoNotBlockTheCaller(t *testing.T) {
 	for _, idle := range []string{
 		pb.JobService_SubmitJob_FullMethodName, pb.JobService_SubmitLargeJob_FullMethodName,
@@ -219,8 +222,8 @@ func TestIdleStreamsDoNotBlockTheCaller(t *testing.T) {
 	}
 }
 
-// An ordinary submission is charged for its actual size, not for the largest lists that a request of that size
-// could contain.
+// An ordinary submission is charged for the memory that it actually uses, not for the worst case of a request of
+// that size.
 func TestOrdinarySubmissionsShareTheMemory(t *testing.T) {
 	spec := &pb.JobSpec{Source: &pb.Source{Files: slices.Repeat([]string{strings.Repeat("x", 60)}, 10_000)}}
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
@@ -235,7 +238,7 @@ func TestOrdinarySubmissionsShareTheMemory(t *testing.T) {
 	})
 }
 
-// The memory of a submission is released if its pieces don't arrive, or not as announced.
+// The memory reserved for a submission is released if its pieces don't arrive, or don't match the announced size.
 func TestMissingPiecesEndTheSubmission(t *testing.T) {
 	const size = 4 << 20
 	inGuarded(t, 64<<20, func(t *testing.T, g *guarded) {
@@ -250,7 +253,8 @@ func TestMissingPiecesEndTheSubmission(t *testing.T) {
 				if piece == pause {
 					<-time.After(arrivalGrace) // advances the fake clock of synctest
 				}
-				_ = stream.Send(piece) // RecvMsg returns the error
+				// Ignore the error, because RecvMsg returns it too.
+				_ = stream.Send(piece)
 			}
 			if closes {
 				_ = stream.CloseSend()

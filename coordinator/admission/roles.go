@@ -40,8 +40,9 @@ type service struct {
 	roles []identity.Role
 }
 
-// table lists the roles for each method. Clients may also list the workers and read objects, and
-// a leader asks a standby for its state before it hands over.
+// table returns the roles that may call each method of the services. It adds some exceptions: clients may list the
+// workers and read objects, and coordinators may ask each other for their state, as a leader does before it hands
+// over.
 func table(services ...service) map[string][]identity.Role {
 	byMethod := make(map[string][]identity.Role)
 	for _, s := range services {

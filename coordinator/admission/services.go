@@ -10,13 +10,14 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Services is a server whose services get admission control.
+// Services wraps a gRPC server, and adds admission control to each service that is registered through it.
 type Services struct {
 	*grpc.Server
 	gate *Gate
 }
 
-// Guard returns a registrar that adds admission control. Every method must be listed in roles.
+// Guard returns a registrar that adds admission control to the server's services. Every method of these services
+// must be listed in the table named roles.
 func (g *Gate) Guard(server *grpc.Server) *Services { return &Services{server, g} }
 
 // RegisterService adds a service.
@@ -30,7 +31,9 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	}
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
-		if name := fullName(desc, stream.StreamName); !trusted(name) { // sessions are exempt: they would hold a permit forever
+		// Streams that only workers and coordinators may open are exempt, because a session would hold a permit
+		// forever.
+		if name := fullName(desc, stream.StreamName); !trusted(name) {
 			stream.Handler = s.gate.stream(name, stream.Handler)
 		}
 		guarded.Streams[i] = stream
@@ -38,7 +41,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	s.Server.RegisterService(&guarded, server)
 }
 
-// fullName returns the full gRPC name of a method. It panics if roles lacks the method.
+// fullName returns the full gRPC name of a method. It panics if the method is missing from the table named roles.
 func fullName(desc *grpc.ServiceDesc, method string) string {
 	name := "/" + desc.ServiceName + "/" + method
 	if len(roles[name]) == 0 {
@@ -69,7 +72,8 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 	}
 }
 
-// holdFor delays an error with code Full, so that a client that retries at once costs little.
+// holdFor is how long an error with code Full is delayed. The delay limits the load from a client that retries
+// immediately.
 const holdFor = 500 * time.Millisecond
 
 func holdIfFull(ctx context.Context, err error) {

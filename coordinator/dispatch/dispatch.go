@@ -1,6 +1,6 @@
-// Package dispatch connects a leader's ledger to the log. It appends the ledger's facts, and
-// decides when each order may leave: at once, or when the facts before it are durable. It is
-// pure, and both the coordinator and the simulator run it; their [Shell] delivers the orders.
+// Package dispatch connects a leader's ledger to the log. It appends the ledger's facts to the log, and decides
+// when each order may be sent: at once, or when all earlier facts are durable. The package is pure, so both the
+// coordinator and the simulator can run it. Each of them provides a [Shell] that delivers the orders.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package dispatch
@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Shell is the process around a Dispatcher.
+// Shell connects a Dispatcher to the outside world. The coordinator and the simulator implement it.
 type Shell interface {
-	// Decide steps the ledger with the shell's clock and a random seed.
+	// Decide passes an event to the ledger, along with the shell's current time and a random seed.
 	Decide(ledger.Event) ledger.Decision
 	// Do carries out an order. It must not call Step.
 	Do(ledger.Order)
@@ -32,7 +32,8 @@ type Log interface {
 
 // Dispatcher holds the orders of one term that wait for the log. One goroutine owns it.
 type Dispatcher struct {
-	// Stalled is set while the store fails. All grants wait for the log then.
+	// Stalled is set while the store is failing. During that time, every grant is delayed until the log has been
+	// written.
 	Stalled bool
 
 	ledger *ledger.Ledger
@@ -40,16 +41,16 @@ type Dispatcher struct {
 	shell  Shell
 
 	durable  uint64                       // the number of durable facts
-	promised []ledger.Order               // orders and functions that have no mark yet
+	promised []ledger.Order               // orders and callbacks that are not yet assigned to a log entry
 	waiting  []batch                      // sorted by mark
 	held     map[plan.Fence]*workpb.Lease // grants that wait for the log
-	refunds  []ledger.CreditGranted       // for held grants that were revoked
+	refunds  []ledger.CreditGranted       // credit to return to workers whose held grants were revoked
 }
 
-// batch is the promises that wait for one mark of the log.
+// batch is a group of promises that wait for the same log entry (their mark) to become durable.
 type batch struct {
 	mark     consensus.Number
-	facts    uint64 // the number of facts that the mark makes durable
+	facts    uint64 // the total number of durable facts once that log entry is written
 	promised []ledger.Order
 }
 
@@ -59,9 +60,9 @@ func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*workpb.Lease{}}
 }
 
-// Step gives the ledger an event, logs its facts and dispatches its orders. Call Settle after
-// one or more steps. If the event is a request, Step returns the answer, and the caller must send
-// its reply through Promise.
+// Step passes an event to the ledger, appends the resulting facts to the log, and dispatches the resulting orders.
+// Call Settle after one or more steps. If the event is a request, Step returns the ledger's answer. The caller
+// must use Promise to delay its reply to that request.
 func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	decision := d.shell.Decide(e)
 	if d.log == nil {
@@ -81,14 +82,15 @@ func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	return decision.Answer
 }
 
-// Promise calls f once all facts so far are durable, and the log has confirmed this leader.
-// The function may promise more, but must not call Step.
+// Promise calls f once all facts so far are durable, and the log has confirmed that this coordinator still leads.
+// The function f may call Promise again, but must not call Step.
 func (d *Dispatcher) Promise(f func()) { d.promised = append(d.promised, f) }
 
-// Settle asks the log for a mark that covers all new facts and promises.
+// Settle asks the log which entry will make all new facts durable, and makes the new promises wait for that entry.
 func (d *Dispatcher) Settle() {
 	if d.log == nil {
-		for i := 0; i < len(d.promised); i++ { // the list may grow
+		// Don't use range, because a delivered promise may append to the list.
+		for i := 0; i < len(d.promised); i++ {
 			d.keep(d.promised[i])
 		}
 		clear(d.promised)
@@ -105,7 +107,8 @@ func (d *Dispatcher) Settle() {
 	}
 }
 
-// Reached delivers the promises up to a mark that has become durable. Call Settle afterwards.
+// Reached is called when the log entry with the given number has become durable. It delivers the promises that
+// waited for that entry or an earlier one. Call Settle afterwards.
 func (d *Dispatcher) Reached(mark consensus.Number) {
 	for len(d.waiting) > 0 && d.waiting[0].mark <= mark {
 		b := d.waiting[0]
@@ -117,8 +120,8 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 	}
 }
 
-// Ending reports whether a job's end, and so its cleanup, still waits for the log. The shell must not
-// retry the job then, because the cleanup would delete the retry's outputs.
+// Ending reports whether a job has ended but its end is not yet durable, so that its cleanup has not started. The
+// shell must not retry such a job, because the cleanup would delete the retry's outputs.
 func (d *Dispatcher) Ending(id plan.JobID) bool {
 	match := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
 	return slices.ContainsFunc(d.promised, match) ||
@@ -164,14 +167,15 @@ func (d *Dispatcher) hold(g ledger.Grant) {
 	})
 }
 
-// jobRuns reports whether the job of a grant has not ended.
+// jobRuns reports whether the grant's job is still running or paused, that is, has not ended.
 func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
 	j := d.ledger.State().Job(plan.JobID(g.Lease.Range.Job))
 	return j != nil && !j.Phase.Over()
 }
 
-// revokeHeld cancels a grant that the worker has never seen, and refunds the worker's credit.
-// A recall (IfWaiting) is only a request, and is dropped.
+// revokeHeld cancels a grant that still waits for the log, so the worker has never seen it. It refunds the
+// worker's credit. If the revocation has IfWaiting set, it only asks the worker to return the lease, and
+// revokeHeld ignores it.
 func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
 	if r.IfWaiting {
 		return

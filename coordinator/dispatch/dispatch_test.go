@@ -14,7 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// script is a fake shell and log. If an event is an order, script returns it as the decision's only order.
+// script is a fake Shell and Log. If the test passes an order as the event, the fake returns a decision that
+// contains only that order.
 type script struct {
 	marks consensus.Number
 	seen  []string

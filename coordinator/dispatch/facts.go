@@ -5,8 +5,8 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-// A plan with very many files can exceed consensus.MaxFact. Such a fact is logged in pieces. Each piece starts
-// with one of these bytes, which never start a whole fact.
+// The fact for a plan with very many files can exceed consensus.MaxFact. Such a fact is logged in pieces. Each
+// piece starts with one of these bytes, and an unsplit fact never does.
 const (
 	morePieces = 0
 	lastPiece  = 255
@@ -37,7 +37,7 @@ type Replica struct {
 	partial []byte // the pieces of an incomplete fact
 }
 
-// Restore starts again from a snapshot.
+// Restore replaces the replica's state with the state in a snapshot.
 func (r *Replica) Restore(snapshot []byte) (err error) {
 	r.partial = nil
 	r.State, err = state.Restore(snapshot)
@@ -58,10 +58,12 @@ func (r *Replica) Apply(facts consensus.Facts) error {
 	return nil
 }
 
-// join returns the fact that a piece completes, or nil if more pieces follow.
+// join adds a piece of a fact. It returns the complete fact, or nil if more pieces follow.
 func (r *Replica) join(piece []byte) (state.Fact, error) {
 	if len(piece) == 0 || piece[0] != morePieces && piece[0] != lastPiece {
-		r.partial = nil // drop pieces left by a dead leader; every term starts with a small fact
+		// Drop any pieces that a dead leader has left. Every term starts with an unsplit fact, so they never mix
+		// with the next leader's pieces.
+		r.partial = nil
 		return state.Decode(piece)
 	}
 	r.partial = append(r.partial, piece[1:]...)

@@ -14,7 +14,9 @@ func TestPiecesOfAnIncompleteFactAreDropped(t *testing.T) {
 	whole := encode([]state.Fact{large})
 	term := encode([]state.Fact{&facts.TermBegan{Term: 2}})
 	replica := Replica{State: state.New()}
-	for _, entry := range [][][]byte{whole[:1], term, whole} { // the leader dies midway; the next rewrites the fact
+	// The first leader dies after the first piece. The next leader begins its term, and writes the whole fact
+	// again.
+	for _, entry := range [][][]byte{whole[:1], term, whole} {
 		if err := replica.Apply(entry); err != nil {
 			t.Fatal(err)
 		}

@@ -1,6 +1,5 @@
-// Package flight serves results by Arrow Flight. It encodes the few Flight messages that this
-// needs, and passes record batches as the bytes that workers wrote. Its Server finds the result and
-// checks access.
+// Package flight serves results by Arrow Flight. It encodes the few required Flight messages itself, and sends
+// record batches exactly as workers wrote them. An implementation of Server finds the result and checks access.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package flight
@@ -16,9 +15,9 @@ import (
 
 // Server provides the results.
 type Server interface {
-	// Info describes the result that a descriptor's path or command names.
+	// Info describes the named result. The name comes from the path or the command of a Flight descriptor.
 	Info(ctx context.Context, name string) (Info, error)
-	// Get calls pass for each frame of the result that a ticket names.
+	// Get finds the result for a ticket, and calls the function pass for each of its frames.
 	Get(ctx context.Context, ticket string, pass func(frame []byte) error) error
 }
 
@@ -38,7 +37,7 @@ const (
 	DoGet         = "/" + service + "/DoGet"
 )
 
-// Desc describes the service to gRPC. The server must have [raw.Codec].
+// Desc describes the service to gRPC. The gRPC server must use [raw.Codec].
 var Desc = grpc.ServiceDesc{
 	ServiceName: service,
 	HandlerType: (*Server)(nil),

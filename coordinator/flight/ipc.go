@@ -13,7 +13,7 @@ import (
 // Fields of FlightData.
 const (
 	headerField  = 2
-	columnsField = 3 // app_metadata
+	columnsField = 3 // the field app_metadata, which holds the column names and types
 	bodyField    = 1000
 )
 

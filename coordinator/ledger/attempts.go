@@ -14,12 +14,13 @@ func (k *work) attempts() uint32 {
 	return 4
 }
 
-// lostStreams is how many times in a row a stream's worker must be lost before the stream fails. It exceeds
-// MaxLost because a stream runs much longer than a batch.
+// lostStreams is the number of consecutive worker losses at which a stream fails. It exceeds MaxLost because a
+// stream runs much longer than a batch.
 const lostStreams = 10
 
-// leastCommits and leastPlacings are the minimum attempts of the two commit steps. Moving files
-// into place is retried for minutes, because the old output may be partly gone.
+// leastCommits and leastPlacings are the minimum numbers of attempts for the two steps of a commit. The second
+// step moves the files into place. It is retried for minutes, because giving up could leave the old output partly
+// deleted.
 const leastCommits, leastPlacings = 4, 20
 
 // timedPlans is the number of attempts allowed for planning after it has timed out.
@@ -29,17 +30,18 @@ const timedPlans = 2
 // have been caused by another part.
 const partAttempts = 2
 
-// unlimited is a number of attempts or losses that no batch reaches.
+// unlimited stands for no limit on a batch's attempts or lost workers.
 const unlimited = math.MaxUint32
 
-// allowance is how often a task may fail.
+// allowance holds the limits on a task's failures.
 type allowance struct {
 	attempts uint32 // the most attempts that the task may use
 	losses   uint32 // how often in a row the task's worker may be lost
 	insists  bool   // retry even after a failure that is certain to repeat
 }
 
-// allowanceOf returns the allowance for the task's kind of work. The first case that applies decides.
+// allowanceOf returns the limits on a task's failures, which depend on its kind of work. The first matching case
+// wins.
 func (l *Ledger) allowanceOf(t *task) allowance {
 	k, usual := t.work, t.work.attempts()
 	own := max(usual, t.inherited+min(usual, partAttempts))
@@ -51,16 +53,21 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 		return allowance{attempts: max(usual, leastCommits), losses: unlimited, insists: true}
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return allowance{attempts: timedPlans, losses: unlimited}
-	case plan.SearchesBadRecord(t.kind): // ignore lastErr: it is from processing, not from this search
+	// Retry whatever lastErr says. That error comes from processing the batch, not from this search for the bad
+	// record.
+	case plan.SearchesBadRecord(t.kind):
 		return allowance{attempts: usual, losses: unlimited, insists: true}
-	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0: // the stream's output is down
+	// The stream can't start because its output is unavailable. Keep trying until the outage ends.
+	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0:
 		return allowance{attempts: unlimited, losses: unlimited}
 	case !t.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
-	case k.role == roleStream && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
+	// By default, a stream has unlimited attempts, so that it survives an outage.
+	case k.role == roleStream && k.job.Settings.MaxAttempts == 0:
 		return allowance{attempts: unlimited, losses: lostStreams - 1}
 	}
-	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest that the batch kills workers
+	// Limit the lost workers, because repeated losses suggest that the batch kills its workers.
+	return allowance{attempts: own, losses: l.cfg.MaxLost}
 }
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.

@@ -15,9 +15,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A failed batch of the source is retried as two halves. One bad record among n is found with
-// log2(n)+1 failures, and the good halves count at once (F. K. Hwang, JASA 1972). A worker finds
-// the record boundary for the cut, in a lease of KindHalve.
+// When a batch of source records fails, it is retried as two halves. This finds one bad record among n records
+// after log2(n)+1 failures (F. K. Hwang, JASA 1972). Each half that succeeds is accepted immediately. To find a
+// record boundary for the cut, the ledger grants a worker a lease of KindHalve.
 
 // ofRecords reports whether the task processes records that can be told apart by their positions.
 func (t *task) ofRecords() bool { return t.kind == plan.KindProcess && t.work.hasRecords() }
@@ -36,8 +36,8 @@ func (l *Ledger) shouldHalve(t *task) bool {
 	return t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t)
 }
 
-// divisible reports whether the batch may be halved at all. If the user's code sees batch bounds,
-// that requires --max-bad.
+// divisible reports whether the batch may be halved at all. If the user's code can see where batches begin and
+// end, halving is allowed only with --max-bad.
 func (t *task) divisible() bool {
 	if !t.ofRecords() || t.indivisible {
 		return false
@@ -55,7 +55,7 @@ func (t *task) hasHalves() bool {
 	return !plan.Whole(k.plan) && !k.plan.Cut.GetSeen()
 }
 
-// allowsBad reports whether the job may set records aside.
+// allowsBad reports whether the job may skip bad records and keep them as dead letters.
 func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 
 // cutsAnywhere reports whether the source may be cut at any record.
@@ -78,7 +78,8 @@ func (l *Ledger) halved(t *task, o *workpb.Outcome) {
 	k := t.work
 	t.kind, t.spent = plan.KindProcess, t.processFailures
 	if o.Failure != nil {
-		t.lastErr.failure, t.lastErr.reason = o.Failure, reasonOf(o.Failure) // the new error names the record
+		// Prefer the new error, because it names the bad record.
+		t.lastErr.failure, t.lastErr.reason = o.Failure, reasonOf(o.Failure)
 	}
 	t.indivisible = len(o.Cuts) == 0
 	if t.indivisible {
@@ -93,9 +94,10 @@ func (l *Ledger) halved(t *task, o *workpb.Outcome) {
 func (l *Ledger) split(t *task, at []int64) {
 	k := t.work
 	l.record(&facts.RangeSplit{Range: t.rangeOf().Proto(), Cuts: at})
-	k.basis = l.state.Facts // the parts' leases depend on this fact
+	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
+	k.basis = l.state.Facts
 	t.enter(taskDropped)
-	// The parts back off only if waiting may help.
+	// The parts are retried after a backoff only if the failure may go away with time.
 	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory
 	var parts []*task
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
@@ -104,7 +106,9 @@ func (l *Ledger) split(t *task, at []int64) {
 		n.partOf = t.ancestor()
 		n.slots, n.isolated, n.doubt = t.slots, t.isolated, t.doubt
 		for _, x := range t.excluded {
-			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not
+			// Don't inherit an exclusion for lack of room: a part may fit on a worker where the whole batch did
+			// not.
+			if x.class != plan.ClassNoRoom {
 				l.excludeFromTask(n, x)
 			}
 		}
@@ -120,9 +124,9 @@ func (l *Ledger) split(t *task, at []int64) {
 	}
 }
 
-// giveUp handles a batch that can't be divided and has no attempts left. If other batches have succeeded since its
-// first failure, its data is bad and it is set aside. Otherwise the cause may be an outage, so the batch becomes a
-// suspect and waits for the other batches.
+// giveUp handles a batch that can't be divided and has no attempts left. If other batches have succeeded since
+// this batch first failed, this batch's data must be bad, and the batch is set aside. Otherwise the cause may be
+// an outage. The batch then becomes a suspect, and waits for the outcomes of the other batches.
 func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
@@ -135,7 +139,8 @@ func (l *Ledger) giveUp(t *task) {
 	}
 }
 
-// park makes a batch wait for the outcomes of the stage's other batches. The phase is taskParked or taskSuspect.
+// park makes a batch wait for the outcomes of the stage's other batches. The batch enters the given phase, which
+// must be taskParked or taskSuspect.
 func (l *Ledger) park(t *task, as taskPhase) {
 	t.enter(as)
 	l.settleSuspects(t.work)
@@ -144,7 +149,8 @@ func (l *Ledger) park(t *task, as taskPhase) {
 // doneAt is the time of the stage's last success.
 func (k *work) doneAt() plan.Time { return k.recent[0].at }
 
-// retrySuspects gives each suspect another attempt, after a batch has succeeded.
+// retrySuspects is called after a batch has succeeded. It gives another attempt to each suspect, that is, each
+// batch whose failures may have been caused by an outage.
 func (l *Ledger) retrySuspects(k *work) {
 	if !k.suspects {
 		return
@@ -158,8 +164,8 @@ func (l *Ledger) retrySuspects(k *work) {
 	l.checkStageExcluded(k)
 }
 
-// settleSuspects decides about the suspects once no other batch can run. They are set aside, unless
-// the stage has no success at all.
+// settleSuspects decides about the suspects, the batches whose failures may have been caused by an outage. It acts
+// once no other batch can run. The suspects are set aside, unless no batch of the stage has ever succeeded.
 func (l *Ledger) settleSuspects(k *work) {
 	helps := func(other *work) bool { return (other == k || k.inPipeline()) && l.maySucceed(other) }
 	if !k.suspects || slices.ContainsFunc(k.job.works, helps) {
@@ -182,7 +188,8 @@ func (l *Ledger) settleSuspects(k *work) {
 	}
 }
 
-// maySucceed reports whether a batch of the stage is running, or can run before the suspects are settled.
+// maySucceed reports whether the stage may still have a success before its suspects are settled, because another
+// batch is running or can run.
 func (l *Ledger) maySucceed(k *work) bool {
 	willRun := func(x cut.Span[*task]) bool {
 		t := x.Value
@@ -222,12 +229,12 @@ func (k *work) othersBad() uint64 {
 	return uint64(k.job.badRecords() - k.durable.Sum.GetRecordsSkipped())
 }
 
-// anyBad is the limit on bad records while a percentage can't be applied yet.
+// anyBad stands for no limit on bad records. It is used until a percentage limit can be applied.
 const anyBad = math.MaxInt64
 
-// maxBad returns how many bad records the job may have. If o is not nil, it includes that outcome's records. A
-// percentage limit refers to the total number of records, which is known only when all input is read, because a
-// compressed file can hold any number. Until then there is no limit.
+// maxBad returns how many bad records the job may have. If the outcome o is not nil, its records are counted too.
+// A percentage limit refers to the total number of records. That total is known only when all input has been read,
+// because a compressed file can hold any number of records. Until then there is no limit.
 func (k *work) maxBad(o *workpb.Outcome) uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
@@ -236,7 +243,8 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 	if k.durable.Growing {
 		return anyBad
 	}
-	if k.overRecords() { // the share refers to this stage's own records
+	// For this kind of stage, the percentage refers to the stage's own records, not to the job's input.
+	if k.overRecords() {
 		return k.othersBad() + k.badShare()
 	}
 	var all, allowed int64
@@ -252,13 +260,17 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
 		}
 		switch s := j.StagePlan(n); {
-		case s.Cut.GetSerial() && grows: // a stream has no last record
+		// A stream's input never ends, so apply the percentage to the records read so far.
+		case s.Cut.GetSerial() && grows:
 			return max(j.MaxBad().Of(float64(in)), fewBad)
 		case done < g.Width, s.Cut.GetSerial():
 			return anyBad
-		case s.PrefixLimit != nil && out >= s.GetPrefixLimit(): // the rest of the input is never read
+		// The job has reached its row limit and never reads the rest of its input, so the total stays unknown.
+		case s.PrefixLimit != nil && out >= s.GetPrefixLimit():
 			return anyBad
-		case s.Runs.GetOfItems() && s.Cut.GetWholeFiles(): // a failed run counts as one record, so a good one does too
+		// Count files, not records. A failed run on a file counts as one bad record, so a successful run must
+		// count as one record too.
+		case s.Runs.GetOfItems() && s.Cut.GetWholeFiles():
 			in = int64(j.Fragments)
 		}
 		all += in
@@ -266,10 +278,10 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 	return j.MaxBad().Of(float64(all)) + uint64(allowed)
 }
 
-// hopeless returns the number of bad records at which a job with a percentage limit stops searching failed batches
-// for more. It is the percentage applied to twice the estimated number of input records. Each search costs several
-// attempts, so without this cutoff a stage that fails on most records would take days to reach the end of its
-// input.
+// hopeless returns the number of bad records at which a job with a percentage limit stops searching for more bad
+// records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
+// several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
+// its input.
 func (k *work) hopeless() uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
@@ -293,7 +305,8 @@ func (k *work) hopeless() uint64 {
 	return max(j.MaxBad().Of(2*records*size/read), fewBad)
 }
 
-// fewBad is the number of bad records below which a percentage limit is not applied until all input is read.
+// fewBad is the number of bad records that a job with a percentage limit may always have before all its input is
+// read.
 const fewBad = 1000
 
 func tooMany(bad int64, allowed jobspec.MaxBad) *pb.Note {

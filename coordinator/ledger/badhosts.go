@@ -9,27 +9,27 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A pool uses bad hosts last when it starts workers. Workers that already run on a bad host still get other jobs'
-// batches, because a host that is bad for one job may be good for another.
+// When a pool starts workers, it tries bad hosts last. Workers that already run on a bad host still get other
+// jobs' batches, because a host that is bad for one job may be good for another.
 
 const (
-	// badFor is how long a pool remembers a bad host after its last failure.
+	// badFor is how long a pool remembers a bad host after the host's last failure.
 	badFor = 10 * time.Minute
 	// maxBadHosts limits the bad hosts of a pool. maxJobsOfHost limits the jobs that are remembered for each bad
 	// host.
 	maxBadHosts, maxJobsOfHost = 100, 100
 )
 
-// badHost is a host that has had an error which no other host has had.
+// badHost is a host on which work has failed with an error that no other host has shown.
 type badHost struct {
 	host, reason string
 	until        plan.Time
-	doubts       int          // number of unrefuted doubts about the host
+	doubts       int          // the number of suspicions against the host that have not been refuted
 	jobs         []plan.JobID // jobs whose retries avoid the host
 }
 
-// list adds the host of an open doubt to its pool's bad hosts, as the latest entry. It does nothing if the doubt
-// has no pool.
+// list adds a suspected host to the end of its pool's list of bad hosts. The doubt must be open. If the host
+// belongs to no pool, list does nothing.
 func (l *Ledger) list(d *doubt, reason string) {
 	if !d.isOpen() || d.pool == nil {
 		return
@@ -53,7 +53,7 @@ func (d *doubt) unlist() {
 	}
 }
 
-// badHosts returns Pool.bad_hosts.
+// badHosts returns a pool's bad hosts in the form that clients see (Pool.bad_hosts).
 func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 	for _, b := range p.bad {
 		if l.isBad(b) {
@@ -65,8 +65,8 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 
 func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until }
 
-// isOneOfSeveral reports whether hosts other than the worker's may exist: the worker belongs to a pool, or another
-// worker is on a different host.
+// isOneOfSeveral reports whether the cluster may have hosts besides the worker's own host. That is the case if the
+// worker belongs to a pool, or if another worker runs on a different host.
 func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
 	isElsewhere := func(other *workers.Worker) bool {
 		hasOtherHost := other.Host != "" && other.Host != w.Host
@@ -80,8 +80,8 @@ func (l *Ledger) isNewHost(w *workers.Worker) bool {
 	return l.cfg.Planner != "" && w.Session == 0 && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 }
 
-// watchDoubts starts a periodic check of a job's doubts. It does the job of a pool's reports, which trigger the
-// same check.
+// watchDoubts periodically rechecks the batches of a job that wait for another host. With a pool, each report from
+// the pool triggers the same check.
 func (l *Ledger) watchDoubts(j *job) {
 	const every = 5 * time.Second
 	if j.watched {
@@ -102,13 +102,16 @@ func (p *pool) offersOther(host string) bool {
 	return slices.ContainsFunc(p.UsableHosts, func(h string) bool { return h != host })
 }
 
-// detour tells a pool how to start a worker elsewhere, because a batch must avoid a host.
+// detour asks a pool to start a worker on a different host, because a batch must avoid the host where it has
+// failed.
 type detour struct {
-	host      string // the host to avoid
-	toReplace string // see ReportPoolResponse.worker_to_replace
+	host string // the host to avoid
+	// toReplace is an idle worker that the pool should drain to make room for the new worker. It is usually empty.
+	toReplace string
 }
 
-// detourFor returns a pool's detour for a batch, or the zero value if the batch needs no detour.
+// detourFor returns the request that a pool start a worker for the batch on a different host. It returns the zero
+// value if no such request is needed.
 func (l *Ledger) detourFor(p *pool, t *task) detour {
 	d := l.awaitedDoubt(t)
 	if d == nil || !p.offersOther(d.host) {
@@ -120,8 +123,8 @@ func (l *Ledger) detourFor(p *pool, t *task) detour {
 	return detour{}
 }
 
-// workerToReplace returns the name of an idle worker if the pool is full and all its workers are on the given
-// host. Otherwise it returns "".
+// workerToReplace picks an idle worker that a pool can stop, to make room for a worker on another host. It returns
+// "" unless the pool is full and all its workers are on the given host.
 func (l *Ledger) workerToReplace(p *pool, host string) (idle string) {
 	if len(p.workers) < int(p.Max) {
 		return ""

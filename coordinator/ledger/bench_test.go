@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// BenchmarkBatch measures the ledger's time for one batch, from grant to grant.
+// BenchmarkBatch measures the time that the ledger spends on one batch, from one grant to the next.
 func BenchmarkBatch(b *testing.B) {
 	for _, size := range []int{1, 100, 10_000} {
 		b.Run(fmt.Sprintf("workers=%d", size), func(b *testing.B) { benchmarkBatch(b, size, 1) })

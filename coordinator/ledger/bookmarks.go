@@ -8,12 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Jobs that share a bookmark run one at a time, and a new job first continues an unfinished job. These rules only
-// save work. Correctness comes from the bookmark's commit, which fails if another job has committed in the
-// meantime.
+// Jobs that share a bookmark run one at a time. If an earlier job of the bookmark is unfinished, it is continued
+// before the new job starts. These rules only save work. Correctness comes from the bookmark's commit, which fails
+// if another job has committed in the meantime.
 
-// rivalOf returns the live job that already uses the bookmark of a job with these settings, or 0. A stream shares
-// its bookmark with the streams that replace it.
+// rivalOf takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
+// stream is not a rival of the streams that replace it, because they share its bookmark.
 func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
 	for j := range l.state.JobsOfBookmark(s) {
 		if !j.Phase.Over() && !isReplaced(j, s) {
@@ -23,7 +23,7 @@ func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
 	return 0
 }
 
-// earlierOf returns the live job that a job waits for, or nil.
+// earlierOf returns the live job that must finish before j can start, or nil.
 func (l *Ledger) earlierOf(j *job) *job {
 	if j.Settings.Earlier == 0 {
 		return nil
@@ -31,8 +31,8 @@ func (l *Ledger) earlierOf(j *job) *job {
 	return l.jobs[plan.JobID(j.Settings.Earlier)]
 }
 
-// passOnEnd is called when a job ends, and updates the job that it waits for or that waits for it. The user sees a
-// continued job and its waiting successor as one run, so they fail or are cancelled together.
+// passOnEnd is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
+// user sees the two jobs as one run, so if either fails or is cancelled, passOnEnd ends the other in the same way.
 func (l *Ledger) passOnEnd(j *job) {
 	if earlier := l.earlierOf(j); earlier != nil {
 		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
@@ -47,22 +47,25 @@ func (l *Ledger) passOnEnd(j *job) {
 	}
 }
 
-// takeOverBookmark is called when a job's plan is accepted, and drops the other unfinished jobs of its bookmark.
-// They are not dropped earlier because the planner may still refuse the job, and a mistyped command must not
-// destroy their progress.
+// takeOverBookmark is called when a job's plan is accepted. It drops the other unfinished jobs that use the same
+// bookmark. Dropping them at submission would be too early: the planner may still refuse the new job, and a
+// mistyped command must not destroy their progress.
 func (l *Ledger) takeOverBookmark(j *job, p *workpb.Plan) {
 	for other := range l.state.JobsOfBookmark(j.Settings) {
 		wasContinued := uint64(other.ID) == j.Settings.Earlier && j.Before == nil
-		if other.Resumable && !other.Settings.Stream { // for streams, see dropContinued
+		// Streams are dropped later, by dropContinued.
+		if other.Resumable && !other.Settings.Stream {
 			l.drop(other)
 		} else if wasContinued && other.Phase == state.PhaseDone && other.HasBadRecords() {
-			p.LeavesInput = true // the earlier job has no client left to report its bad records
+			// The earlier job has bad records but no client left to report them, so the new job reports them.
+			p.LeavesInput = true
 		}
 	}
 }
 
-// dropContinued is called when a stream has made its first checkpoint, and no longer needs the checkpoints of the
-// ended streams that it continues. It makes those streams unretriable, so that they can expire.
+// dropContinued is called when a stream has made its first checkpoint. From then on, the stream no longer needs
+// the checkpoints of the ended streams that it continues. dropContinued marks those streams as not retriable, so
+// that they can expire.
 func (l *Ledger) dropContinued(by *job) {
 	s := by.Settings
 	for _, old := range l.state.Jobs {
@@ -77,8 +80,8 @@ func (l *Ledger) dropContinued(by *job) {
 	}
 }
 
-// isReplaced reports whether the stream with the settings by replaces j, or belongs to the same chain of
-// replacements as j.
+// isReplaced reports whether a stream, given by its settings, replaces the job j. It is also true if both belong
+// to the same chain of replacements.
 func isReplaced(j *state.Job, by *facts.Settings) bool {
 	return by.Writer != 0 && (uint64(j.ID) == by.Writer || j.Settings.Writer == by.Writer)
 }

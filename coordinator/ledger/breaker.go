@@ -12,22 +12,25 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// breaker pauses a stage whose batches all fail with the same error, as when a service is down. It
-// then allows one trial batch at a time, at growing intervals, until one succeeds (a circuit
-// breaker: M. Nygard, Release It!).
+// breaker is a circuit breaker (M. Nygard, Release It!). It pauses a stage whose batches all fail with the same
+// error, for example because a service is down. It then allows one trial batch at a time, at growing intervals,
+// until a trial succeeds.
 type breaker struct {
 	fingerprint string              // the error that the failures have in common
 	reason      string              // the message of the failure that opened the breaker
-	failed      cut.Spans[struct{}] // ranges with that error since the last success
-	tried       int                 // failed trials
+	failed      cut.Spans[struct{}] // the ranges that have failed with this error since the last success
+	tried       int                 // the number of failed trials
 	wait        time.Duration
 	until       plan.Time // the time of the next trial; 0 while the breaker is closed
 	began       plan.Time // when the last trial started
-	ancestor    uint32    // the last trial's original batch; 0 once its failure is counted
-	disabled    bool      // the longest wait has passed, and failures are handled as usual
+	// ancestor is the number of the original batch from which the last trial came. It is reset to 0 once the
+	// trial's failure is counted.
+	ancestor uint32
+	// disabled is set once the longest wait has passed. Failures are then handled as if there were no breaker.
+	disabled bool
 }
 
-// add counts a failed range. A different error starts a new count.
+// add counts a range that has failed. If its error differs from the earlier errors, the count starts over.
 func (b *breaker) add(from, to plan.Position, fingerprint string) {
 	if fingerprint != b.fingerprint {
 		*b = breaker{fingerprint: fingerprint}
@@ -39,8 +42,8 @@ func (b *breaker) add(from, to plan.Position, fingerprint string) {
 // noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
 func (k *work) noSuccess() bool { return k.durable.Batches == k.durable.EarlierBatches }
 
-// countsForBreaker reports whether a failure of the task can indicate an outage. Dead letters
-// that are retried are expected to fail with the same error.
+// countsForBreaker reports whether a failure of the task can indicate an outage. Failures of retried dead letters
+// don't count, because these records are expected to fail again with the same error.
 func (t *task) countsForBreaker() bool {
 	switch k := t.work; {
 	case !t.ofRecords() || k.retriesLetters() || k.breaker.disabled:
@@ -58,9 +61,9 @@ func (k *work) retriesLetters() bool {
 	return k.job.Before != nil || retriedWithoutSuccess && k.job.allowsBad()
 }
 
-// suggestsBadData reports whether a batch's own data is the likely cause of its failure. The stage must have
-// successful batches. In addition, the failure must be permanent, or the batch must be a part of a failed batch,
-// or other batches must have succeeded while it failed.
+// suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
+// batches of the stage have succeeded. It also requires one of the following: the failure is permanent, the batch
+// was split from a failed batch, or other batches succeeded while this batch was failing.
 func (t *task) suggestsBadData() bool {
 	if t.work.noSuccess() {
 		return false
@@ -68,8 +71,8 @@ func (t *task) suggestsBadData() bool {
 	return failures[t.lastErr.class].certain || t.inherited > 0 || t.work.doneAt() > t.firstFailure
 }
 
-// updateBreaker counts a failure. It opens the breaker after many equal errors, and doubles the
-// wait after a failed trial. A job without any success fails instead of waiting.
+// updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
+// failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
 func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	k, b := t.work, &t.work.breaker
 	b.ancestor = 0
@@ -84,12 +87,14 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 		return
 	case b.until == 0:
 		b.wait, b.reason = l.cfg.BackoffMin, t.lastErr.reason
-	case l.now < b.until: // the attempt started before the breaker opened
+	// Ignore this failure, because its attempt started before the breaker opened.
+	case l.now < b.until:
 		return
 	case b.tried >= trialsWithoutSuccess && k.noSuccess() && !k.doubt.isOpen():
 		l.failJobAs(t, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
-	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last batches may have bad data
+	// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
+	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0:
 		b.disabled, b.until = true, 0
 		return
 	default:
@@ -103,14 +108,14 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 // trialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
 const trialsWithoutSuccess = 1
 
-// mayAllBeBad reports whether one bad record per batch would explain all failures so far: no batch
-// has succeeded, and the job allows bad records.
+// mayAllBeBad reports whether the failures so far could come from a bad record in every batch, instead of from an
+// outage. That is assumed if no batch has succeeded and the job allows bad records.
 func (k *work) mayAllBeBad() bool {
 	return k.durable.Batches == 0 && k.job.allowsBad()
 }
 
-// breakerBlocks reports whether the breaker blocks a stage now. The other batches wait during a
-// trial, but only for a limited time, because the trial may hang.
+// breakerBlocks reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
+// the other batches wait. They wait only for a limited time, because the trial may hang.
 func (l *Ledger) breakerBlocks(k *work) bool {
 	b := &k.breaker
 	if b.until == 0 {
@@ -121,7 +126,8 @@ func (l *Ledger) breakerBlocks(k *work) bool {
 }
 
 // trial returns the batch that best tests whether an outage is over: a new batch, or else the batch with the
-// fewest failures. If mayAllBeBad is true, the parts of the last trial come first.
+// fewest failures. If every batch may contain a bad record (see mayAllBeBad), it prefers the halves of the last
+// trial batch.
 func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 	fits := func(t *task) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
 	for _, t := range k.ready {

@@ -15,11 +15,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a stage of calls, a record may be slow, and costly to repeat. A batch may stop early, when its time is up or
-// a call has failed. The positions before the stop are then done, the failed record becomes a task of its own, and
-// the remaining positions are free again.
+// In a stage that calls the user's code for each record, a record may be slow and costly to repeat. So a batch may
+// stop early, when its time is up or a call has failed. The positions before the stop then count as done. The
+// failed record becomes a task of its own, and the remaining positions become free again.
 
-// calls describes the stage's calls; nil if it makes none.
+// calls returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
+// calls.
 func (k *work) calls() *workpb.Calls {
 	if !k.runsSteps() {
 		return nil
@@ -27,14 +28,15 @@ func (k *work) calls() *workpb.Calls {
 	return k.plan.Calls
 }
 
-// sizedByCalls reports whether callPace sizes the stage's batches.
+// sizedByCalls reports whether the stage's batches are sized by the measured duration of its calls
+// (work.callPace).
 func (k *work) sizedByCalls() bool {
 	c := k.plan.GetCut()
 	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
 	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 
-// haste says how soon the stage's results are wanted.
+// haste returns how urgently the stage's results are wanted.
 func (k *work) haste() cut.Haste {
 	switch {
 	case !k.job.Unordered(k.job.PipelineEnd(k.stage)):
@@ -60,8 +62,8 @@ func (k *work) mayStop() bool {
 	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)
 }
 
-// callFor returns how long a batch may keep starting calls, or 0 for no limit. The batch should end well before
-// its time limit.
+// callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
+// the batch ends well before its time limit.
 func (l *Ledger) callFor(t *task) time.Duration {
 	k := t.work
 	if t.kind != plan.KindProcess || !k.sizedByCalls() || !k.mayStop() {
@@ -70,10 +72,12 @@ func (l *Ledger) callFor(t *task) time.Duration {
 	return min(k.callPace.CallFor(k.layout, t.from, t.to, &l.cfg.Sizes), cmp.Or(l.timeout(t)/4, math.MaxInt64))
 }
 
-// learnCalls passes the timing of a successful batch to callPace.
+// learnCalls records the timing of a successful batch in k.callPace, which sizes later batches.
 func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
-	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0) // link time may overlap seeking and loading
+	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time
+	// twice.
+	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
@@ -82,25 +86,26 @@ func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	})
 }
 
-// workTime is an attempt's time without the start of its process.
+// workTime returns the duration of an attempt, minus the time needed to start its process.
 func workTime(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
 }
 
-// callsForLimit returns the maximum batch size for a stage that ends after a LIMIT is reached. The size is chosen
-// so that all slots together get about as many positions as are needed for the missing results.
+// callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
+// many more positions will produce the missing results, and divides them among the slots.
 func (k *work) callsForLimit(slots int) plan.Position {
 	made := k.durable.Sum.GetRecordsOut()
-	needed := float64(k.durable.Done.Size) // with no results yet, double the positions done so far
+	// If there are no results yet, assume that as many positions are needed again as are already done.
+	needed := float64(k.durable.Done.Size)
 	if made > 0 {
 		needed *= float64(max(k.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
 	return plan.Position(max(min(needed/float64(2*slots), float64(k.durable.Width)), 1))
 }
 
-// enoughAt returns the last position that a LIMIT may need. Once the finished batches have enough
-// results, only the gaps between them are still needed. Nothing is needed after a record that would
-// fail the job.
+// enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
+// have enough results, only the gaps between these batches still have to be processed. The result is also never
+// past a bad record that would fail the job.
 func (k *work) enoughAt() plan.Position {
 	g, last := k.durable, k.durable.Width
 	if k.calls() == nil || !k.limited() {
@@ -109,7 +114,8 @@ func (k *work) enoughAt() plan.Position {
 	if t := k.firstBad; t != nil && t.phase != taskDropped {
 		last = t.from
 	}
-	if g.Sum.GetRecordsOut() < k.plan.GetPrefixLimit() { // the usual case needs no search
+	// Usually the limit is not reached yet, so skip the search.
+	if g.Sum.GetRecordsOut() < k.plan.GetPrefixLimit() {
 		return last
 	}
 	made := g.Records
@@ -121,8 +127,9 @@ func (k *work) enoughAt() plan.Position {
 	return last
 }
 
-// reportedRange returns the positions for which an outcome has results or, if it has none, a failure. It omits the
-// rest of a stopped batch, which may already be done by the time a new leader gets the outcome.
+// reportedRange returns the range that an outcome is about: the positions that have results, or the failed
+// positions if there are no results. If the batch stopped early, the range omits the unprocessed rest. Another
+// batch may have finished that rest by the time a new leader gets the outcome.
 func reportedRange(o *workpb.Outcome) plan.Range {
 	r := plan.RangeOf(o.Range)
 	switch {
@@ -135,7 +142,7 @@ func reportedRange(o *workpb.Outcome) plan.Range {
 	return r
 }
 
-// refuseStop fails the attempt of a faulty worker that has ended a batch early without permission.
+// refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
 func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
 	l.promise(Acknowledge{w.Worker, w.Session, plan.FenceOf(o.Fence), reason})
@@ -171,8 +178,10 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		}
 	}
 	l.newWork = true
-	stageRuns := l.jobs[k.job.ID] == k.job && k.job.workAt(k.stage) == k // a LIMIT or too many bad records may have ended it
-	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) {        // otherwise the record has a task, or is done
+	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
+	stageRuns := l.jobs[k.job.ID] == k.job && k.job.workAt(k.stage) == k
+	// Create a task for the failed record only if it is free. Otherwise it already has a task, or is done.
+	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) {
 		failed = l.addTask(k, from, to)
 		failed.tries = max(failed.tries, 1)
 	}
@@ -198,12 +207,13 @@ func (k *work) isFree(from, to plan.Position) bool {
 	return i < len(k.free.List) && k.free.List[i].From <= from && to <= k.free.List[i].To
 }
 
-// callFailed handles a record whose call has failed, including all retries. The record is bad, but it first gets
-// one more call on another worker, because the machine may be the cause. A program's run doesn't get this extra
-// call. The breaker counts neither kind of failure.
+// callFailed handles a record whose call has failed, and whose retries have failed too. The record is probably
+// bad. But the machine may be the cause, so a function's record gets one more call on another worker. A program's
+// run doesn't get this extra call. The breaker ignores these failures, for both functions and programs.
 func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
-		l.blameWorker(w, t) // if a second worker fails too, the first is no longer blamed
+		// Blame this worker for now. If a second worker fails too, the blame is withdrawn.
+		l.blameWorker(w, t)
 	}
 	l.doubtHost(t, w, plan.ClassRetryable)
 	if !t.ran {
@@ -221,7 +231,8 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	}
 }
 
-// noteFailedCall records in the task's history an attempt in which every call for its record failed.
+// noteFailedCall adds a failed attempt to the task's history. In that attempt, all calls for the task's record
+// have failed.
 func (t *task) noteFailedCall(e attemptError) {
 	retries := t.work.calls().GetRetries()
 	if !t.lastCall {
@@ -234,7 +245,7 @@ func (t *task) noteFailedCall(e attemptError) {
 	t.indivisible, t.lastCall, t.firstRetry = true, true, 0
 }
 
-// giveUpCall handles a record that gets no further call. It sets the record aside, or fails the job.
+// giveUpCall handles a failed record that will not be tried again. It sets the record aside, or fails the job.
 func (l *Ledger) giveUpCall(t *task) {
 	k := t.work
 	if !k.job.allowsBad() && !t.excusesRun() && t.from < k.enoughAt() {
@@ -252,8 +263,9 @@ func (l *Ledger) giveUpCall(t *task) {
 	}
 }
 
-// onlyFails reports whether the function, and not the records, seems to be at fault. This is so if no call of the
-// stage has succeeded, and either t is the stage's last task or many records have failed.
+// onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
+// requires that no call of the stage has succeeded. In addition, t must be the stage's last task, or many records
+// must have failed.
 func (k *work) onlyFails(t *task) bool {
 	g := k.durable
 	failed := g.AsideSum.GetRecordsIn()
@@ -272,8 +284,8 @@ func (x *lease) noteCalled() {
 	}
 }
 
-// withRepeats returns an outcome's counters, with RecordsRepeated raised to cover the records that earlier
-// attempts were given. How far those attempts got is unknown, so the number is an upper bound.
+// withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
+// earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
 func (k *work) withRepeats(o *workpb.Outcome) *pb.Counters {
 	r, before := plan.RangeOf(o.Range), k.called.Size
 	if o.Counters == nil || !k.called.Overlaps(r.From, r.To) {

@@ -36,7 +36,7 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	return &Answer{Job: j.ID}
 }
 
-// checkRoom checks a submission against the limits on the number and the memory of jobs.
+// checkRoom checks whether a new job would exceed the limit on the number of jobs, or the limit on their memory.
 func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 	user := e.Settings.User
 	if !l.roomForLive(user) {
@@ -52,12 +52,12 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 	return AnswerOK
 }
 
-// roomForBytes reports whether a user's job definitions may take more memory.
+// roomForBytes reports whether a user's job definitions may grow by the given number of bytes.
 func (l *Ledger) roomForBytes(user string, more int64) bool {
 	return plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
 }
 
-// roomForRevision is roomForBytes for the changes of a retry.
+// roomForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
 func (l *Ledger) roomForRevision(j *state.Job, r *facts.Revision) bool {
 	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(j.Settings, j.Spec, j.Uploads)
 	return more <= 0 || l.roomForBytes(j.Settings.User, more)
@@ -84,14 +84,14 @@ func (l *Ledger) roomForLive(user string) bool {
 	return plan.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
 
-// memoryUse estimates the bytes that jobs take, per user and in total. Plans count for at most half
-// of MaxHeld, because users don't choose their size.
+// memoryUse estimates the memory that jobs use, per user and in total. All plans together count for at most half
+// of MaxHeld, because users can't control the size of a plan.
 type memoryUse struct {
 	own        map[string]int64
 	all, plans int64
 	until      plan.Time // the time of the next recount
 
-	// The number of jobs that set their own keep time.
+	// These fields count the jobs that set their own keep time, per user and in total.
 	ownPinned map[string]int64
 	pinned    int64
 }
@@ -100,7 +100,8 @@ func newMemoryUse(until plan.Time) memoryUse {
 	return memoryUse{own: map[string]int64{}, ownPinned: map[string]int64{}, until: until}
 }
 
-// countEvery is the shortest interval between walks over all jobs, to recount or expire them.
+// countEvery is the shortest interval between two scans of all jobs. Such a scan recounts the jobs' memory, or
+// expires jobs.
 const countEvery = 100 * time.Millisecond
 
 func (l *Ledger) countMemory() {
@@ -113,7 +114,7 @@ func (l *Ledger) countMemory() {
 	}
 }
 
-// add counts a job if n is 1, and subtracts it if n is -1.
+// add adds a job's memory to the totals if n is 1, and subtracts it if n is -1.
 func (h *memoryUse) add(j *state.Job, n int64) {
 	submitted := n * submittedBytes(j.Settings, j.Spec, j.Uploads)
 	h.own[j.Settings.User] += submitted
@@ -225,7 +226,7 @@ func (l *Ledger) forget(j *state.Job) {
 	l.promise(JobForgotten{j.ID})
 }
 
-// expireAt schedules expiryDue, unless it is scheduled for an earlier time.
+// expireAt schedules a call to expiryDue at the given time, unless an earlier call is already scheduled.
 func (l *Ledger) expireAt(when plan.Time) {
 	if when < l.expiry {
 		l.expiry = when
@@ -253,8 +254,8 @@ func (l *Ledger) expiryDue() {
 	l.expireAt(min(next, l.expireKeys()))
 }
 
-// pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. With a lone worker no job is
-// pinned, because that store needs only its latest job.
+// pinned reports whether a job has set its own keep time, which exempts it from the limit KeepJobs. With a lone
+// worker, no job is pinned, because the store of a local run needs only its latest job.
 func (l *Ledger) pinned(s *facts.Settings) bool {
 	return s.KeepFor.AsDuration() > 0 && !l.cfg.LoneWorker
 }
@@ -270,9 +271,9 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 // so that one user can't push out another user's results. Among a user's jobs, it picks the job that was least
 // recently run or read.
 //
-// Jobs with open readers are neither counted nor pruned; the shell limits their number. A user's failed streams,
-// and the jobs that are kept for bookmarks, are counted as if they belonged to a separate user, so that later jobs
-// don't push them out.
+// Jobs that are being read are neither counted nor pruned; the shell limits their number. Failed streams and jobs
+// that are kept for bookmarks are counted as if they belonged to a separate user. So their user's later jobs don't
+// push them out.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return
@@ -301,7 +302,8 @@ func (l *Ledger) prune() {
 	}
 }
 
-// pruneDivisor makes prune and pruneKeys go a twentieth below the limit, so that they run rarely.
+// pruneDivisor makes prune and pruneKeys remove enough to get a twentieth below their limit, so that they rarely
+// have to run.
 const pruneDivisor = 20
 
 func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {

@@ -8,18 +8,20 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// The ledger's time starts at the wall-clock time, and then advances only by elapsed time. So setting the wall
-// clock, rightly or wrongly, never expires a result or fails a job. The difference between the two clocks is the
-// skew, which is added to the times that users see.
+// The ledger's time starts at the wall-clock time, and then advances only by elapsed time. So a change of the wall
+// clock never expires a result or fails a job. The difference between the two clocks is called the skew. It is
+// added to the times that users see.
 
-// skewTolerance is how far the skew may change before it is logged again.
+// skewTolerance is how much the difference between the wall clock and the ledger's time may change before the new
+// difference is logged.
 const skewTolerance = 2 * time.Second
 
 // startTime returns the ledger's time at the start of a term, given the new leader's wall-clock time.
 //
-// A logged skew has two possible explanations. Either the previous leader's clock was corrected, and the skew
-// applies to this leader too. Or that clock went wrong, and this leader has no skew. startTime picks the
-// explanation that gives a time closer to the last logged time. The result is never earlier than a logged time.
+// The log may record a skew between the previous leader's wall clock and the ledger's time. If that wall clock was
+// set to the correct time, the same skew applies to this leader. If it was set to a wrong time, this leader has no
+// skew. startTime computes both times, and picks the one that is closer to the last logged time. The result is
+// never earlier than a logged time.
 func startTime(s *state.State, wall plan.Time) plan.Time {
 	logged := s.SkewedAt
 	for _, j := range s.Jobs {
@@ -31,8 +33,8 @@ func startTime(s *state.State, wall plan.Time) plan.Time {
 	return max(wall, logged)
 }
 
-// WallClockMoved reports whether the wall clock was set, in which case the shell must step with [ClockRead]. The
-// arguments are the ledger's time and the wall-clock time at the same moment.
+// WallClockMoved reports whether the wall clock has jumped. If so, the shell must pass a [ClockRead] event to
+// Step. The arguments are the ledger's time and the wall-clock time at the same moment.
 func (l *Ledger) WallClockMoved(at, wall plan.Time) bool {
 	return (wall.Sub(at) - l.state.Skew).Abs() > skewTolerance
 }

@@ -14,37 +14,38 @@ type Config struct {
 
 	// Grace is how long a new leader waits for the previous leader's workers.
 	Grace time.Duration
-	// StandStill is how late a step must be for the leader to count as suspended. Leases are then
-	// extended. 0 turns this off.
+	// StandStill is the threshold for detecting that the leader's process was suspended: a step comes at least
+	// this late. Leases are then extended. 0 turns the detection off.
 	StandStill time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration
-	// RecallAfter is how long a lease may wait at a busy worker before it is recalled for an idle
-	// one.
+	// RecallAfter is how long a lease may be queued at a busy worker before it is taken back and given to an idle
+	// worker.
 	RecallAfter time.Duration
-	// LoneBytes is the input size at which a stage's only batch takes all free slots of its worker. An exchange
-	// smaller than LoneBytes is read in one batch, which also takes all free slots.
+	// LoneBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
+	// batch takes all free slots of its worker. An exchange smaller than LoneBytes is read in one batch, which
+	// also takes all free slots.
 	LoneBytes int64
-	// MaxLost is how often in a row a batch may be lost with its worker without spending an
-	// attempt.
+	// MaxLost is how many times in a row a batch may lose its worker before the losses count as failed attempts.
 	MaxLost uint32
-	// Stuck is how long other batches wait for a batch that makes no progress. It applies to a breaker's trial, an
-	// isolated batch, and a straggler whose parts have overtaken it.
+	// Stuck is how long other batches wait for a batch that makes no progress. It applies to three kinds of
+	// batches: a circuit breaker's trial, a batch that runs alone after a crash, and a straggler whose speculative
+	// attempts have overtaken it.
 	Stuck time.Duration
-	// Race is the threshold for speculative execution. A batch is raced when its remaining time is Race times the
-	// expected time of a new attempt. 0 turns speculation off.
+	// Race is the threshold for speculative execution. A batch gets a second attempt when its remaining time is at
+	// least Race times the expected duration of a new attempt. 0 turns speculation off.
 	Race float64
 	// Alike is how many batches in a row must fail with the same error to open the breaker.
 	// BreakerMax is the longest wait between trials.
 	Alike      int
 	BreakerMax time.Duration
 
-	// MergeFanIn is how many neighbouring outputs one merge reads. A stage's outputs are merged before they are
-	// collected if there are more than MergeFanIn of them, with at least MergeBytes in total.
+	// MergeFanIn is how many neighbouring outputs one merge reads. If a stage has more than MergeFanIn outputs,
+	// with at least MergeBytes in total, they are merged before a later stage reads them.
 	MergeFanIn int
 	MergeBytes int64
-	// InlineBytes is the largest result that stays in the ledger instead of the store. MaxInline is
-	// the most input bytes that a lease carries.
+	// InlineBytes is the size of the largest result that stays in the ledger instead of the store. MaxInline
+	// limits the bytes of input data that are sent inside a lease.
 	InlineBytes, MaxInline int
 	// MaxOutputs limits the outputs that a stage reads, so that a lease fits into a message.
 	MaxOutputs int
@@ -57,22 +58,24 @@ type Config struct {
 	// users; 0 is no limit.
 	Quotas       map[string]int
 	DefaultQuota int
-	// PreemptAfter is how long a user waits before slots are taken from a user who has more.
+	// PreemptAfter is how long a user's jobs wait before the ledger preempts a batch of a user who has more slots.
 	PreemptAfter time.Duration
-	// PlanTime is the time limit of planning for a job without a batch timeout. MaxBatchTime
-	// caps every job's time limit, unless it is 0.
+	// PlanTime is the time limit for planning a job that has no batch timeout. MaxBatchTime is an upper bound on
+	// every job's batch timeout, or 0 for no bound.
 	PlanTime, MaxBatchTime time.Duration
 	// KeepFor is the default time for which an ended job and its result are kept.
 	KeepFor time.Duration
 	// KeepAfterRead is how long a job is kept after its last reader has left, in case that reader resumes.
 	// MaxReadDelay is the longest time by which readers can delay a job's expiry.
 	KeepAfterRead, MaxReadDelay time.Duration
-	// KeepKey is how long a submission's key outlives its job. KeepTemporaryKey is the same for a key that the
-	// client generated itself.
+	// KeepKey is how long a submission's key is remembered after its job is gone. KeepTemporaryKey applies instead
+	// if the client generated the key itself.
 	KeepKey, KeepTemporaryKey time.Duration
-	// KeepJobs limits ended jobs, MaxJobs live jobs, and MaxCordoned cordoned names.
+	// KeepJobs limits the number of ended jobs. MaxJobs limits the number of live jobs. MaxCordoned limits the
+	// number of cordoned worker names.
 	KeepJobs, MaxJobs, MaxCordoned int
-	// MaxKeys limits the keys of forgotten jobs. Each takes about 700 bytes.
+	// MaxKeys limits how many submission keys are remembered for jobs that are gone. Each key takes about 700
+	// bytes.
 	MaxKeys int
 
 	// MaxHeld limits the memory of live and kept jobs, in bytes.
@@ -80,7 +83,7 @@ type Config struct {
 
 	// WaitForWorker is how long a job waits for a worker that can run it.
 	WaitForWorker time.Duration
-	// UploadGone is how long a job waits for a silent client's uploads.
+	// UploadGone is how long a job waits for its uploads while its client sends nothing.
 	UploadGone time.Duration
 
 	// LoneWorker is set if the only worker runs in the client's process. Errors then don't name the

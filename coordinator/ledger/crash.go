@@ -15,14 +15,16 @@ import (
 // When a worker crashes, any of its batches may be the cause. So each of these batches is isolated: it runs again
 // as the only lease on a worker. Only the crash of an isolated batch counts against its job.
 
-// maxCrashes is how many crashes of isolated batches fail their job.
+// maxCrashes is the number of crashes at which a job fails. Only crashes of batches that ran alone on their worker
+// count.
 const maxCrashes = 3
 
-// isolateAfter is how many times in a row a batch's worker may be lost before the batch is isolated, even without
-// a reported crash. No crash is reported if the OS kills the supervisor along with its worker.
+// isolateAfter is how many times in a row a batch may lose its worker before the batch must run alone. This
+// catches crashes that are never reported, as when the OS kills the supervisor along with its worker.
 const isolateAfter = 2
 
-// isolate handles a batch that was running when its worker crashed. It spends no attempt.
+// isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
+// doesn't count as a failed attempt.
 func (l *Ledger) isolate(x *lease, took time.Duration) {
 	t, j := x.task, x.task.work.job
 	l.totals.countFailure(plan.ClassCrashed)
@@ -50,7 +52,7 @@ func crashOf(w *workers.Worker) string {
 	return fmt.Sprintf("the process of worker %s %s", w.Worker, w.Crash.Reason)
 }
 
-// isolating returns the lease that has a worker to itself, or nil.
+// isolating returns the lease of the isolated batch that runs alone on the worker, or nil.
 func (l *Ledger) isolating(w *workers.Worker) *lease {
 	if w.Leases == 1 && l.loads[w].leases[0].alone {
 		return l.loads[w].leases[0]
@@ -58,12 +60,13 @@ func (l *Ledger) isolating(w *workers.Worker) *lease {
 	return nil
 }
 
-// endLongIsolation preempts an isolated lease that may never end, because it is a stream's lease or makes no
-// progress. The batch then runs again alongside other batches. The time allowed in isolation doubles with each
-// crash, so that a batch that takes long to crash is eventually caught.
+// endLongIsolation preempts a lease that runs alone on its worker and may never end, because it belongs to a
+// stream or makes no progress. The batch then runs again alongside other batches. The time allowed in isolation
+// doubles with each crash, so a batch that takes long to crash is eventually caught.
 func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	x := l.isolating(w)
-	if x == nil || x.duplicate || x.task.work.commits() { // stopping a commit would leave the output half replaced
+	// Never stop a commit, because that would leave the output half replaced.
+	if x == nil || x.duplicate || x.task.work.commits() {
 		return
 	}
 	const mostDoublings = 16
@@ -78,8 +81,8 @@ func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	}
 }
 
-// evictStreams frees a reserved worker for an isolated batch, if only streams run on that worker. The streams
-// continue from their checkpoints.
+// evictStreams empties a worker that is reserved for an isolated batch, by stopping the streams on it. It acts
+// only if nothing but streams runs there. The streams continue from their checkpoints.
 func (l *Ledger) evictStreams(w *workers.Worker) {
 	h := l.loads[w]
 	j := h.reservation.job

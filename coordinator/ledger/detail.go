@@ -11,15 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file records events in each job's chronicle. No scheduling decision depends on the chronicle.
+// This file records events in each job's chronicle, which holds the timeline and other details for display. No
+// scheduling decision depends on the chronicle.
 
 const (
 	// keptChronicles is how many ended jobs keep their chronicles. A full timeline takes 70 kB.
 	keptChronicles = 500
-	// A job that starts while manyJobs other jobs are live gets a timeline of only fewColumns columns.
+	// If manyJobs other jobs are live when a job starts, its timeline is limited to fewColumns columns.
 	manyJobs, fewColumns = 500, 30
-	// wantedEvery is the shortest time between two samples of a job's wanted slots. Sampling is costly, because it
-	// visits all of the job's tasks.
+	// wantedEvery is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
+	// costly, because it visits all of the job's tasks.
 	wantedEvery = time.Second
 )
 
@@ -29,8 +30,9 @@ type pastJob struct {
 	chronicle *chronicle.Chronicle
 }
 
-// Detail returns a new message with a job's strip, stages, timeline, items and errors, or nil for an unknown job.
-// A job that ended long ago, or under another leader, has no timeline and no times of steps.
+// Detail returns a job's details for display, or nil for an unknown job. The details are its progress strip,
+// stages, timeline, items and errors, in a new message. The timeline and the times of steps are missing if the job
+// ended long ago or under another leader.
 func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 	if j := l.jobs[id]; j != nil {
 		at = max(at, l.now)
@@ -57,7 +59,7 @@ func (x *lease) forChronicle() chronicle.Running {
 	return chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.task.rangeOf(), HasItems: hasItems}
 }
 
-// openChronicle gives a job a new chronicle, also if it is retried.
+// openChronicle starts a new chronicle for a job. A retried job gets a new chronicle too.
 func (l *Ledger) openChronicle(j *job) {
 	columns := chronicle.MaxColumns
 	if len(l.jobs) > manyJobs {
@@ -79,7 +81,8 @@ func (l *Ledger) dropChronicle(id plan.JobID) {
 	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
 }
 
-// chronicleBegin records that a lease has started running. It is called at the first sign of a start.
+// chronicleBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
+// the start.
 func (l *Ledger) chronicleBegin(x *lease) {
 	if k := x.task.work; !x.attempt.Begun() {
 		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.stage, x.slots, l.now)
@@ -97,7 +100,7 @@ func (l *Ledger) chronicleProgress(x *lease, p *workpb.Progress) {
 	l.chronicleWanted(j)
 }
 
-// chronicleRead notes how many records a lease has read in all.
+// chronicleRead records the total number of records that a lease has read.
 func (l *Ledger) chronicleRead(x *lease, records int64) {
 	if x.ranUnseen {
 		x.ranUnseen = false
@@ -122,7 +125,8 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	case how == lost || how == expired:
 		reason = "the worker died or stopped responding"
 		c.Failed(nil, reason, l.now)
-	case x.executes() && how != reported: // an executor's work has already counted
+	// An executor's results have already gone to its keeper, so show it as done however it ends.
+	case x.executes() && how != reported:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
@@ -142,14 +146,15 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	case !running.HasItems:
 	case cutShort:
 		c.Unfinished(running, nil, "", l.now)
-	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil: // batchStopped records a batch that stopped early
+	// A batch that stopped early is skipped here, because batchStopped records it.
+	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil:
 		c.Unfinished(running, o, reason, l.now)
 	}
 	c.End(&x.attempt, outcome, l.now)
 }
 
-// chronicleDone records an accepted batch. It marks the positions of the batch's skipped records as bad if the
-// report lists all of them. Otherwise it marks the whole batch.
+// chronicleDone records a finished batch in the job's chronicle. If the batch has skipped records and its report
+// lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
 func (l *Ledger) chronicleDone(k *work, worker plan.WorkerID, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)

@@ -72,7 +72,8 @@ func formatTopSpeed(d *pb.JobDetail) []string {
 func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
 	longtest.Skip(t)
 	c := newCluster(1000, 0)
-	c.batches = 100_000 // package chronicle has a test with 10 million
+	// A test in package chronicle covers 10 million batches.
+	c.batches = 100_000
 	c.submit(1, nil)
 	for range c.batches/2 + 1 {
 		c.now += plan.Time(10 * time.Microsecond)

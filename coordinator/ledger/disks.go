@@ -13,13 +13,14 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// A full disk is not the batch's fault. It is the host's fault only if the disk is the worker's own. So the
-// failure costs no attempt. The stage pauses, and tries one batch at a time until a batch finds room.
+// A full disk is never the batch's fault, so the failure costs no attempt. The host is blamed only if the full
+// disk is the worker's own. The stage pauses, and then tries one batch at a time until a batch finds room.
 
 const (
-	// roomWait is how long a batch waits for room before its job fails. A stream has no such limit.
+	// roomWait is how long a batch waits for disk space before its job fails. A stream waits without limit.
 	roomWait = 10 * time.Minute
-	// The pause between two tries is a quarter of the wait so far, within these bounds.
+	// While a disk is full, the pause between two tries is a quarter of the time waited so far, within these
+	// bounds.
 	shortestRoomPause, longestRoomPause = time.Second, 30 * time.Second
 )
 
@@ -28,10 +29,11 @@ const (
 type fullDisk struct {
 	reason  string
 	tryAt   plan.Time
-	failsAt plan.Time // Never for a stream
+	failsAt plan.Time // when the job fails for lack of space; Never for a stream
 }
 
-// isOfSharedDisk reports whether a failure is a full disk that all workers write to.
+// isOfSharedDisk reports whether a failure was caused by a full disk that all workers share: the store or the
+// output.
 func isOfSharedDisk(f *pb.Failure) bool { return note.StoreFull.Caused(f) || note.OutputFull.Caused(f) }
 
 // withWorker adds the worker's name to an error about the worker's own full disk, unless there is only one worker.
@@ -45,8 +47,9 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 	return e
 }
 
-// foundFull reports whether the batch has found a worker's disk full since it last waited for room. An expired
-// exclusion still counts. Otherwise a slow batch could alternate between two full workers, and never begin to wait.
+// foundFull reports whether the batch has failed on this worker because of a full disk, since the batch last
+// waited for space. It counts the failure even if the worker's exclusion has expired. Otherwise a slow batch could
+// alternate between two full workers, and never begin to wait.
 func (t *task) foundFull(w *workers.Worker) bool {
 	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
 }
@@ -82,8 +85,8 @@ func (l *Ledger) failForRoom(t *task, reason string) {
 	l.failJobBy(t, reason)
 }
 
-// awaitsRoom returns why a stage waits for room, or why.Nothing. The other batches wait while one is tried,
-// but only for a limited time, because that batch may be long.
+// awaitsRoom returns the reason if a stage is waiting for disk space, and why.Nothing otherwise. While one batch
+// is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
 func (l *Ledger) awaitsRoom(k *work) why.Reason {
 	f := &k.fullDisk
 	isTrying := k.leasedTasks() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)

@@ -2,15 +2,15 @@
 // failure means. It is deterministic and does no I/O. [Ledger.Step] takes an event, the time and a
 // random seed, and returns what the shell must do.
 //
-// A fact changes the [state.State] at once, and changes each replica when it reads the log. A
-// promise is an order that others rely on, so the shell holds it until all earlier facts are
-// durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them
-// from the workers.
+// A fact is a state change. It is applied to the leader's [state.State] at once, and to each replica when the
+// replica reads the log. A promise is an order that others rely on, so the shell delays it until all earlier facts
+// are durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them from the
+// workers.
 //
-// Each open stage has one role, such as planning, a stream or a commit; role.go has their table.
+// Each open stage has one role, such as planning, a stream or a commit; role.go lists the roles.
 //
-// To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go. For a
-// crashed worker, read crash.go.
+// To follow a failing batch, read the function outcome, then the functions fail and decide in failures.go, and
+// then bad.go. For a crashed worker, read crash.go.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -35,7 +35,7 @@
 //	│                                                                               │
 //	└─────────────────────────────── its lease ends ────────────────────────────────┘
 //
-// The picture shows the usual ways. The table transitions in task.go lists all of them, and
+// The picture shows the usual transitions. The variable transitions in task.go lists all legal transitions, and
 // task.enter panics on any other.
 //
 // The phase is independent of the task's kind. A task that searches for a bad record goes through
@@ -53,18 +53,19 @@
 //
 //   - basis: the number of facts that a lease depends on. The lease is void if a failover loses one of them.
 //   - seal: the coordinator's signature (an HMAC) on a fence. It proves the grant to a later leader.
-//   - ancestor: the batch, as it was first cut, of which a smaller batch is a part.
-//   - alone: with nothing else beside it. A batch that may have crashed a worker is isolated: it must run alone.
+//   - ancestor: the original batch from which a smaller batch was split.
+//   - alone: as the only lease on a worker. A batch that may have crashed a worker is isolated: it must run alone.
 //   - recut: to stop a slow stage's few batches, and cut their ranges again for all slots.
 //   - seat: the slots that a worker holds for a stream between two leases of its keeper.
 //   - stage of calls: a stage with a function, or a program for each record. Its batches can stop before any
 //     record.
-//   - release, postpone: to give up the records behind a running call; to leave a retry to a later lease.
-//   - anchor, guest: a lease with a slot, and the leases that share its process without one.
+//   - release: to give back the records of a batch that wait behind a running call.
+//   - postpone: to leave the retry of a failed call to a later lease.
+//   - anchor, guest: an anchor is a lease with a slot. Its guests are leases that share its process and slot.
 //   - doubt: the suspicion that a host has caused a failure. The work waits for another host.
-//   - lone worker: the worker in the process of run. If there are hosts, it only plans and commits.
-//   - pile, pack: small neighbouring outputs that are joined in the ledger's state, and the object into which a
-//     full pile moves.
+//   - lone worker: the worker inside the process of `millrace run`. If there are hosts, it only plans and commits.
+//   - pile, pack: a pile is a group of small neighbouring outputs in the ledger's state. To pack a pile is to
+//     move it into an object.
 //   - chronicle: a job's timeline, stage times, items and errors. It is only for display, and is not logged.
 //   - item: the file or value of a call, a bad record, or else the input of a batch.
 //

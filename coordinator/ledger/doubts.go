@@ -11,23 +11,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An error that only one host has seen may be that host's fault. The ledger then has a doubt about the host. It
-// keeps the work off that host until a second host has tried it, and a pool starts a worker for this purpose. A
-// doubt never adds an attempt: it only chooses where the remaining attempts run. A doubt belongs to
+// If an error has occurred on only one host, that host may be at fault. This suspicion is called a doubt. The
+// ledger keeps the work off that host until a second host has tried it, and a pool starts a worker for this
+// purpose. A doubt never adds an attempt: it only chooses where the remaining attempts run. A doubt applies to one
+// of these:
 //
 //   - a batch, from its first failure;
 //   - a stage, if the host can't run it, or has failed Config.Alike of its batches and finished none;
-//   - the retry of a job whose runs have failed on one host, and were not repeated.
+//   - a retried job, if its program runs failed on one host and were not repeated elsewhere.
 
 // doubt is the suspicion that a host is the cause of a failure.
 type doubt struct {
 	host  string
-	pool  *pool // may be nil
+	pool  *pool // the host's pool, or nil
 	state doubtState
-	// The deadlines for finding another host. The field until applies to a batch's last attempt, and briefly to
-	// any other attempt.
+	// These are the deadlines for finding another host. A batch's last attempt waits for the deadline named until.
+	// Any other attempt waits only for the deadline named briefly.
 	briefly, until plan.Time
-	listed         *badHost // the pool's entry that counts this doubt; may be nil
+	listed         *badHost // the host's entry in its pool's list of bad hosts, or nil
 }
 
 type doubtState uint8
@@ -47,7 +48,7 @@ func (d *doubt) endBy(at plan.Time) {
 	}
 }
 
-// refute records that a second host has failed.
+// refute clears the suspicion against the host, because a second host has failed too.
 func (d *doubt) refute() {
 	d.state = doubtRefuted
 	d.unlist()
@@ -61,13 +62,17 @@ type stageOnHost struct {
 
 // hostRecord holds a host's successes and failures in one stage.
 type hostRecord struct {
-	pool       *pool
-	succeeded  bool
-	failed     int  // batches that failed here first, since the stage's last doubt about the host
-	unrepeated bool // a failure here was final, and no other host has seen it
+	pool      *pool
+	succeeded bool
+	// failed counts the batches whose first failure was on this host, since the stage last raised a doubt about
+	// it.
+	failed int
+	// unrepeated is true if a batch has failed for good on this host, and has not failed on any other host.
+	unrepeated bool
 }
 
-// recordOf returns the record of a worker's host in a stage. It returns nil if there is no other host.
+// recordOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
+// has no other host.
 func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 	p, key, j := l.poolOf(w), stageOnHost{k.stage, w.Host}, k.job
 	if j.hosts[key] == nil && !l.isOneOfSeveral(w) {
@@ -79,7 +84,8 @@ func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 	return j.hosts[key]
 }
 
-// doubtHost opens or refutes doubts after a failure that the worker's host may have caused.
+// doubtHost handles a failure that the worker's host may have caused. It raises a doubt about this host, or
+// refutes an earlier doubt about another host.
 func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 	k, row, record := t.work, failures[class], l.recordOf(t.work, w)
 	if row.ofHost == "" {
@@ -100,7 +106,9 @@ func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 	case d == nil:
 		record.failed++
 		t.doubt = l.newDoubt(t, w)
-		if row.excludes == fromNothing { // the retry gets more memory, or runs alone, and that usually helps
+		// Don't wait for another host before the next attempt. That attempt gets more memory or runs alone, which
+		// usually helps.
+		if row.excludes == fromNothing {
 			t.doubt.briefly = l.now
 		}
 		l.scheduleJob(k.job, t.doubt.briefly, func(*job) { l.newWork = true })
@@ -109,7 +117,8 @@ func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 	if row.excludes == fromStage || row.excludes != fromNothing && l.failsAll(record) {
 		l.doubtStage(k, w, row.ofHost)
 	}
-	if row.fallback == waitRoom { // the disk may have room again long before another host comes
+	// Limit the wait for another host, because the disk may have room again much sooner.
+	if row.fallback == waitRoom {
 		t.doubt.endBy(l.now.Add(roomWait))
 		k.doubt.endBy(l.now.Add(roomWait))
 	}
@@ -118,7 +127,8 @@ func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 // failsAll reports whether a host has failed many batches of a stage, and finished none.
 func (l *Ledger) failsAll(r *hostRecord) bool { return r.failed >= l.cfg.Alike && !r.succeeded }
 
-// doubtStage keeps a stage off a worker's host. Until a batch succeeds, a stage has at most one such doubt.
+// doubtStage keeps all batches of a stage off a worker's host. Until a batch succeeds, a stage avoids at most one
+// host in this way.
 func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
 	if k.doubt.isOpen() || k.doubt != nil && !k.hasGoodHost {
 		return
@@ -132,7 +142,8 @@ func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
 	}
 }
 
-// skippedRuns handles a finished batch in which some runs have failed. It reports whether all of its runs failed.
+// skippedRuns updates the doubts after a finished batch in which some of the program's runs have failed. It
+// reports whether all of the batch's runs failed.
 func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all bool) {
 	record, failed := l.recordOf(k, w), o.Counters.GetRecordsSkipped()
 	if record == nil || failed == 0 || !slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
@@ -158,7 +169,7 @@ func (l *Ledger) newDoubt(t *task, w *workers.Worker) *doubt {
 	return d
 }
 
-// recallStage asks a worker to return the leases of a stage that it has not started.
+// recallStage asks a worker to return its queued leases of a stage.
 func (l *Ledger) recallStage(k *work, w *workers.Worker) {
 	for _, x := range l.loads[w].leases {
 		if x.task.work == k && l.mayRecall(x) && w.Attached {
@@ -182,12 +193,14 @@ func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
 	case d.host == w.Host:
 		d.refute()
 		l.newWork = true
-	default: // the job makes progress, and the doubted host may only have hit bad records
+	// End the doubt soon. The job is making progress, and the suspected host may only have hit bad records.
+	default:
 		d.endBy(l.now.Add(stallAfter))
 	}
 }
 
-// checkDoubt drops a doubt if there is no point in making a batch like t wait any longer. The doubt may be nil.
+// checkDoubt drops a doubt if it is pointless for the batch t to wait any longer for another host. The doubt may
+// be nil.
 func (l *Ledger) checkDoubt(d *doubt, t *task) {
 	if !d.isOpen() {
 		return
@@ -197,8 +210,9 @@ func (l *Ledger) checkDoubt(d *doubt, t *task) {
 	}
 }
 
-// hasOtherHost reports whether a pool or an attached worker could run a batch on another host. If a pool already
-// has a worker on another host, only its existing workers count, because the pool may be unable to start more.
+// hasOtherHost reports whether a batch could run on a host other than the given one, either on an attached worker
+// or on a worker that a pool would start. If a pool already has a worker on another host, only the pool's existing
+// workers count, because the pool may be unable to start more.
 func (l *Ledger) hasOtherHost(t *task, host string) bool {
 	staysElsewhere := func(name string) bool {
 		w := l.fleet.Get(plan.WorkerID(name))
@@ -219,7 +233,8 @@ func (l *Ledger) hasOtherHost(t *task, host string) bool {
 // time, because two doubts could exclude every host.
 func (l *Ledger) awaitedDoubt(t *task) *doubt {
 	switch k := t.work; {
-	case t.kind == plan.KindSetAside && !t.hasUnfitWorker(): // any host can record a failure
+	// Setting records aside needs no other host, because any host can do it.
+	case t.kind == plan.KindSetAside && !t.hasUnfitWorker():
 	case k.doubt.isOpen():
 		return k.doubt
 	case k.job.doubt.isOpen():
@@ -230,7 +245,8 @@ func (l *Ledger) awaitedDoubt(t *task) *doubt {
 	return nil
 }
 
-// isLastChance reports whether one more failure of a doubted batch could fail its job or its run.
+// isLastChance reports whether one more failure of the batch would be final, so that its job or its program run
+// fails.
 func (l *Ledger) isLastChance(t *task) bool {
 	k := t.work
 	switch record := k.job.hosts[stageOnHost{k.stage, t.doubt.host}]; {
@@ -238,7 +254,8 @@ func (l *Ledger) isLastChance(t *task) bool {
 		return true
 	case t.isolated && k.job.Crashes+1 >= maxCrashes, t.lost >= l.allowanceOf(t).losses:
 		return true
-	case t.ofRecords() && k.job.allowsBad() && record.succeeded: // the job expects bad records, and the host works
+	// A failure is harmless here: the job allows bad records, and the host has finished other batches.
+	case t.ofRecords() && k.job.allowsBad() && record.succeeded:
 		return false
 	case t.lastCall, t.firstRetry > 0 && t.firstRetry == k.calls().GetRetries():
 		return true
@@ -246,21 +263,24 @@ func (l *Ledger) isLastChance(t *task) bool {
 	return t.spent+1 >= l.allowanceOf(t).attempts
 }
 
-// hasUnfitWorker reports whether a worker can't run the batch at all, because it lacks a file, a program or room.
+// hasUnfitWorker reports whether some worker has turned out to be unable to run the batch, because that worker
+// lacks a file, a program or disk space.
 func (t *task) hasUnfitWorker() bool {
 	isLasting := func(x exclusion) bool { return failures[x.class].fallback != tryAgain }
 	return slices.ContainsFunc(t.excluded, isLasting) || len(t.work.excluded) > 0
 }
 
-// postponesLast returns the value for Lease.postpones_last. It is true only for programs' runs, because a
-// function's failed record gets a last call on another worker anyway.
+// postponesLast reports whether the worker should leave a record's last retry to a later lease, so that another
+// host can make it (Lease.postpones_last). This applies only to programs, because a function's failed record gets
+// one more call on another worker anyway.
 func (l *Ledger) postponesLast(t *task, w *workers.Worker) bool {
 	mayDoubtRun := t.work.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
 	return mayDoubtRun && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
 }
 
-// blameLoneHost is called with a batch's final error, which may be nil. If only one host has seen the error,
-// blameLoneHost remembers that host for the job's retry, and returns a copy of the error that names the host.
+// blameLoneHost is called with a batch's final error, which may be nil. If the error has occurred on only one
+// host, blameLoneHost remembers that host, so that a retry of the job can avoid it. It then returns a copy of the
+// error that names the host.
 func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
 	d := t.doubt
 	if d == nil || d.state == doubtRefuted || t.lastErr.class == plan.ClassNoRoom {
@@ -269,7 +289,9 @@ func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
 	if row := failures[t.lastErr.class]; row.ofHost == "" && !t.failedAsRun(t.lastErr) {
 		return f
 	}
-	d.unlist() // listLoneHost decides, when all of the job's failures are known
+	// Take the host off the list of bad hosts for now. listLoneHost decides again when all of the job's failures
+	// are known.
+	d.unlist()
 	t.work.job.hosts[stageOnHost{t.work.stage, d.host}].unrepeated = true
 	return onHost(f, d.host)
 }
@@ -288,12 +310,14 @@ func onHost(f *pb.Failure, host string) *pb.Failure {
 	return f
 }
 
-// listLoneHost is called when a job ends. It checks whether all of the job's final failures were on one host, and
-// that host finished no batch of the affected stages. If so, the pool remembers the host for the job's retry.
+// listLoneHost is called when a job ends. It checks whether all of the job's final failures occurred on one host,
+// and whether that host has finished no batch of the affected stages. If both are true, the pool lists the host as
+// bad, so that a retry of the job avoids it.
 func (l *Ledger) listLoneHost(j *job) {
 	for _, k := range j.works {
 		for _, x := range k.tasks.List {
-			x.Value.doubt.unlist() // no other host will try the batch
+			// The job has ended, so no other host will ever confirm this doubt. Stop counting it.
+			x.Value.doubt.unlist()
 		}
 	}
 	var lone *doubt
@@ -312,7 +336,7 @@ func (l *Ledger) listLoneHost(j *job) {
 	}
 }
 
-// doubtOfRetry returns the doubt about the host on which a job has failed before, or nil.
+// doubtOfRetry returns a doubt that keeps a retried job off the host where it failed before, or nil.
 func (l *Ledger) doubtOfRetry(j *job) (d *doubt) {
 	for _, p := range l.pools {
 		for _, bad := range p.bad {

@@ -16,17 +16,18 @@ type ending uint8
 
 const (
 	reported   ending = iota // the worker reported an outcome
-	returned                 // the worker never started it
-	stopped                  // the worker started it, and stopped on request or because of another lease
-	preempted                // another user gets its slot
-	lost                     // the worker is dead, or doesn't have it
+	returned                 // the worker never started the lease
+	stopped                  // the worker stopped the running lease, on request or because of another lease
+	preempted                // the lease's slot goes to another user
+	lost                     // the worker is dead, or doesn't have the lease
 	crashed                  // the worker's process crashed, and was restarted
 	expired                  // the worker was silent for too long
-	stuck                    // it did not stop at its time limit
-	superseded               // its range is done, or no longer needed
+	stuck                    // the lease did not stop at its time limit
+	superseded               // the lease's range is done, or no longer needed
 )
 
-// endings says for each ending whether the worker gets a Revoke, and which failure it counts as.
+// endings describes each way in which a lease can end: whether the worker gets a Revoke, and which class of
+// failure is recorded.
 var endings = [...]struct {
 	revokes bool
 	class   plan.Class
@@ -34,8 +35,8 @@ var endings = [...]struct {
 	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {revokes: true}, preempted: {revokes: true},
 }
 
-// end is the one place where a lease ends. It also decides what happens to the batch, except after
-// a reported outcome, which the caller handles.
+// end is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is
+// a lease whose worker has reported an outcome: then the caller decides.
 func (l *Ledger) end(x *lease, how ending, reason string) {
 	t, w, j := x.task, x.worker, x.task.work.job
 	waited := x.waits()
@@ -96,19 +97,22 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.notifyJob(j.ID)
 }
 
-// endAll ends the leases of a worker that match. It ends the waiting leases first, because ending a running lease
-// would give its slot to a waiting lease.
+// endAll calls the function end for each of a worker's leases that the function match selects. It ends the queued
+// leases first, because ending a running lease would give its slot to a queued lease.
 func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*lease)) {
 	for _, waiting := range []bool{true, false} {
 		for _, x := range slices.Clone(l.loads[w].leases) {
-			if x.waits() == waiting && l.leases[x.fence] == x && match(x) { // ending an earlier lease may have ended this lease's job
+			// Check that the lease is still active, because ending an earlier lease may have ended this lease's
+			// job.
+			if x.waits() == waiting && l.leases[x.fence] == x && match(x) {
 				end(x)
 			}
 		}
 	}
 }
 
-// waits reports whether a lease probably waits for a slot. Workers start leases in grant order.
+// waits reports whether a lease is probably still queued at its worker. The ledger infers this from the grant
+// order, in which workers start their leases.
 func (x *lease) waits() bool { return !x.running && !x.started }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.
@@ -116,7 +120,7 @@ func (x *lease) slotTime(elapsed time.Duration) time.Duration {
 	return elapsed * time.Duration(x.slots)
 }
 
-// takeSlotTime returns the job's slot time that is not logged yet, and resets it.
+// takeSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.
 func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
 	t := j.time
 	t.Idle = l.idle - j.idle
@@ -124,8 +128,8 @@ func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
 	return t.Proto()
 }
 
-// remove takes a lease out of the list. Leases end roughly in grant order, so remove shifts the few entries before
-// the lease instead of the thousands after it.
+// remove takes a lease out of the worker's list. Leases end roughly in grant order, so the lease is usually near
+// the front. It is therefore cheaper to shift the entries before the lease than the possibly thousands after it.
 func (h *workerLoad) remove(x *lease) {
 	i := slices.Index(h.leases, x)
 	copy(h.leases[1:], h.leases[:i])
@@ -141,7 +145,8 @@ func (l *Ledger) settle(x *lease) {
 	j := x.task.work.job
 	if j.user.full() {
 		l.newWork = true
-		for _, s := range j.user.shares { // time at the quota doesn't count as waiting
+		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
+		for _, s := range j.user.shares {
 			l.startWait(s)
 		}
 	}
@@ -164,8 +169,8 @@ func (l *Ledger) revoke(x *lease, reason string) {
 // endOfInput is greater than every position.
 const endOfInput = plan.Position(1 << 62)
 
-// cancelRange ends the leases and drops the tasks that overlap a range. Their unfinished positions
-// become free. Executors end with the whole stage.
+// cancelRange ends all leases and drops all tasks that overlap a range. Their unfinished positions become free. If
+// the range extends to endOfInput, a stream's executors are ended too.
 func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
 	if to == endOfInput {
 		l.endExecutors(k, reason)

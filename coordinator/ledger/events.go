@@ -8,17 +8,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Event is an input to the ledger. [Ledger.Step] takes the types in this file, by value. The ledger keeps the
-// messages that an event contains, and may change an outcome before logging it. So the shell must check the
-// messages' limits beforehand, and must not change the messages afterwards.
+// Event is an input to the ledger. It is one of the types in this file, passed to [Ledger.Step] by value. The
+// ledger keeps the protobuf messages that an event contains, and may modify an outcome before logging it. So the
+// shell must check the messages' size limits before the step, and must not modify the messages afterwards.
 type Event any
 
 // Events from clients.
 type (
 	// JobSubmitted: a client submitted a job.
 	JobSubmitted struct {
-		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
-		// is refused.
+		// Key makes the submission idempotent, unless it is empty. A submission is refused if it reuses a key with
+		// a different Spec.
 		Key string
 		// TemporaryKey: the client generated Key itself, only so that it can safely repeat its call.
 		TemporaryKey bool
@@ -29,7 +29,8 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
-		// Continues is the retry of the job that State.ToContinue returns. It may be nil.
+		// Continues is set if an unfinished earlier job should be continued first (see State.ToContinue). It is
+		// the request to retry that job.
 		Continues *JobRetried
 	}
 	// FileArriving: a client is uploading files of a job.
@@ -53,27 +54,28 @@ type (
 	// JobRetried: a client wants an ended job to continue.
 	JobRetried struct {
 		Job plan.JobID
-		// The other fields are as in facts.JobReopened.
+		// The remaining fields have the same meaning as in facts.JobReopened.
 		Revision           *facts.Revision
 		DiscardFailedRetry bool
 	}
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job plan.JobID }
-	// ReaderClosed: such a read has ended or broken off.
+	// ReaderClosed: a client's read of a job's result, dead letters or logs has ended or broken off.
 	ReaderClosed struct{ Job plan.JobID }
 	// ResultSent: a read-once result was sent to its client up to a position.
 	ResultSent struct {
 		Job plan.JobID
 		To  plan.Position
 	}
-	// ResultConsumed: a client has received a read-once result up to the end of a done range.
+	// ResultConsumed: a client has received a read-once result up to a position, which is the end of a finished
+	// range.
 	ResultConsumed struct {
 		Job plan.JobID
 		To  plan.Position
 	}
 )
 
-// OutputPacked: the store has the object that a [Pack] order asked for.
+// OutputPacked: the shell has written the object that a [Pack] order asked for.
 type OutputPacked struct {
 	Range  plan.Range
 	Object string
@@ -87,7 +89,7 @@ type (
 		Workers  []plan.WorkerID
 		Cordoned bool
 	}
-	// PoolReported: a pool sent its state, or said that it ends.
+	// PoolReported: a pool reported its state, or announced that it is shutting down.
 	PoolReported struct {
 		Pool *pb.Pool
 		Ends bool
@@ -112,7 +114,8 @@ type (
 		workers.Hello
 		// Certificate is the name in the worker's certificate; empty without TLS.
 		Certificate string
-		// Leases are running or waiting on the worker. They exclude those of Outcomes.
+		// Leases are the leases that are running or queued on the worker. A lease that has an entry in Outcomes is
+		// not listed here.
 		Leases []*workpb.HeldLease
 		// Outcomes are the worker's unacknowledged outcomes.
 		Outcomes []*workpb.Outcome
@@ -122,14 +125,14 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID
 	}
-	// WorkerPortClosed: a worker's session broke, and its address then refused a connection.
-	// Together, the two show that it is dead.
+	// WorkerPortClosed: a worker's session broke, and its address then refused a connection. These two facts prove
+	// that the worker is dead.
 	WorkerPortClosed struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID // the session that broke
 	}
-	// Gossiped: gossip changed its opinion of a worker's process. The shell reports every change in
-	// order, and all current opinions to a new ledger.
+	// Gossiped: gossip changed its opinion of a worker's process. The shell reports every change, in order. When
+	// it creates a new ledger, it reports all current opinions.
 	Gossiped struct {
 		Worker      plan.WorkerID
 		Incarnation uint64
@@ -139,19 +142,20 @@ type (
 
 // Messages in a worker's session.
 type (
-	// Heartbeat: a worker is alive. It renews all leases of the session.
+	// Heartbeat: a worker is alive. The heartbeat renews all leases of the session.
 	Heartbeat struct {
 		Worker   plan.WorkerID
 		Session  plan.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
 		Progress []*workpb.Progress
-		// UsedCores and UsedMemory, in bytes, include the worker's programs.
+		// UsedCores and UsedMemory are the worker's current use, including the programs that it runs. UsedMemory
+		// is in bytes.
 		UsedCores  float32
 		UsedMemory int64
 	}
-	// CreditGranted: a worker can take more leases. A lease that has to wait for a slot there must
-	// be shorter than Ahead.
+	// CreditGranted: a worker can take more leases. If the worker has no free slot, a lease may be queued there
+	// only if its expected duration is less than Ahead.
 	CreditGranted struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -165,7 +169,7 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID
-		Step    uint32 // as in Step.job_stage
+		Step    uint32 // the step's stage number in the job; see Step.job_stage
 		Calls   int
 	}
 	// OutcomesReported: a worker reported how attempts ended.
@@ -174,7 +178,7 @@ type (
 		Session  plan.SessionID
 		Outcomes []*workpb.Outcome
 	}
-	// HandedOver: a worker holds no more outputs of a job.
+	// HandedOver: a worker has moved all outputs that it held for a job to the store.
 	HandedOver struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID

@@ -11,16 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's keeper reports how many slots it wants. Each slot beyond the keeper's own is an executor: a lease
-// that runs the slices that the keeper sends it, and ends by itself after a few seconds. An executor has no
-// output, and leaves no fact in the log. Its task is not in any of the stage's lists, and is never retried. When
-// an executor ends, the stream simply needs a new one.
+// A stream's keeper reports how many slots it wants. Each additional slot runs an executor. An executor is a lease
+// that processes slices of input sent by the keeper, and ends by itself after a few seconds. It has no output, and
+// leaves no fact in the log. Its task is not in any of the stage's lists, and is never retried: when an executor
+// ends, the stream simply gets a new executor.
 
 const (
 	// maxStreamSlots bounds the slots that one stream may want.
 	maxStreamSlots = 1024
-	// executorPause is the least time between the grants of an executor and of its successor. Without it, a
-	// worker whose executors end at once would get them in a busy loop.
+	// executorPause is the minimum time between granting an executor and granting its successor. Without this
+	// pause, a worker whose executors end immediately would be granted new executors in a busy loop.
 	executorPause = time.Second
 )
 
@@ -30,12 +30,12 @@ type executors struct {
 	excluded exclusions // workers whose executors have failed
 }
 
-// mostExecutors is the limit on a stream's executors. It leaves room for the keeper.
+// mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's keeper.
 func (l *Ledger) mostExecutors(k *work) int {
 	return min(cmp.Or(k.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(k)) - 1
 }
 
-// executorsWanted is the number of executors that a stream should have. It is 0 without a keeper.
+// executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no keeper.
 func (l *Ledger) executorsWanted(k *work) int {
 	if k.stream.GetWantedSlots() <= 1 || k.keeper() == nil {
 		return 0
@@ -45,7 +45,9 @@ func (l *Ledger) executorsWanted(k *work) int {
 
 // lacksExecutor reports whether a stage should get another executor now.
 func (l *Ledger) lacksExecutor(k *work) bool {
-	if k.withheld > 0 && k.concurrency() > 0 { // the previous leader's executors may fill the limit
+	// Wait until the previous leader's workers have reported. Their executors may already use up the concurrency
+	// limit.
+	if k.withheld > 0 && k.concurrency() > 0 {
 		return false
 	}
 	return len(k.executors.leases) < l.executorsWanted(k)
@@ -56,7 +58,7 @@ func (k *work) newExecutor() *task {
 	return &task{work: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
 }
 
-// addExecutor notes a new or adopted executor.
+// addExecutor records an executor that was just granted, or was adopted from an earlier leader.
 func (l *Ledger) addExecutor(x *lease) {
 	k := x.task.work
 	k.job.batches++
@@ -88,8 +90,8 @@ func (l *Ledger) endExecutors(k *work, reason string) {
 	}
 }
 
-// executorReported handles an executor's outcome. A failure costs the job no attempt: the keeper runs the
-// same steps, and fails too if the job is at fault.
+// executorReported handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
+// the job itself is at fault, the keeper fails too, because it runs the same steps.
 func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
 	how, pause := reported, exclusion{class: plan.ClassRetryable, until: x.granted.Add(executorPause)}
 	switch {
@@ -123,7 +125,8 @@ func (l *Ledger) excludeExecutors(x *lease, e exclusion) {
 	l.scheduleJob(x.task.work.job, e.until, func(*job) { l.newWork = true })
 }
 
-// inheritedExecutor returns a task for an executor of an earlier leader, or nil if it must end.
+// inheritedExecutor returns a task for an executor that an earlier leader has granted. It returns nil if the
+// executor must end.
 func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
 	j := l.jobs[r.Job]
 	inherited := f.Log == l.log && f.Term < l.term && l.state.BasisIntact(f)
@@ -137,12 +140,12 @@ func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
 	return k.newExecutor()
 }
 
-// fairTurns is like turns, but orders streams that need an executor differently. Such a stream comes after those
-// jobs of its share that currently run fewer slots, relative to their weight. Its past work is ignored, because a
-// stream needs its slots at all times.
+// fairTurns is like turns, but treats streams that need an executor differently. Such a stream is ranked among its
+// user's jobs of the same priority by the number of slots that each job currently runs, relative to its weight.
+// The stream's past work is ignored, because a stream needs its slots at all times.
 func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
-		var streams []*job // all from one share, sorted by compareRunning
+		var streams []*job // streams of one user and priority, sorted by compareRunning
 		yieldBefore := func(j *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
 				sameShare := j != nil && j.share == streams[0].share

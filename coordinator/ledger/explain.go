@@ -48,7 +48,9 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		k := j.oldest()
 		v.Stats.Stream = k.stream
 		if x := k.keeper(); x != nil {
-			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 { // after a failure, show only the new attempt's status
+			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
+			// the new attempt's status.
+			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 {
 				v.Stats.Status = k.status
 			}
 		}
@@ -56,8 +58,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	return v
 }
 
-// Workers returns a view of each worker that is attached, was recently, is cordoned, or is known to
-// gossip. The list is sorted by name.
+// Workers returns a view of each known worker, sorted by name. A worker is known if it is attached, was attached
+// recently, is cordoned, or is a gossip member.
 func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	var list []why.Worker
 	for _, w := range l.fleet.All() {
@@ -102,7 +104,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 			leased++
 		case t.phase == taskSuspect:
 			suspects++
-		case t.usedUp() && k.job.leases > 0: // it will not be retried
+		// Don't count this batch as waiting, because it will not be retried.
+		case t.usedUp() && k.job.leases > 0:
 		case t.retryAt > l.now:
 			failed++
 			if t.retryAt < first {
@@ -125,9 +128,9 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
 	} else if k.hasUnleased() && k.withheld == 0 && l.mayAwaitReader(k) {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
-	} else if leased > 0 && k.role != roleStream { // a stream with a lease is running
+	} else if leased > 0 && k.role != roleStream { // a stream with a lease counts as running, not as waiting
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
-	} else if len(reasons) == 0 && k.isFed() && j.leases > 0 { // its next call needs the records of a running batch
+	} else if len(reasons) == 0 && k.isFed() && j.leases > 0 { // the stage waits for records from a running batch
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: j.leases})
 	}
 	if n := k.stage; n > 0 && j.awaitsInputs(n+1) {
@@ -136,8 +139,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	return reasons
 }
 
-// mayAwaitReader reports whether the only thing that can hold back the stage's free positions is a slow reader of
-// the result.
+// mayAwaitReader reports whether a slow reader of the result is the only possible reason why the stage's free
+// positions are not leased.
 func (l *Ledger) mayAwaitReader(k *work) bool {
 	if k.inPipeline() {
 		return k.consumer() == nil && l.readable(k) < 0
@@ -145,8 +148,8 @@ func (l *Ledger) mayAwaitReader(k *work) bool {
 	return k.role != roleStream
 }
 
-// neediest returns the open stage that best explains why a job waits. It prefers a stage that waits for a worker,
-// and then a stage that waits for anything other than its own running leases.
+// neediest returns the open stage that best explains why a job is waiting. Its first choice is a stage that waits
+// for a worker. Its second choice is a stage that waits for anything except its own running leases.
 func (l *Ledger) neediest(j *job) *work {
 	if j.oldest().inPipeline() {
 		return cmp.Or(j.firstOffered(), j.findWork(func(k *work) bool { return k.withheld > 0 }), l.bottleneck(j))
@@ -155,7 +158,7 @@ func (l *Ledger) neediest(j *job) *work {
 	return cmp.Or(j.firstOffered(), j.findWork(waits), j.oldest())
 }
 
-// leasedTasks counts the stage's leases without their duplicates.
+// leasedTasks returns the number of the stage's leases, not counting duplicates from speculative execution.
 func (k *work) leasedTasks() int { return k.leases - len(k.duplicates) }
 
 // awaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
@@ -166,7 +169,8 @@ func (j *job) awaitsInputs(stage int) bool {
 	return j.workAt(stage) == nil && !j.Stages[stage].Complete()
 }
 
-// hasUnleased reports whether positions that the stage needs are free, or in a ready batch.
+// hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
+// ready to run.
 func (k *work) hasUnleased() bool {
 	last := k.enoughAt()
 	return k.free.Size > 0 && k.free.List[0].From <= last || len(k.ready) > 0 && k.ready[0].from <= last
@@ -188,7 +192,8 @@ func (l *Ledger) next(k *work) *task {
 	return nil
 }
 
-// explainWorkers returns why no worker takes a batch. It applies the same rule as granting.
+// explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease
+// does.
 func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	var reasons []why.Reason
 	attached := 0
@@ -199,7 +204,8 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 		attached++
 		r := l.fit(t, w)
 		if r.Kind == why.Nothing && w.Demand() == workers.Ahead {
-			r.Kind = why.Busy // another batch comes first
+			// The batch would fit, but the worker has no free slot, and another batch comes first.
+			r.Kind = why.Busy
 		}
 		if r.Kind == why.Nothing {
 			continue
@@ -225,8 +231,8 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	return reasons
 }
 
-// unfit returns the workers that are excluded from a batch, sorted by name. It lists only workers that are
-// attached, or whose exclusion applies to their whole pool.
+// unfit returns the workers that are excluded from a batch, sorted by name. It omits a detached worker, unless the
+// worker's exclusion applies to its whole pool.
 func (l *Ledger) unfit(t *task) (list []why.Unfit) {
 	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
 		w := l.fleet.Get(x.worker)
@@ -238,10 +244,11 @@ func (l *Ledger) unfit(t *task) (list []why.Unfit) {
 	return list
 }
 
-// maxNamed limits the reasons in a message, and the workers named for each.
+// maxNamed limits how many reasons a message lists, and how many workers it names for each reason.
 const maxNamed = 5
 
-// describeUnfit lists each reason once, with its workers.
+// describeUnfit returns a text that says why workers are excluded. It lists each reason once, followed by the
+// workers that it applies to.
 func describeUnfit(list []why.Unfit) string {
 	var reasons []string
 	names := map[string][]string{}

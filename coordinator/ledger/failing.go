@@ -10,23 +10,24 @@ import (
 )
 
 // A failure in a pipeline doesn't end its job at once. The earlier stages first finish their running batches, so
-// that a retry doesn't repeat those calls. If the pipeline ends in a LIMIT, the records before the failure keep
-// flowing, because they may be enough to satisfy it.
+// that a retry of the job doesn't have to repeat those batches. If the pipeline ends in a LIMIT, the records
+// before the failure keep flowing, because they may be enough to satisfy the LIMIT.
 
-// failureWait is the most time that a failure waits for the running batches of earlier stages.
+// failureWait limits how long a failed job stays alive so that the running batches of earlier stages can finish.
 const failureWait = time.Minute
 
 // failing is a failure that has not ended its job yet.
 type failing struct {
 	plan.Range
 	fault       *facts.Fault
-	beforeLimit bool // a later stage's LIMIT may not need the range
+	beforeLimit bool // a later stage has a LIMIT, which may be reached without the failed range
 }
 
 // blocks reports whether the failure stops all new leases. The receiver may be nil.
 func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
 
-// lastBefore returns a stage's last position before the failure. The receiver may be nil.
+// lastBefore returns the last position of a stage that may still be processed despite the failure, or -1 if there
+// is none. The receiver may be nil.
 func (f *failing) lastBefore(stage int) plan.Position {
 	switch {
 	case f == nil || stage > f.Stage:
@@ -37,7 +38,8 @@ func (f *failing) lastBefore(stage int) plan.Position {
 	return -1
 }
 
-// failAt fails a job because of a batch, now or later.
+// failAt fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
+// have finished their running batches.
 func (l *Ledger) failAt(t *task, fault *facts.Fault) {
 	k, j, r := t.work, t.work.job, t.rangeOf()
 	if isFirst := !j.failing.blocks() && r.From <= j.failing.lastBefore(r.Stage); isFirst {
@@ -65,7 +67,8 @@ func (l *Ledger) checkFailing(j *job) {
 	}
 }
 
-// failIn ends a job with its pending failure after a delay, unless the failure has changed or was cleared by then.
+// failIn schedules the end of a job that has a pending failure. When the delay has passed, the job ends, unless
+// the failure was replaced or cleared in the meantime.
 func (l *Ledger) failIn(j *job, delay time.Duration) {
 	f := j.failing
 	l.scheduleJob(j, l.now.Add(delay), func(j *job) {

@@ -17,22 +17,22 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// scope says from which work a failure excludes its worker, and for how long.
+// scope says which work a worker is barred from after a failure, and for how long.
 type scope uint8
 
 const (
 	fromNothing scope = iota
-	fromBatch         // the batch, for one lease period
-	fromInput         // the batch, until the worker restarts
-	fromStage         // the stage, until the worker restarts
+	fromBatch         // barred from the batch, for one lease period
+	fromInput         // barred from the batch, until the worker restarts
+	fromStage         // barred from the stage, until the worker restarts
 )
 
-// fallback is what happens to a batch from which every worker is excluded.
+// fallback says what happens to a batch when all workers are barred from running it.
 type fallback uint8
 
 const (
 	tryAgain fallback = iota // the exclusions are lifted
-	waitRoom                 // the exclusions are lifted, and the batch waits for room
+	waitRoom                 // the exclusions are lifted, and the batch waits for disk space
 	failJob                  // the job fails
 )
 
@@ -40,15 +40,17 @@ const (
 var failures = map[plan.Class]struct {
 	ends     bool     // the job fails at once
 	spends   bool     // the batch spends an attempt
-	certain  bool     // a retry would fail too, so the batch spends all attempts
+	certain  bool     // a retry would fail too, so the batch loses all its remaining attempts
 	free     bool     // no attempt is spent for the first MaxLost failures in a row
 	halves   bool     // the batch may be halved
-	outage   bool     // an outage can cause it, so the breaker counts it
-	excludes scope    // what the worker is excluded from
+	outage   bool     // an outage can cause this failure, so the breaker counts it
+	excludes scope    // which work the worker is barred from
 	fallback fallback // what happens if all workers are excluded
-	blames   bool     // it counts toward the worker's quarantine
+	blames   bool     // the failure counts toward the worker's quarantine
 	reason   why.Kind // how Explain describes the exclusion
-	ofHost   string   // shown for a bad host; "" if the host is never in doubt
+	// ofHost is the reason shown for a host that is listed as bad. It is empty if this failure never makes a host
+	// suspect.
+	ofHost string
 }{
 	plan.ClassUnspecified:  {},
 	plan.ClassRetryable:    {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch failed there"},
@@ -63,7 +65,7 @@ var failures = map[plan.Class]struct {
 	plan.ClassUnable:       {excludes: fromStage, fallback: failJob, reason: why.Unable, ofHost: "it lacked a job's program, output folder or permission"},
 	plan.ClassBadData:      {spends: true, certain: true, halves: true, outage: true},
 	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed, ofHost: "its workers died or stopped responding"},
-	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // see isolate
+	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // crashes are handled by isolate
 	plan.ClassUnavailable:  {spends: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "it could not reach a bucket or a server"},
 }
 
@@ -74,12 +76,14 @@ type attemptError struct {
 	reason  string      // the message for people
 	fence   plan.Fence  // set if the worker reported the failure
 	worker  plan.WorkerID
-	attempt uint32 // the attempt that the field failure comes from
+	attempt uint32 // the number of the attempt that reported the worker's error
 
-	callRetries uint32 // the attempt's retried calls, unless another fact logs them
+	// callRetries is the number of calls that the attempt has retried. It is 0 if another fact already logs that
+	// number.
+	callRetries uint32
 }
 
-// reasonOf returns the start of a worker's message, for the ledger's own messages.
+// reasonOf returns the beginning of a worker's error message, for quoting in the ledger's own messages.
 func reasonOf(f *pb.Failure) string {
 	const maxBytes = 500
 	return protocol.Clip(f.GetMessage(), maxBytes)
@@ -114,7 +118,8 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
 	if !isOfSharedDisk(e.failure) {
 		l.exclude(t, x.worker, e)
-		if spends || !row.free || t.lost >= isolateAfter { // a single loss is normal
+		// Don't suspect the host after a single lost worker, which is normal.
+		if spends || !row.free || t.lost >= isolateAfter {
 			l.doubtHost(t, x.worker, e.class)
 		}
 	}
@@ -123,12 +128,15 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		l.updateBreaker(t, e.failure)
 	}
 	switch {
-	case e.class == plan.ClassNoRoom: // it is not logged, because the log may be on that disk
+	// Don't log a failure from a full disk, because the log may be on that same disk.
+	case e.class == plan.ClassNoRoom:
 		l.decide(t, e.class, false)
 	case !counted || k.breaker.until == 0:
 		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
 		l.decide(t, e.class, spends)
-	case t.phase == taskUndecided: // an outage costs no attempt; the breaker may have failed the job
+	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
+	// breaker may have failed the job.
+	case t.phase == taskUndecided:
 		l.makeReady(t)
 	}
 	if row.excludes == fromStage {
@@ -159,23 +167,27 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 // remember adds a failed attempt to the task's history.
 func (l *Ledger) remember(t *task, e attemptError) {
 	row := failures[e.class]
-	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // a worker that couldn't start the program doesn't count
+	// The only allowed attempt is not used up if the worker couldn't even start the program.
+	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class)
 	if row.free {
 		t.lost++
 		t.isolated = t.isolated || t.lost >= isolateAfter
-	} else if e.class != plan.ClassNoRoom { // the worker has survived the whole batch
+	} else if e.class != plan.ClassNoRoom { // the worker survived, so reset the count of losses
 		t.lost, t.isolated = 0, false
 	}
 	switch {
 	case row.ends:
 		t.lastErr = e
-	case e.class == plan.ClassNoRoom: // says nothing about the batch, so keep the earlier error
+	// A full disk says nothing about the batch, so keep the batch's earlier error.
+	case e.class == plan.ClassNoRoom:
 		t.noRoom = l.withWorker(e)
-	case plan.SearchesBadRecord(t.kind): // keep the processing error that started the search
+	// Prefer the processing error that started the search for the bad record.
+	case plan.SearchesBadRecord(t.kind):
 		if plan.Replaces(t.lastErr.class, row.spends) {
 			t.lastErr = e
 		}
-	case t.indivisible && e.class != plan.ClassUnavailable: // the earlier error names the record
+	// Keep the details of the earlier error, because they name the bad record.
+	case t.indivisible && e.class != plan.ClassUnavailable:
 		e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt
 		t.lastErr = e
 	default:
@@ -200,7 +212,8 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.awaitRoom(t)
 	case spends && t.work.job.overBudget():
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
-	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)): // no record is at fault
+	// An outage is not caused by a bad record, so fail the job instead of setting records aside.
+	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)):
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case t.usedUp():
 		l.abandon(t)
@@ -215,11 +228,12 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	}
 }
 
-// retry schedules another attempt at a batch that keeps its range, if it has an attempt left.
+// retry schedules another attempt at the same batch, without splitting it, if the batch has an attempt left.
 func (l *Ledger) retry(t *task, spends bool) {
 	switch {
 	case t.lastErr.class == plan.ClassKilledMemory && t.slots != allSlots:
-		t.slots = allSlots // it gets all of a worker's memory
+		// Give the batch all slots, so that it has all of a worker's memory.
+		t.slots = allSlots
 		l.makeReady(t)
 	case !spends:
 		l.makeReady(t)
@@ -231,8 +245,8 @@ func (l *Ledger) retry(t *task, spends bool) {
 	l.checkExcluded(t)
 }
 
-// logFailure counts a failure and records it in the log. Failed merges are not logged, because
-// their inputs remain.
+// logFailure counts a failure and records it in the log. A failed merge is not logged, because its inputs still
+// exist and nothing is lost.
 func (l *Ledger) logFailure(t *task, f *facts.RangeFailed) {
 	if f.Spends {
 		t.spent++
@@ -243,7 +257,7 @@ func (l *Ledger) logFailure(t *task, f *facts.RangeFailed) {
 	}
 }
 
-// batchOf identifies an original batch. Its parts have the same identity.
+// batchOf identifies a batch as it was first cut. If the batch is split, all of its parts keep this identity.
 type batchOf struct {
 	job    plan.JobID
 	number uint32
@@ -277,7 +291,7 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 	}
 }
 
-// exclude excludes a worker from the batch or the stage that it has failed.
+// exclude bars a worker from the batch that has just failed on it, or from the batch's whole stage.
 func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
 	row := failures[e.class]
 	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
@@ -303,8 +317,8 @@ func (l *Ledger) excludeFromTask(t *task, x exclusion) {
 	}
 }
 
-// FailedForGood is the reason of a job that failed with a permanent error. The worker's error is
-// the full explanation.
+// FailedForGood is the reason given for a job that has failed with a permanent error. It is short because the
+// worker's error has the full explanation.
 const FailedForGood = "a batch failed for good"
 
 const overBudget = ", and the job has used up its retry budget"
@@ -318,7 +332,8 @@ func spentReason(t *task) string {
 		return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
 			why.Count(int(t.lost), "time", "times"), t.lastErr.worker)
 	}
-	if t.lastErr.class == plan.ClassKilledTime && t.lastErr.failure == nil && t.lastErr.reason != "" { // the ledger stopped the attempt
+	// No worker has reported this timeout: the ledger itself stopped the attempt.
+	if t.lastErr.class == plan.ClassKilledTime && t.lastErr.failure == nil && t.lastErr.reason != "" {
 		times += ": " + t.lastErr.reason
 	}
 	return "a batch failed" + times
@@ -327,7 +342,8 @@ func spentReason(t *task) string {
 // failJobAs is like failJobBy, but takes the reason as a note.
 func (l *Ledger) failJobAs(t *task, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
 
-// failJobBy fails a job because of a batch. A batch that may be unneeded is parked instead.
+// failJobBy fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch is
+// parked instead, and the job continues.
 func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 	if t.unneeded() {
 		l.park(t, taskParked)
@@ -335,7 +351,8 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 	}
 	k, last := t.work, &t.lastErr
 	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.attempts() || k.job.overBudget()}
-	if t.lastCall && k.calls().GetRetries() == 0 { // this failure wasn't counted as a retry
+	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
+	if t.lastCall && k.calls().GetRetries() == 0 {
 		fault.Spent = false
 	}
 	t.describeIn(fault)
@@ -350,13 +367,15 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 // ones. It returns nil if there is none, or if the last error says more.
 func (l *Ledger) firstCause(t *task) *state.Failure {
 	x := t.work.durable.Failed.Get(t.from, t.to)
-	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker } // see failWithoutWorker
+	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
+	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker }
 	switch last := t.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
 	case failures[last].ends || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
 		return nil
-	case last == plan.ClassUnavailable, last == plan.ClassNoRoom: // without the outage, the job might have gone on
+	// The last error is the real cause: without the outage or the full disk, the job might have continued.
+	case last == plan.ClassUnavailable, last == plan.ClassNoRoom:
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil
@@ -364,10 +383,11 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 	return &x.Value
 }
 
-// unneeded reports whether earlier batches may satisfy the job's LIMIT without this one.
+// unneeded reports whether the job may be able to finish without this batch, because earlier batches may satisfy
+// its LIMIT.
 func (t *task) unneeded() bool { return t.work.limited() && t.from > t.work.durable.Front }
 
-// unpark retries a parked batch once the job depends on it.
+// unpark retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
 func (l *Ledger) unpark(k *work) {
 	if i := k.tasks.After(k.durable.Front); i < len(k.tasks.List) {
 		if t := k.tasks.List[i].Value; t.phase == taskParked && t.from == k.durable.Front {
@@ -379,7 +399,7 @@ func (l *Ledger) unpark(k *work) {
 
 // describeIn fills in the fields of a fault that identify the batch.
 func (t *task) describeIn(f *facts.Fault) {
-	const maxInputs = 100 // splits that are kept for replay
+	const maxInputs = 100 // the most input splits that are kept for replaying the batch
 	splits := t.splits()
 	f.Kind, f.Range, f.Batch, f.Attempt = t.purpose(), t.rangeOf().Proto(), t.number, max(t.lastErr.attempt, 1)
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
@@ -393,8 +413,8 @@ func (t *task) purpose() plan.Kind {
 	return t.kind
 }
 
-// backOff delays a batch's next attempt, with exponential backoff. A part gets the shortest delay if the batch
-// that it was split from had no attempts left.
+// backOff delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
+// attempts left, it gets the shortest delay.
 func (l *Ledger) backOff(t *task) {
 	wait := l.cfg.BackoffMax
 	if n := max(t.spent, 1) - 1; t.inherited >= t.work.attempts() {
@@ -430,13 +450,14 @@ func (l *Ledger) checkStageExcluded(k *work) {
 	uncut := &task{work: k, kind: k.kind()}
 	l.checkDoubt(k.doubt, uncut)
 	l.checkDoubt(k.job.doubt, uncut)
-	for i := 0; i < len(k.tasks.List); i++ { // the list is emptied if the job ends
+	// Don't use range, because the list is emptied if the job ends.
+	for i := 0; i < len(k.tasks.List); i++ {
 		l.checkExcluded(k.tasks.List[i].Value)
 	}
 }
 
-// checkExcluded handles a waiting batch from which every possible worker is excluded. The least severe exclusion
-// decides what happens.
+// checkExcluded checks whether all possible workers are barred from a waiting batch. If so, it applies the
+// fallback of the least severe exclusion.
 func (l *Ledger) checkExcluded(t *task) {
 	k := t.work
 	if !t.pending() {
@@ -470,8 +491,8 @@ func (l *Ledger) checkExcluded(t *task) {
 	l.checkExcluded(t) // check again: the lifted exclusions may belong to workers that have left
 }
 
-// hasCandidate reports whether any worker could run the batch. Detached workers count only if away is set. Workers
-// with a full disk never count.
+// hasCandidate reports whether any worker could run the batch. Detached workers count only if the argument away is
+// true. Workers with a full disk never count.
 func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
 		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
@@ -480,7 +501,8 @@ func (l *Ledger) hasCandidate(t *task, away bool) bool {
 		if !takesWork || t.foundFull(w) {
 			return false
 		}
-		// A worker's processors are unknown until it attaches.
+		// Assume that a worker that has never attached can run the batch, because its processors are still
+		// unknown.
 		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing
 	})
 }

@@ -18,7 +18,7 @@ type Figures struct {
 	Jobs map[pb.JobState]int
 	// Ready counts the batches that are cut and wait for a worker. Leased counts the batches that have a worker.
 	Ready, Leased int
-	// Hungry is the longest time that a queued job has waited for a lease.
+	// Hungry is the longest time that any currently queued job has been waiting for a lease.
 	Hungry plan.Duration
 }
 
@@ -30,9 +30,10 @@ type Totals struct {
 	Done int64
 	// Failed counts the failed attempts by class.
 	Failed map[plan.Class]int64
-	// Records and Bytes are the source input of the winning attempts.
+	// Records and Bytes count the source input of the attempts whose results were accepted.
 	Records, Bytes int64
-	// Time is the slot time spent. A job's time is added when it is logged.
+	// Time is the total slot time that jobs have spent. A job's slot time is added here when it is written to the
+	// log.
 	Time plan.SlotTime
 }
 
@@ -77,7 +78,7 @@ type StreamFigures struct {
 	Failed bool
 	// Lag is how far the results are behind the input; 0 if the stream is paused or has failed.
 	Lag plan.Duration
-	// Late and SetAside count records.
+	// Late is the number of late records, and SetAside is the number of bad records.
 	Late, SetAside int64
 }
 
@@ -98,8 +99,8 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 	return list
 }
 
-// lag returns the lag that a stream's keeper has reported. While the stream has no keeper, or its keepers keep
-// failing, there is no reliable report, so the lag grows with the clock.
+// lag returns a stream's lag, as reported by its keeper. There is no reliable report while the stream has no
+// keeper, or while its keepers keep failing. The lag is then assumed to grow with the clock.
 func (j *job) lag(at plan.Time) plan.Duration {
 	k := j.oldest()
 	lag := k.stream.GetLag().AsDuration()

@@ -21,7 +21,8 @@ func (l *Ledger) blocked(k *work) why.Reason {
 	return r
 }
 
-// stageBlocked is like blocked, but ignores the user's quota. Jobs stay queued while their user is at the quota.
+// stageBlocked is like blocked, but ignores the user's quota, so that jobs stay queued while their user is at the
+// quota.
 func (l *Ledger) stageBlocked(k *work) why.Reason {
 	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
@@ -50,8 +51,8 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 // full reports whether the user is at the slot quota.
 func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
-// fit returns the first reason why a worker may not have a batch now, or why.Nothing. Granting and
-// Explain both use it.
+// fit returns the first reason why a batch can't be leased to a worker now, or why.Nothing. It is used both to
+// grant leases and to explain why a job waits.
 func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if r := l.blocked(t.work); r.Kind != why.Nothing {
 		return r
@@ -74,7 +75,8 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if l.wouldLoadAgain(t.work, w) {
 		return why.Reason{Kind: why.NotLoaded}
 	}
-	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
+	// A quarantined worker that is due for a trial batch has demand too.
+	if demand := w.Demand(); demand != workers.NoDemand {
 		if r := l.lacksRoom(t.work, w); r.Kind != why.Nothing {
 			return r
 		}
@@ -138,11 +140,13 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 // exclusion bars a worker from a batch or a stage.
 type exclusion struct {
 	worker plan.WorkerID
-	pool   *pool // the worker's pool, whose other workers may fail too; may be nil
-	// An exclusion ends at the time until. If until is Never, it ends when this incarnation of the worker ends.
+	// pool is the worker's pool, or nil. The pool's other workers may fail in the same way.
+	pool *pool
+	// The field until is the time at which the exclusion ends. If it is Never, the exclusion ends when the
+	// worker's process with this incarnation number ends.
 	incarnation uint64
 	until       plan.Time
-	class       plan.Class // of the failure
+	class       plan.Class // the class of the failure that caused the exclusion
 	reason      string
 	causes      []*pb.Note
 }
@@ -169,7 +173,7 @@ func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
 	return nil
 }
 
-// add adds an exclusion, and replaces any earlier one of the same worker.
+// add adds an exclusion to the list. It replaces any earlier exclusion of the same worker.
 func (list *exclusions) add(x exclusion) {
 	*list = append(slices.DeleteFunc(*list, func(o exclusion) bool { return o.worker == x.worker }), x)
 }
@@ -191,22 +195,22 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 	return from, to, from < to && from <= l.readable(k)
 }
 
-// leasable reports whether the position of a ready batch allows leasing it now.
+// leasable reports whether a ready batch may be leased now, judging only by its position in the stage.
 func (l *Ledger) leasable(t *task) bool {
 	k := t.work
 	return t.from >= k.withheld && t.from <= l.readable(k) && k.inputsFit()
 }
 
-// inputsFit reports whether a lease can carry the stage's inputs.
+// inputsFit reports whether the stage's inputs are few and small enough to be sent in a lease.
 func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
-// unorderedLead multiplies UnreadOutputs for an unordered result. Such a result needs a higher limit, because
-// outputs after a slow batch still count as unread when they have been sent.
+// unorderedLead is the factor by which UnreadOutputs is raised for an unordered result. Such a result needs a
+// higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
 const unorderedLead = 50
 
 // readable returns the last position at which a batch may start. In a serial stage, that is the end of the
-// previous batch. When too much of a read-once result is unread, only the batch that the reader waits for may
-// start. Outputs that were already sent don't count toward UnreadOutputs.
+// previous batch. For a read-once result, it applies backpressure: if too much of the result is unread, only the
+// batch that the reader needs next may start. Outputs that were already sent don't count toward UnreadOutputs.
 func (l *Ledger) readable(k *work) plan.Position {
 	g := k.durable
 	if k.role == roleStream {
@@ -219,7 +223,8 @@ func (l *Ledger) readable(k *work) plan.Position {
 	if k.job.Unordered(k.stage) {
 		most *= unorderedLead
 	}
-	hasReader := g.Apart && !k.plan.GetFeeds() && !k.job.HasHolders() // see MayLoseResult
+	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
+	hasReader := g.Apart && !k.plan.GetFeeds() && !k.job.HasHolders()
 	if !hasReader || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
 		return k.enoughAt()
 	}
@@ -229,12 +234,14 @@ func (l *Ledger) readable(k *work) plan.Position {
 	return -1
 }
 
-// cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
+// cutFor returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
+// doesn't add the batch to the stage's tasks.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	ask := l.askFor(k, k.pace.of(w))
 	t := task{work: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
-		// Use only half of the time left, because the cut may fall later than requested.
+		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
+		// position than requested.
 		fits := k.pace.withLink(w) * (w.Until.Sub(l.now) - endSlack).Seconds() / 2
 		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
 		t.to = min(t.to, l.batchEnd(k, from, to, ask))
@@ -242,20 +249,22 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	return t
 }
 
-// askFor returns the inputs for sizing a stage's next batch at a speed.
+// askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
 func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
 	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.wasRecut || k.runsUsersCode()}
-	if ask.Most > 0 { // if a larger batch succeeded, the memory problem was a record, not the size
+	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
+	// failure was caused by a record and not by the batch size.
+	if ask.Most > 0 {
 		ask.Most = max(ask.Most, k.durable.Largest)
 	}
-	// Count the slots that pools will add, or a pool's first worker would get the whole stage.
+	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
 	if bySlots := speed == 0 || k.partitioned(); bySlots && ask.Costly {
 		ask.Slots = max(ask.Slots, l.expectedSlots(k))
 	}
 	return ask
 }
 
-// batchEnd returns the end of a batch at the start of a free range.
+// batchEnd returns the end position for a new batch that starts at the beginning of a free range.
 func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Position {
 	switch {
 	case k.partitioned():
@@ -276,14 +285,15 @@ func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Pos
 	return k.layout.End(from, to, &l.cfg.Sizes, ask)
 }
 
-// pace is the speed of workers in a stage, in positions per second of their own time. It is 0 while unknown.
+// pace is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
+// network link. It is 0 while unknown.
 type pace struct {
 	mean   float64
 	link   float64 // additional seconds per position spent on a network link
 	worker map[plan.WorkerID]float64
 }
 
-// smoothing is the weight of a new measurement.
+// smoothing is the weight of a new measurement in the moving average of a pace.
 const smoothing = 0.3
 
 func (p *pace) learn(w *workers.Worker, positions plan.Position, took, onLink plan.Duration) {
@@ -310,7 +320,8 @@ func (p *pace) guess(positions float64, took time.Duration) {
 	}
 }
 
-// of returns a worker's pace. Without a measurement, it scales the mean by the worker's speed.
+// of returns a worker's pace in the stage. If the worker has no measurement yet, it returns the stage's mean pace,
+// scaled by the worker's relative speed.
 func (p *pace) of(w *workers.Worker) float64 {
 	if own := p.worker[w.Worker]; own > 0 {
 		return own
@@ -327,19 +338,20 @@ func (p *pace) withLink(w *workers.Worker) float64 {
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
 func (t *task) estimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.withLink(w)) }
 
-// ownEstimate is estimate without the time on a link.
+// ownEstimate is like estimate, but excludes the time spent waiting for a network link.
 func (t *task) ownEstimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.of(w)) }
 
 // timeAt returns the batch's duration at a pace, or 0 if it is unknown.
 func (t *task) timeAt(speed float64) plan.Duration {
-	if speed == 0 || t.kind != t.work.kind() { // the pace says nothing about executors, or the search for a bad record
+	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
+	if speed == 0 || t.kind != t.work.kind() {
 		return 0
 	}
 	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)
 }
 
-// short reports whether a batch may wait at a busy worker. Long batches wait at the coordinator,
-// where the next free slot can take them.
+// short reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the
+// coordinator instead, where the next free slot on any worker can take them.
 func (t *task) short(w *workers.Worker) bool {
 	d := t.estimate(w)
 	return d > 0 && d <= w.Ahead && !t.mayShare()

@@ -140,7 +140,7 @@ func outputs(list []*workpb.Output) (s string) {
 	return s
 }
 
-// fence names a lease by its batch and attempt.
+// fence returns the name that scripts use for a lease, which consists of its batch and its attempt.
 func (h *harness) fence(f plan.Fence) string {
 	for name, x := range h.leases {
 		if plan.FenceOf(x.Fence) == f && strings.Contains(name, "#") {

@@ -17,18 +17,18 @@ import (
 type workerLoad struct {
 	leases      []*lease
 	groups      []*group  // the groups that the worker is a member of
-	due         plan.Time // the time of its next timer
+	due         plan.Time // when the worker's next timer fires
 	reservation reservation
 	awaited     awaited
 	seats       []seat
 	keepers     int           // how many of the leases are keepers
-	idle        []idleProcess // the oldest first
-	// stalled means that no leases are queued at the worker until it has a free slot again.
+	idle        []idleProcess // the worker's idle processes, oldest first
+	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
 	stalled bool
 }
 
-// match grants leases to the workers that an event has woken. If new work has appeared, it also
-// offers that to the other workers, idle ones first.
+// match grants leases at the end of a step. It serves the workers that the step's event has affected (see wake).
+// If new work has appeared, it also offers that work to all other workers, starting with the idle workers.
 func (l *Ledger) match() {
 	l.feedWoken()
 	for again := true; again; again = l.newWork {
@@ -37,14 +37,16 @@ func (l *Ledger) match() {
 			l.offerRound()
 			l.feedWoken()
 		}
-		l.inviteGuests() // a job that is then at its concurrency gives up its reserved worker
+		// Guest leases can bring a job to its concurrency limit. The job then frees its reserved worker for other
+		// work, so the loop may repeat.
+		l.inviteGuests()
 	}
 	clear(l.woken)
 	l.woken = l.woken[:0]
 }
 
-// feedWoken grants leases to the woken workers. A busy worker is served only after new work has been offered to
-// free slots.
+// feedWoken grants leases to the workers that this step has woken. If there is new work, it is offered to free
+// slots before any of it is queued at a busy worker.
 func (l *Ledger) feedWoken() {
 	for _, w := range l.woken {
 		for (w.Demand() != workers.Ahead || !l.newWork) && l.feed(w) {
@@ -52,7 +54,8 @@ func (l *Ledger) feedWoken() {
 	}
 }
 
-// offerRound offers a lease to each worker with demand, and schedules another round if any worker takes one.
+// offerRound offers one lease to each worker that wants work. If any worker takes a lease, it schedules another
+// round.
 func (l *Ledger) offerRound() {
 	if !l.hasDemand() {
 		return
@@ -66,15 +69,16 @@ func (l *Ledger) offerRound() {
 					return
 				}
 			} else if h == workers.Ahead {
-				return // the other busy workers ask when one of their leases ends
+				// Skip the remaining busy workers. Each asks for work when one of its leases ends.
+				return
 			}
 		}
 	}
 }
 
-// feed grants a worker its next lease, and reports whether it did. If the next batch is too long to be queued at a
-// busy worker, the worker gets no lease at all. Otherwise later, shorter batches would take every slot that
-// becomes free.
+// feed grants a worker its next lease, and reports whether it did. If the worker is busy and the next batch is too
+// long to be queued there, the worker gets no lease at all. If it got a shorter batch instead, short batches would
+// take every slot that becomes free, and the long batch would starve.
 func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Demand() == workers.NoDemand {
 		return false
@@ -83,7 +87,8 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	if seated := l.fillSeat(w); seated {
 		return true
 	}
-	var whole *task // a batch that needs the whole worker; other batches of its priority go first
+	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
+	var whole *task
 	for j := range l.fairTurns(w) {
 		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
 			break
@@ -106,8 +111,8 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	return whole != nil
 }
 
-// choose returns the stage's first batch that fits a worker: a ready batch, or else a new one. If that batch only
-// lacks a free slot, choose returns nil and sets busy.
+// choose returns the stage's first batch that can run on a worker. It prefers a ready batch to cutting a new
+// batch. If the batch could run but the worker has no free slot, choose returns nil, and the result busy is true.
 func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 	if l.lacksExecutor(k) {
 		t = k.newExecutor()
@@ -135,7 +140,7 @@ func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 	return l.chooseNew(k, w)
 }
 
-// chooseNew is choose for a batch that is not cut yet.
+// chooseNew is like choose, but cuts a new batch from the stage's free positions.
 func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	from, to, ok := l.uncut(k)
 	if !ok {
@@ -148,17 +153,18 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	return l.addTask(k, next.from, next.to), false
 }
 
-// spreads reports whether a batch covers its stage, and is large enough to use several slots.
+// spreads reports whether a batch should use several slots, because it covers its whole stage and is large enough.
 func (l *Ledger) spreads(t *task) bool {
-	if t.work.mayStop() { // it makes one call at a time
+	// Such a batch makes one call at a time, so it can't use more slots.
+	if t.work.mayStop() {
 		return false
 	}
 	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
-// takesFreeSlots reports whether a batch that spreads gets all free slots of its worker. Holding many slots makes
-// the batch the first to be preempted. So it gets only one slot if it was preempted before, or if it can't be
-// rerun and other users may need the slots.
+// takesFreeSlots reports whether a batch that can use several slots gets all free slots of its worker. A batch
+// with many slots is the first to be preempted. So a batch gets only one slot if it was preempted before. The same
+// applies if the batch can't be rerun and other users may need the slots.
 func (l *Ledger) takesFreeSlots(t *task) bool {
 	mayRiskPreemption := !t.runsOnce() || l.cfg.LoneWorker
 	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
@@ -179,8 +185,8 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.grantSlots(t, w, slots)
 }
 
-// grantSlots leases a batch with the given number of slots, which is 0 for a guest. Every new lease starts here;
-// adopt takes over existing leases.
+// grantSlots leases a batch with the given number of slots. The number is 0 for a guest, which shares another
+// lease's slot. All new leases are created here. Leases that a worker already has are taken over by adopt.
 func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.lastLease++
 	k := t.work
@@ -189,7 +195,9 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
 	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
-		k.basis = l.state.Facts // the lease depends on the replaced job's plan or latest checkpoint
+		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
+		// in its basis.
+		k.basis = l.state.Facts
 	}
 	gpus := l.freeGPUs(k, w)
 	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
@@ -197,8 +205,9 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
 	g.Lease.PostponesLast = l.postponesLast(x.task, w)
-	if k.commits() { // a commit can't be undone
-		g.After = k.basis // so wait for the log: its effects are visible outside
+	// A commit changes the output and can't be undone, so its grant must wait for the log.
+	if k.commits() {
+		g.After = k.basis
 	}
 	if t.runsOnce() {
 		l.logStart(x)
@@ -211,8 +220,9 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.order(g)
 }
 
-// handOut logs a HandedOut fact, which allows leases to reach further into the stage. It does so half a step
-// before a batch needs the fact. The fact is then usually durable in time, and no grant has to wait for it.
+// handOut logs a HandedOut fact, which raises the position up to which the stage may be leased. The position rises
+// in fixed steps. The fact is logged when the leases come within half a step of the current limit. So the fact is
+// usually durable before a grant needs it.
 func (l *Ledger) handOut(t *task) {
 	k := t.work
 	at, step := k.durable.HandedOut, k.durable.Step()
@@ -225,14 +235,16 @@ func (l *Ledger) handOut(t *task) {
 	k.handOuts = append(k.handOuts, handOut{beyond: at, facts: l.state.Facts})
 }
 
-// handOut is a HandedOut fact of this leader.
+// handOut remembers a HandedOut fact that this leader has logged. Such a fact raises the position up to which a
+// stage may be leased.
 type handOut struct {
-	beyond plan.Position // the fact covers the positions from here
+	beyond plan.Position // the limit before this fact; later positions need the fact
 	facts  uint64        // the number of facts up to and including this one
 }
 
-// handedOutBy returns how many facts must be durable before a lease may reach up to a position.
-// Otherwise the next leader would not wait for that lease, and would grant its range again.
+// handedOutBy returns how many facts must be durable before a lease may extend to the given position. If the lease
+// were sent earlier, the next leader might not know that the position was handed out, and would grant the range
+// again.
 func (k *work) handedOutBy(to plan.Position) uint64 {
 	for _, h := range slices.Backward(k.handOuts) {
 		if to > h.beyond {
@@ -274,14 +286,17 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence], l.lastGrant = x, l.now
 	h := l.loads[w]
-	if len(h.leases) > 0 { // only an adopted lease can join an isolated one
+	// If an isolated lease runs on this worker, it is no longer alone. That can only happen when a lease is
+	// adopted.
+	if len(h.leases) > 0 {
 		h.leases[0].alone = false
 	}
 	h.leases = append(h.leases, x)
 	l.noteHost(t.work, w)
 	if x.keeps() {
 		h.keepers++
-		l.newWork = true // other workers may now get its executors
+		// The stream now has a keeper, so other workers may get its executors.
+		l.newWork = true
 	}
 	l.fillSlots(w)
 	h.stalled = h.stalled && !x.running
@@ -355,8 +370,8 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 	return d
 }
 
-// splits returns the parts of the source that a batch reads, if any. If the plan has a file list, it returns only
-// the first and the last split, without their sources.
+// splits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
+// the result has only the first and the last split, without file names.
 func (t *task) splits() []*workpb.Split {
 	k, p := t.work, t.work.job.Plan
 	switch {

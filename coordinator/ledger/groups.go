@@ -20,14 +20,15 @@ type group struct {
 	labelKeys  []string // sorted
 	processors []string
 	needs      needs.Sum
-	planner    string            // Config.Planner
-	plans      bool              // if true, the planner is the only member; if false, it is not a member
-	members    []*workers.Worker // in no order
-	queues     []*queue          // non-empty ones, in no order
-	stages     int               // how many stages use the group
-	hadMember  bool
-	slots      int    // total slots of the ready members
-	slotsAt    uint64 // the cluster's version when slots was counted
+	planner    string // Config.Planner
+	// plans is true if the group's only member is the planner. Otherwise the planner is not a member.
+	plans     bool
+	members   []*workers.Worker // in no order
+	queues    []*queue          // the group's non-empty job queues, in no order
+	stages    int               // how many stages use the group
+	hadMember bool
+	slots     int    // total slots of the ready members
+	slotsAt   uint64 // the cluster's version when the slots were last counted
 }
 
 // Names of processors that run programs.
@@ -36,13 +37,13 @@ const (
 	anyProgram = program + "*"
 )
 
-// isForOthers reports whether w has the wrong role for the group: w is a host and the group is for the planner, or
-// w is the planner and the group is for hosts.
+// isForOthers reports whether w has the wrong role for the group. When remote hosts help a lone worker, each group
+// is either only for that worker (the planner) or only for the hosts.
 func (g *group) isForOthers(w *workers.Worker) bool {
 	return g.planner != "" && g.plans != (string(w.Worker) == g.planner)
 }
 
-// missing returns the first requirement that the worker lacks, if any.
+// missing returns the first of the group's requirements that the worker doesn't meet, or why.Nothing.
 func (g *group) missing(w *workers.Worker) why.Reason {
 	if g.isForOthers(w) {
 		return why.Reason{Kind: why.Reserved}
@@ -101,8 +102,8 @@ func (l *Ledger) releaseGroup(g *group) {
 	}
 }
 
-// admit adds the worker if it meets the requirements. A worker's labels are unknown until it has
-// attached to this leader.
+// admit adds the worker to the group if it meets the group's requirements. A worker can't be admitted until it has
+// attached to this leader, because its labels are unknown until then.
 func (g *group) admit(w *workers.Worker, h *workerLoad) {
 	if w.Session != 0 && g.missing(w).Kind == why.Nothing {
 		g.members, g.hadMember = append(g.members, w), true
@@ -110,7 +111,7 @@ func (g *group) admit(w *workers.Worker, h *workerLoad) {
 	}
 }
 
-// joinGroups puts a worker that has attached into its groups. Its labels may have changed.
+// joinGroups recomputes the groups of a worker that has just attached, because its labels may have changed.
 func (l *Ledger) joinGroups(w *workers.Worker) {
 	l.leaveGroups(w)
 	for _, g := range l.groups {

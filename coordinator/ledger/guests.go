@@ -9,22 +9,23 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// If a function mostly waits, its calls on a worker share one process, which takes one slot. One lease, the
-// anchor, holds that slot. While the anchor runs, the worker gets further leases of the stage as guests, which
-// take no slot. When the anchor ends, the usual rules decide which job gets the slot.
+// If a function spends most of its time waiting, all its calls on a worker share one process, which takes one
+// slot. The lease that holds this slot is called the anchor. While the anchor runs, the worker gets further leases
+// of the same stage. These leases are called guests, and take no slot. When the anchor ends, the usual rules
+// decide which job gets the slot.
 
 // callsPerAnchor is the number of concurrent calls per process. A stage with a higher concurrency gets more
 // processes, if there are other workers.
 const callsPerAnchor = 64
 
-// maxSharedCalls limits the leases of a stage whose calls share a process. Neither slots nor credit limit its
-// guests.
+// maxSharedCalls limits the number of leases in a stage whose calls share a process. Such a stage needs its own
+// limit, because guest leases use neither slots nor credit.
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
 func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 
-// concurrency is the most leases that the stage may have at once; 0 for no limit.
+// concurrency returns the maximum number of leases that the stage may have at once, or 0 for no limit.
 func (k *work) concurrency() int {
 	limit := int(k.limits.GetConcurrency())
 	if k.shared() {
@@ -33,7 +34,7 @@ func (k *work) concurrency() int {
 	return limit
 }
 
-// mostSlots is the most slots that the stage can use; 0 for no limit.
+// mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
 func (k *work) mostSlots() int {
 	if k.shared() {
 		return (k.concurrency()-1)/callsPerAnchor + 1
@@ -41,14 +42,14 @@ func (k *work) mostSlots() int {
 	return k.concurrency()
 }
 
-// mayShare reports whether the task's lease is an anchor or a guest.
+// mayShare reports whether the task's lease may share a slot with other leases, as an anchor or as a guest.
 func (t *task) mayShare() bool { return t.work.shared() && !t.wantsAll() }
 
-// guest reports whether the lease runs in the slot of an anchor.
+// guest reports whether the lease has no slot of its own, and runs in the slot of another lease (its anchor).
 func (x *lease) guest() bool { return x.slots == 0 }
 
-// needsNoSlot reports whether the stage already has enough anchors for a task, so that the task needs no slot on
-// w.
+// needsNoSlot reports whether a task should run as a guest instead of taking a slot on w. That is the case if w
+// already has an anchor that can take the task, or if the stage has enough such anchors elsewhere.
 func (l *Ledger) needsNoSlot(t *task, w *workers.Worker) bool {
 	if !t.mayShare() {
 		return false
@@ -73,7 +74,7 @@ func (l *Ledger) welcomes(anchor *lease, t *task) bool {
 	return l.canFinish(t, w).Kind == why.Nothing && !l.reservedForOthers(w, t)
 }
 
-// addAnchor notes a lease that has a slot and may have guests.
+// addAnchor registers a lease that has a slot, so that guest leases can share the slot.
 func (l *Ledger) addAnchor(x *lease) {
 	k := x.task.work
 	if k.anchors = append(k.anchors, x); len(k.anchors) == 1 {
@@ -93,7 +94,8 @@ func (l *Ledger) removeAnchor(x *lease) {
 	l.newWork = true
 }
 
-// inviteGuests grants guest leases to the anchors in turn, until each stage reaches its concurrency.
+// inviteGuests grants guest leases, which share the slot of a running lease (an anchor). It takes the anchors in
+// turn, until each stage reaches its concurrency limit.
 func (l *Ledger) inviteGuests() {
 	for _, k := range l.anchored {
 		for refused := 0; refused < len(k.anchors) && k.job.queue != nil; refused++ {
@@ -107,7 +109,7 @@ func (l *Ledger) inviteGuests() {
 	}
 }
 
-// nextGuest returns a ready or new task that an anchor welcomes, or nil.
+// nextGuest returns a ready or new task that may run in the slot of the given anchor lease, or nil.
 func (l *Ledger) nextGuest(anchor *lease) *task {
 	k := anchor.task.work
 	if l.stageBlocked(k).Kind != why.Nothing {

@@ -10,26 +10,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A lost output is discovered only by its reader, which tries the output's holder and then the store. If both
-// fail, the job waits until the holder has handed its outputs over to the store, or turns out to be gone. An
-// output that is still missing after that is lost, and the job starts again. Only the restart is logged: after a
-// failover, the reader simply fails once more.
+// The loss of an output is noticed only when a batch tries to read it, first from its holder and then from the
+// store. If both reads fail, the job waits until the holder has moved its outputs to the store, or turns out to be
+// gone. If the output is still missing after that, it is lost, and the job starts again. Only the restart is
+// logged. After a failover during the wait, the reading batch simply fails once more.
 
 // handOver is a request for a holder to move a job's outputs to the store.
 type handOver struct {
 	worker  plan.WorkerID
 	reader  plan.WorkerID  // the worker that could not fetch an output
-	session plan.SessionID // the session that was sent the order; 0 for none
+	session plan.SessionID // the session to which the order was sent; 0 for none
 	over    bool           // the holder has answered, or is gone
-	lease   uint64         // the last lease number when over was set
+	lease   uint64         // the latest lease number at the time when the request ended
 }
 
-// handOverOf returns the request to a holder, or nil.
+// handOverOf returns the job's hand-over request to the given worker, or nil.
 func (j *job) handOverOf(worker plan.WorkerID) *handOver {
 	return j.findHandOver(func(h *handOver) bool { return h.worker == worker })
 }
 
-// awaitedHolder returns a request that the job waits for, or nil.
+// awaitedHolder returns one of the job's unanswered hand-over requests, or nil if there is none.
 func (j *job) awaitedHolder() *handOver {
 	return j.findHandOver(func(h *handOver) bool { return !h.over })
 }
@@ -50,7 +50,8 @@ func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
 		l.restart(x, o, &facts.JobRestarted{LostHolder: string(missed)})
 		return
 	}
-	wasWaiting := j.awaitedHolder() != nil // if so, a timer is already set
+	// If the job was already waiting for a holder, a timer is already set.
+	wasWaiting := j.awaitedHolder() != nil
 	for _, name := range o.UnreachableHolders {
 		if worker := plan.WorkerID(name); holders[worker] && j.handOverOf(worker) == nil {
 			j.handOvers = append(j.handOvers, &handOver{worker: worker, reader: x.worker.Worker})
@@ -67,8 +68,9 @@ func (l *Ledger) cameAfter(x *lease, h *handOver) bool {
 	return h.over && x.fence.Term == l.term && x.fence.Lease > h.lease
 }
 
-// askHolders sends the hand-over requests that a job waits for. It gives up on holders that are dead, or have been
-// silent for one lease time. It repeats until the wait is over, because an order is lost when its session breaks.
+// askHolders sends a job's unanswered hand-over requests. It gives up on holders that are dead, or have been
+// silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
+// session breaks.
 func (l *Ledger) askHolders(j *job) {
 	for _, h := range j.handOvers {
 		switch w := l.fleet.Get(h.worker); {
@@ -99,7 +101,8 @@ func (l *Ledger) endHandOver(j *job, h *handOver) {
 	l.notifyJob(j.ID)
 }
 
-// dropHeld deletes the outputs between two positions on their holders, once this step's facts are durable.
+// dropHeld tells workers to delete the outputs that they hold between two positions. The orders are sent once this
+// step's facts are durable.
 func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
 	held := map[string][]string{}
 	for i := 0; i < len(list) && list[i].To <= to; i++ {

@@ -11,18 +11,19 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// runnableChecks is how often a job is checked during WaitForWorker.
+// runnableChecks is how many times within Config.WaitForWorker the ledger checks whether any worker can run a job.
 const runnableChecks = 4
 
-// checkRunnableLater schedules the job's next runnableDue.
+// checkRunnableLater schedules the next check of whether any worker can run the job (runnableDue).
 func (l *Ledger) checkRunnableLater(j *job) {
 	l.scheduleJob(j, l.now.Add(l.cfg.WaitForWorker/runnableChecks), l.runnableDue)
 }
 
-// runnableDue fails a job that no worker could run for WaitForWorker.
+// runnableDue fails a job if no worker has been able to run it for the duration Config.WaitForWorker.
 func (l *Ledger) runnableDue(j *job) {
 	reasons := l.Hopeless(j.ID)
-	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0 // workers may still be started later
+	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
+	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0
 	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(j))) != nil {
 		j.runnableAt = l.now
 	}
@@ -34,8 +35,9 @@ func (l *Ledger) runnableDue(j *job) {
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 
-// Hopeless returns why no known worker can run a job's next batch, even with a free slot. It
-// returns nil if a worker can, if a pool is about to start one, or if the job waits for another reason.
+// Hopeless returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
+// nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
+// another reason.
 func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
 	if j == nil || j.leases > 0 || l.blocked(l.neediest(j)).Kind != why.Nothing {

@@ -8,31 +8,34 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stage of a pipeline often waits for records. If its next batch went to any free slot, every worker would end
-// up loading the stage's model. So a stage with a concurrency limit waits a while for the workers that already run
-// its processes (delay scheduling: M. Zaharia et al., EuroSys 2010).
+// A stage of a pipeline often runs out of records and gives up its slots. If its next batch went to any free slot,
+// every worker would end up loading the stage's model. So a stage with a concurrency limit waits briefly for a
+// slot on the workers that already run its processes (delay scheduling: M. Zaharia et al., EuroSys 2010).
 
-// A batch waits for such a worker for hostWait, or for as long as loading the function takes. It waits up to
-// ownHostWait if its own job is what keeps the worker busy.
+// These constants bound how long a batch waits for a worker that has already loaded its function. The usual wait
+// is hostWait, or the function's loading time if that is longer. The wait extends up to ownHostWait if the worker
+// is busy with the batch's own job.
 const hostWait, ownHostWait = 5 * time.Second, time.Minute
 
 // hosts describes the workers that have loaded a stage's function.
 type hosts struct {
 	most      map[plan.WorkerID]int // the peak number of leases on each worker
-	processes int                   // the sum of most
+	processes int                   // the sum of the peaks over all workers
 	loading   time.Duration         // the longest time that a process took to start
 	offeredAt plan.Time             // when the wait began
-	hostsOnly plan.Time             // until then, no further process starts
+	hostsOnly plan.Time             // until this time, the stage starts no additional process
 	hasTimer  bool                  // a timer is set for hostsOnly
 }
 
-// keepsHosts reports whether delay scheduling applies to the stage.
+// keepsHosts reports whether the stage's batches should wait for the workers that have already loaded its function
+// (delay scheduling).
 func (l *Ledger) keepsHosts(k *work) bool {
 	hasFewProcesses := k.needs.Warm > 0 && k.mostSlots() > 0
 	return !l.cfg.OneWorker && k.inPipeline() && hasFewProcesses
 }
 
-// awaitHosts starts the delay for a stage that now has a batch to lease.
+// awaitHosts is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
+// workers that have loaded its function.
 func (l *Ledger) awaitHosts(k *work) {
 	k.flow.offeredAt = l.now
 	if k.flow.hostsOnly = l.now.Add(max(hostWait, min(k.flow.loading, maxSlice))); !k.flow.hasTimer {
@@ -40,7 +43,8 @@ func (l *Ledger) awaitHosts(k *work) {
 	}
 }
 
-// hostsDue offers a stage to all workers once its wait is over.
+// hostsDue offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
+// its function.
 func (l *Ledger) hostsDue(k *work) {
 	if l.now >= k.flow.hostsOnly && l.now < k.flow.offeredAt.Add(ownHostWait) && l.lendsSlot(k) {
 		k.flow.hostsOnly = l.now.Add(hostWait)
@@ -56,8 +60,8 @@ func (l *Ledger) hostsDue(k *work) {
 	}
 }
 
-// lendsSlot reports whether some worker has an idle process of this stage while it runs another stage of the same
-// job.
+// lendsSlot reports whether another stage of the same job is running on a worker where this stage has an idle
+// process.
 func (l *Ledger) lendsSlot(k *work) bool {
 	return slices.ContainsFunc(k.group.members, func(w *workers.Worker) bool { return l.hasIdleProcess(k, w) && l.runsOn(k.job, w) })
 }
@@ -68,7 +72,8 @@ func (l *Ledger) hasIdleProcess(k *work, w *workers.Worker) bool {
 	return most > 0 && l.leasesOn(k, w) < most
 }
 
-// wouldLoadAgain reports whether a lease on a worker would start more processes than the stage can use at once.
+// wouldLoadAgain reports whether a lease on this worker would start a new process although the stage already has
+// as many processes as it can use.
 func (l *Ledger) wouldLoadAgain(k *work, w *workers.Worker) bool {
 	if l.now >= k.flow.hostsOnly || l.hasIdleProcess(k, w) {
 		return false

@@ -20,108 +20,123 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// job is the leader's volatile state of a live job.
+// job is the state of a live job that exists only in the leader's memory.
 type job struct {
 	*state.Job
-	works         []*work // one per open stage, oldest first; never empty
-	user          *user
-	share         *share
-	queue         *queue  // nil while the job has nothing to lease
-	index         int     // the job's index in queue
-	virtualTime   float64 // work granted so far, divided by weight; in one cache line with share and index
-	leases        int     // number of active leases
-	running       int     // slots of the leases that are not queued at their worker
-	batches       uint32  // the last batch number
+	works []*work // one per open stage, oldest first; never empty
+	user  *user
+	share *share
+	queue *queue // nil while the job has nothing to lease
+	index int    // the job's index in queue
+	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as share
+	// and index.
+	virtualTime   float64
+	leases        int    // number of active leases
+	running       int    // the slots of the job's leases, not counting queued leases
+	batches       uint32 // the last batch number
 	wasted        int64
 	lettersPacked plan.Position // dead letters up to here are being packed
-	time          plan.SlotTime // not logged yet
-	timeLogged    plan.Time     // when time was last logged
-	idle          time.Duration // the ledger's idle time at that moment
+	time          plan.SlotTime // the slot time that is not logged yet
+	timeLogged    plan.Time     // when the slot time was last logged
+	idle          time.Duration // the ledger's total idle time at timeLogged
 	sent          plan.Position // a read-once result is sent up to here
-	retained      plan.Position // its outputs are retained in piles up to here
+	retained      plan.Position // the sent outputs are kept in piles up to here
 
-	weight       int64     // in thousandths
-	pendingCost  int64     // the estimated cost of its active leases, in nanoseconds
-	waitingSince plan.Time // when it was last queued or got a lease
+	weight       int64     // the job's scheduling weight, in thousandths
+	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
+	waitingSince plan.Time // when the job was last queued or got a lease
 
-	reserved *workers.Worker // being emptied for a batch that needs a whole worker
+	// reserved is a worker that is being emptied for a batch that needs a whole worker, or nil.
+	reserved *workers.Worker
 	limits   jobspec.StepLimits
-	rates    []rate // one for each entry of limits
+	rates    []rate // the rate limit of each step, parallel to the field limits
 	cutOff   why.CutOff
-	failing  *failing // may be nil
+	failing  *failing // a failure that will soon end the job, or nil
 	hosts    map[stageOnHost]*hostRecord
-	doubt    *doubt // about the host on which the job failed before its retry; may be nil
-	watched  bool   // see watchDoubts
+	// doubt keeps a retried job off the host on which it failed before. It may be nil.
+	doubt   *doubt
+	watched bool // watchDoubts has set a timer
 
 	handOvers []*handOver // requests to the holders that a reader could not reach
 
-	arriving   plan.Time // when its client last uploaded
-	runnableAt plan.Time // when a worker last ran it, or could have
+	arriving   plan.Time // when the job's client last uploaded data
+	runnableAt plan.Time // when a worker last ran the job, or was able to run it
 
-	linksMatter bool // see noteLink
+	linksMatter bool // an attempt has waited noticeably for a network link; see noteLink
 
 	chronicle *chronicle.Chronicle
-	wantedAt  plan.Time // when the chronicle last got the wanted slots
+	wantedAt  plan.Time // when the job's wanted slots were last sampled for its timeline
 }
 
-// work is the unfinished part of an open stage. Each position is done, in a task, or free.
+// work is the scheduling state of an open stage. Each position of the stage is done, belongs to a task, or is
+// free.
 type work struct {
-	job        *job
-	stage      int  // the stage number in its ranges
-	opens      int  // the open stage; for a merge, the stage that will read the merged outputs
-	offered    bool // it had a batch to lease at the last requeue
-	leases     int  // number of active leases
-	role       role
-	group      *group
-	needs      needs.Sum // the resources that each lease needs
-	durable    *state.Stage
-	plan       *workpb.StagePlan // nil for planning
-	steps      []*workpb.Step    // its programs and functions
-	limits     *pb.StepLimits    // the limits of its batches
-	layout     *cut.Layout       // set if the stage's positions locate records
-	reads      []*workpb.Read
-	input      cut.Exchange           // the sizes of the reads
-	numbered   cut.Spans[*state.Span] // the inputs of a stage over records, by position
-	free       cut.Set                // positions that are not cut yet
+	job   *job
+	stage int // the stage number used in the ranges of this work's leases
+	// opens is the number of the open stage. For a merge, this is the stage that will read the merged outputs.
+	opens   int
+	offered bool // the stage had a batch to lease when requeue last ran
+	leases  int  // number of active leases
+	role    role
+	group   *group
+	needs   needs.Sum // the resources that each lease needs
+	durable *state.Stage
+	plan    *workpb.StagePlan // nil for planning
+	steps   []*workpb.Step    // the stage's programs and functions
+	limits  *pb.StepLimits    // the limits of the stage's batches
+	layout  *cut.Layout       // set if the stage's positions locate records
+	reads   []*workpb.Read
+	input   cut.Exchange // the sizes of the outputs that the stage reads
+	// numbered maps positions to inputs, if the stage's positions are the records of earlier stages.
+	numbered   cut.Spans[*state.Span]
+	free       cut.Set // positions that are not cut yet
 	tasks      cut.Spans[*task]
-	duplicates []*lease // leases whose ranges other tasks also process
-	raced      cut.Set  // ranges that were already raced; a range is raced only once
+	duplicates []*lease // leases whose ranges are also being processed by speculative attempts
+	raced      cut.Set  // ranges that have had a speculative attempt; each gets only one
 	ready      []*task  // the tasks in taskReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
 	withheld      plan.Position
 	excluded      exclusions          // workers that can't run the stage
-	basis         uint64              // the number of facts that its leases depend on
-	handOuts      []handOut           // ascending; a stage has about 16
-	packing       map[plan.Range]bool // the starts of piles that are being packed
-	unpacked      bool                // its inputs are too large for a lease until they are packed
-	tooManyInputs bool                // it reads more than MaxOutputs
-	wasRecut      bool                // see recut
+	basis         uint64              // the number of facts that the stage's leases depend on
+	handOuts      []handOut           // this leader's HandedOut facts, ascending; about 16 per stage
+	packing       map[plan.Range]bool // the start positions of the piles that are being packed into objects
+	unpacked      bool                // the inputs are too large for a lease until they are packed
+	tooManyInputs bool                // the stage reads more than MaxOutputs outputs
+	wasRecut      bool                // the stage was cut again for idle slots; see recut
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace
-	releasedAt    plan.Time    // when a lease last released positions
-	called        cut.Set      // positions that the user's code has seen in attempts that don't count
-	firstBad      *task        // the first bad record that fails the job unless a LIMIT is reached first; or nil
-	failedRun     *facts.Fault // describes the first failed run that this leader has seen; may be nil
-	anchors       []*lease     // the first anchor gets the next guest
-	breaker       breaker
-	fullDisk      fullDisk
-	doubt         *doubt     // about a host that fails all its batches; may be nil
-	hasGoodHost   bool       // a batch has succeeded under this leader, and not only by skipping its runs
-	suspects      bool       // a task may be a suspect
-	recent        [2]success // the latest successes of two different workers, newest first
-	status        string     // of a stream, as last reported by any of its leases
+	releasedAt    plan.Time // when a lease last gave back some of its positions
+	// called holds the positions that the user's code has seen in attempts whose results were discarded.
+	called cut.Set
+	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
+	// may be nil.
+	firstBad  *task
+	failedRun *facts.Fault // describes the first failed run that this leader has seen; may be nil
+	// anchors are the leases that share their slots with guest leases. The first anchor gets the next guest.
+	anchors  []*lease
+	breaker  breaker
+	fullDisk fullDisk
+	// doubt keeps the stage off a host on which all its batches have failed. It may be nil.
+	doubt *doubt
+	// hasGoodHost is true if a batch has succeeded under this leader. A batch that has skipped all its runs
+	// doesn't count.
+	hasGoodHost bool
+	suspects    bool       // some task may be in the phase taskSuspect
+	recent      [2]success // the latest successes of two different workers, newest first
+	status      string     // a stream's status, as last reported by any of its leases
 
-	stream    *pb.StreamStatus // see noteStream
+	stream    *pb.StreamStatus // a stream's latest status report; see noteStream
 	executors executors
 	flow      flow
 
-	takesAtLeast time.Duration  // the highest takesAtLeast of its tasks
-	worked       time.Duration  // the time of the batches that finished under this leader
-	onSharedLink time.Duration  // the part of worked that more workers can't shorten
-	permits      map[uint32]int // the calls that this leader has permitted, by step
+	takesAtLeast time.Duration // the highest lower bound on a batch's duration (task.takesAtLeast)
+	worked       time.Duration // the total duration of the batches finished under this leader
+	// onSharedLink is the part of that duration that was spent on a shared link. More workers can't shorten it.
+	onSharedLink time.Duration
+	permits      map[uint32]int // how many calls this leader has permitted, for each step
 }
 
 // success is the time at which a worker finished a batch.
@@ -132,38 +147,47 @@ type success struct {
 
 // lease is a worker's right to attempt a task.
 type lease struct {
-	fence         plan.Fence
-	task          *task
-	kind          plan.Kind // as granted; the task of a duplicate may have another kind by now
-	worker        *workers.Worker
-	granted       plan.Time
-	slots         int
-	gpus          needs.Devices
-	sliceEnd      plan.Time            // when its warm process's time slice ends; 0 for a new process
-	cost          int64                // the estimate charged to its job, in nanoseconds
-	limit         time.Duration        // its time limit; 0 for none
-	callFor       time.Duration        // see Lease.call_for
-	running       bool                 // it has a slot, judging by the grant order
-	began         plan.Time            // when it got the slot
-	started       bool                 // the worker has reported its start
-	alone         bool                 // its batch is isolated, and the worker has had no other lease since its start
-	duplicate     bool                 // other tasks also process its range
+	fence plan.Fence
+	task  *task
+	// kind is the task's kind at the time of the grant. If the lease is a duplicate, the task's kind may have
+	// changed since.
+	kind    plan.Kind
+	worker  *workers.Worker
+	granted plan.Time
+	slots   int
+	gpus    needs.Devices
+	// sliceEnd is when the time slice of the lease's reused process ends. It is 0 if the lease starts a new
+	// process.
+	sliceEnd plan.Time
+	cost     int64         // the estimated work charged to the job, in nanoseconds
+	limit    time.Duration // the attempt's time limit; 0 for none
+	callFor  time.Duration // how long the batch may start new calls; see Lease.call_for
+	running  bool          // the lease has a slot, judging by the grant order
+	began    plan.Time     // when the lease got its slot
+	started  bool          // the worker has reported that the lease has started
+	// alone is true if the batch is isolated, and the worker has had no other lease since this lease started.
+	alone         bool
+	duplicate     bool                 // speculative attempts also process the lease's range
 	read          *workpb.Progress     // the last reported progress, or nil
-	slowRecord    string               // from the last report
-	programs      []*pb.RunningProgram // from the latest report
-	share         float32              // Progress.share_done of the last report
-	progressAt    plan.Time            // when read last changed
-	ownAtProgress time.Duration        // its ownTime at that report
+	slowRecord    string               // the slow record named in the last progress report
+	programs      []*pb.RunningProgram // the running programs in the last progress report
+	share         float32              // the fraction done, according to the last progress report
+	progressAt    plan.Time            // when the reported progress last changed
+	ownAtProgress time.Duration        // the lease's ownTime at progressAt
 	link          linkReport
-	recallAt      plan.Time // when it may next be recalled
-	readopted     bool      // it had already ended in this term, so its failure is counted
+	recallAt      plan.Time // the earliest time of the lease's next recall
+	// readopted is true if the lease ended earlier in this term and was adopted again. Its failure has already
+	// been counted.
+	readopted bool
 
-	attempt   chronicle.Attempt
-	ranUnseen bool            // it was adopted while running, and has not reported since
-	report    *workpb.Outcome // the outcome that ends it, unless that is refused
+	attempt chronicle.Attempt
+	// ranUnseen is true if the lease was adopted while it was running, and has not reported progress since.
+	ranUnseen bool
+	// report is the outcome that ends the lease. It is nil if that outcome is refused.
+	report *workpb.Outcome
 }
 
-// startJob makes a job live: a new one, a retried one, or one that a new leader finds.
+// startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(sj *state.Job) *job {
 	j := &job{Job: sj, weight: 1000, idle: l.idle, hosts: map[stageOnHost]*hostRecord{}}
 	j.doubt = l.doubtOfRetry(j)
@@ -198,8 +222,8 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	return j
 }
 
-// beginWork sets up an open stage. Failed ranges keep their bounds. If the stage reads
-// too many outputs, merges of those come first.
+// beginWork sets up the scheduling state of an open stage. Ranges that have failed before become batches with the
+// same bounds. If the stage reads too many outputs, beginWork first sets up merges of those outputs.
 func (l *Ledger) beginWork(j *job, stage int) {
 	g := j.Stages[stage]
 	k := &work{job: j, stage: stage, opens: stage, role: roleOf(j.Job, stage), durable: g, plan: j.StagePlan(stage), basis: l.state.Facts, permits: map[uint32]int{}}
@@ -209,7 +233,8 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	case stage == 0: // planning has no inputs
 	case len(merges) > 0:
 		k.stage, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
-		k.reads = plan.Reads(j.Plan, stage) // needed only for packing the inputs
+		// A merge needs the stage's reads only to pack the inputs.
+		k.reads = plan.Reads(j.Plan, stage)
 	default:
 		l.measureInputs(k)
 		k.needs = needs.Of(k.plan)
@@ -244,7 +269,8 @@ func (l *Ledger) beginWork(j *job, stage int) {
 		t := l.addTask(k, x.From, x.To)
 		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
 		t.isolated = x.Value.Isolated
-		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired // a half inherits a failure without having run
+		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
+		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired
 		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
 		for range x.Value.Calls {
 			t.noteFailedCall(t.lastErr)
@@ -257,7 +283,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	}
 }
 
-// endWork releases what a stage holds in the ledger.
+// endWork releases the ledger's resources for a stage that has ended.
 func (l *Ledger) endWork(k *work) {
 	l.endProcesses(k)
 	l.releaseGroup(k.group)
@@ -266,7 +292,8 @@ func (l *Ledger) endWork(k *work) {
 	}
 }
 
-// requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
+// requeue puts a job into the right queue, or removes the job from its queue if it has nothing to lease. Call it
+// after any change to the job.
 func (l *Ledger) requeue(j *job) {
 	live := l.jobs[j.ID] == j
 	l.sizeQueues(j)
@@ -291,7 +318,8 @@ func (l *Ledger) requeue(j *job) {
 	}
 	l.meterWait(j)
 	mayLease := ready && !j.user.full()
-	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) { // don't empty the worker for nothing
+	// Cancel the reservation if the job no longer needs the whole worker.
+	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) {
 		l.unreserve(j)
 	}
 }
@@ -320,7 +348,7 @@ func (k *work) begun() bool {
 	return k.withheld > 0 || slices.ContainsFunc(k.tasks.List, func(s cut.Span[*task]) bool { return s.Value.tries > 0 })
 }
 
-// jobDue fails a job at its deadline, and otherwise checks whether it can run again.
+// jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
 func (l *Ledger) jobDue(j *job) {
 	if d := j.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
 		cause := note.MissedDeadline.New("deadline", d.String())
@@ -361,40 +389,50 @@ func (l *Ledger) resumable(j *job) bool {
 		return false
 	case j.PlanOnly: // a plan-only job has no batches
 		return false
-	case j.oldest().endless(): // a stream needs its plan, which has its start and its types
+	// A stream can be continued only if it has a plan, which holds its start position and its column types.
+	case j.oldest().endless():
 		return j.Plan != nil
-	case j.Settings.Earlier != 0 && j.Plan == nil: // a retry would drop the earlier job's progress
+	// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
+	case j.Settings.Earlier != 0 && j.Plan == nil:
 		return false
-	case j.Uploading && j.Reopened == 0: // only repeating the submission can supply the files
+	// A retry can't supply the missing uploads. Only a repeated submission can.
+	case j.Uploading && j.Reopened == 0:
 		key := l.state.Key(j.Settings.User, j.Key)
 		return key != nil && !key.Temporary && !j.Settings.Stream
-	case j.Sending(): // sent messages can't be undone, even in a retry of dead letters
+	// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
+	case j.Sending():
 		return true
 	case j.Before != nil: // a failed retry of dead letters reverts to the earlier result
 		return false
 	}
-	return j.oldest().role != rolePlace // placing relies on a listing of the output folder, which would be stale
+	// A job can't resume while it moves files into place, because its listing of the output folder would be stale.
+	return j.oldest().role != rolePlace
 }
 
-// suspends reports whether a retry of dead letters keeps its progress if it fails now.
+// suspends reports whether a running retry of dead letters would keep its progress if it failed now with the given
+// fault.
 func (j *job) suspends(why *facts.Fault) bool {
 	switch {
-	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace: // see resumable
+	// Either this is no retry of dead letters, or resumable decides these cases.
+	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace:
 		return false
-	case why.Interrupted: // no worker is left to remove its staged files
+	// Keep the progress, because no worker is left to remove the retry's staged files.
+	case why.Interrupted:
 		return true
-	case why.Class == plan.ClassInputGone, why.Class == plan.ClassUnable: // its staged files may be lost
+	// Discard the progress, because the retry's staged files may be lost.
+	case why.Class == plan.ClassInputGone, why.Class == plan.ClassUnable:
 		return false
 	}
 	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
 }
 
-// endInterrupted ends a job that an earlier process of a lone worker left running. A retry then continues the job,
-// and can change it before any batch runs.
+// endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller
+// then continues the job with a retry, which allows changing the job before any batch runs.
 func (l *Ledger) endInterrupted(j *job) {
 	hasStarted := func(k *work) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
 	switch {
-	case j.Settings.Stream, j.oldest().endless(), j.oldest().role == rolePlace, j.Uploading, j.PlanOnly: // no retry could continue it
+	// Leave the job running, because a retry could not continue it.
+	case j.Settings.Stream, j.oldest().endless(), j.oldest().role == rolePlace, j.Uploading, j.PlanOnly:
 	case j.findWork(hasStarted) != nil:
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
 	default:
@@ -429,7 +467,8 @@ func (l *Ledger) closeJob(j *job) {
 	l.passOnEnd(j)
 }
 
-// promiseEnd announces a job's end, and deletes the outputs that it doesn't keep.
+// promiseEnd announces a job's end, and deletes the outputs that the job no longer needs. Both happen once the end
+// is durable.
 func (l *Ledger) promiseEnd(j *state.Job) {
 	l.notifyJob(j.ID)
 	result, letters := j.Keeps()

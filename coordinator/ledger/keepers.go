@@ -8,15 +8,16 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A stream's keeper is a chain of leases, each of which ends with a checkpoint. The stream produces no results
-// between two leases. So the next lease inherits the slots of the previous lease, without waiting for its job's
-// turn.
+// A stream's keeper runs as a chain of leases, each of which ends with a checkpoint. The stream produces no
+// results between two leases. To keep that gap short, the next lease inherits the slots of the previous lease,
+// without waiting for its job's turn.
 
-// keeperWait multiplies PreemptAfter for a keeper's slot, so that ordinary batches are preempted before keepers.
+// keeperWait is the factor by which PreemptAfter is raised for a stream's keeper, so that ordinary batches are
+// preempted first.
 const keeperWait = 2
 
-// seat is a set of slots that a worker reserves for a stream's next keeper lease. It lasts until the worker is
-// next offered leases.
+// seat is a set of slots on a worker that is reserved for a stream's next keeper lease. The reservation lasts
+// until the worker is next offered leases.
 type seat struct {
 	job   *job
 	slots int
@@ -30,20 +31,20 @@ func (k *work) keeper() *lease {
 	return k.tasks.List[0].Value.lease
 }
 
-// leavesSeat reports whether the slots of a successful lease are reserved for its job's keeper. This is also true
-// for the planning lease of a job that replaces a stream, because the planning may have run in the old stream's
-// slot.
+// leavesSeat reports whether the slots of a successful lease should be reserved for the next keeper lease of its
+// job. Besides keeper leases, this applies to the planning lease of a job that replaces a stream, because the
+// planning may have run in the old stream's slot.
 func (x *lease) leavesSeat() bool {
 	return x.keeps() || x.kind == plan.KindPlan && x.task.work.job.Settings.Replaces != 0
 }
 
-// holdSeat holds the slots of an ended lease for its job's keeper.
+// holdSeat reserves the slots of an ended lease for the next keeper lease of its job.
 func (l *Ledger) holdSeat(x *lease) {
 	h := l.loads[x.worker]
 	h.seats = append(h.seats, seat{x.task.work.job, x.slots})
 }
 
-// nextKeeper returns the batch of a stream that waits for a keeper, or nil.
+// nextKeeper returns a stream's next batch if the stream is waiting for a keeper lease, and nil otherwise.
 func (l *Ledger) nextKeeper(j *job) *task {
 	if k := j.oldest(); j.queue != nil && k.role == roleStream && k.keeper() == nil {
 		return l.next(k)
@@ -51,8 +52,8 @@ func (l *Ledger) nextKeeper(j *job) *task {
 	return nil
 }
 
-// fillSeat grants a keeper lease for one of a worker's seats, and reports whether it did. The worker must have
-// credit.
+// fillSeat grants a keeper lease in slots that were reserved for it on the worker, and reports whether it did. The
+// worker must have credit.
 func (l *Ledger) fillSeat(w *workers.Worker) bool {
 	for h := l.loads[w]; len(h.seats) > 0; {
 		s := h.seats[0]
@@ -77,12 +78,13 @@ func (l *Ledger) fillSeat(w *workers.Worker) bool {
 	return false
 }
 
-// maySit reports whether a keeper can run in a seat of a worker.
+// maySit reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
 func (l *Ledger) maySit(t *task, w *workers.Worker) bool {
 	return !t.wantsAll() && l.isolating(w) == nil && l.canFinish(t, w).Kind == why.Nothing
 }
 
-// unseatedBy returns the batch of another job that gets a stream's seat, or nil.
+// unseatedBy checks whether another job takes precedence over a stream for the stream's reserved slots on w. It
+// returns that job's batch, or nil.
 func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *task {
 	for j := range l.turns(w) {
 		if l.unseats(j, stream) {
@@ -100,7 +102,8 @@ func (l *Ledger) unseats(j, stream *job) bool {
 	switch {
 	case plan.JobID(j.Settings.Replaces) == stream.ID:
 		return j.leases == 0
-	case slices.ContainsFunc(stream.oldest().executors.leases, usable): // the stream's executors are preempted first
+	// The keeper stays, because the other job can take the slot of one of the stream's executors instead.
+	case slices.ContainsFunc(stream.oldest().executors.leases, usable):
 		return false
 	case j.share.priority != stream.share.priority:
 		return j.share.priority > stream.share.priority
@@ -108,7 +111,8 @@ func (l *Ledger) unseats(j, stream *job) bool {
 	return j.user.running < stream.user.running && l.now.Sub(j.waitingSince) >= keeperWait*l.cfg.PreemptAfter
 }
 
-// starves reports whether keepers occupy all slots of a worker, and the batch can't displace any of them.
+// starves reports whether a batch would never get a slot on a worker, because streams' keepers occupy all slots
+// and the batch can't displace any keeper.
 func (l *Ledger) starves(t *task, w *workers.Worker) bool {
 	j := t.work.job
 	yields := func(x *lease) bool {
@@ -118,8 +122,8 @@ func (l *Ledger) starves(t *task, w *workers.Worker) bool {
 	return w.Taken >= w.Slots && !l.occupied(w) && !slices.ContainsFunc(l.loads[w].leases, yields)
 }
 
-// seatKeepers handles the streams that have executors but no keeper. If a keeper has found no free slot, it takes
-// an executor's slot.
+// seatKeepers finds slots for the keepers of streams that currently have only executors. If no slot is free, the
+// keeper takes the slot of one of its executors.
 func (l *Ledger) seatKeepers() {
 	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
 		switch k := l.executing[i]; {
@@ -137,7 +141,7 @@ func (l *Ledger) seatKeepers() {
 	}
 }
 
-// executorToReplace returns an executor in whose slot the stream's keeper could start now, or nil.
+// executorToReplace returns one of the stream's executors whose slot the keeper could take now, or nil.
 func (l *Ledger) executorToReplace(k *work) *lease {
 	t := l.nextKeeper(k.job)
 	awaitsCredit := func(w *workers.Worker) bool {

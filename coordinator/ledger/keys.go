@@ -15,7 +15,7 @@ import (
 // keysEvery is the shortest interval between searches for expired keys.
 const keysEvery = time.Minute
 
-// expireKeys drops the expired keys, and returns when to look again.
+// expireKeys drops the expired submission keys, and returns the time of the next check.
 func (l *Ledger) expireKeys() (next plan.Time) {
 	var expired []*state.Key
 	next = plan.Never
@@ -40,10 +40,12 @@ func (l *Ledger) keyExpires(k *state.Key) plan.Time {
 	return k.Gone.Add(l.cfg.KeepKey)
 }
 
-// pruneKeys drops keys of forgotten jobs when there are more than MaxKeys. It drops temporary keys first. It then
-// drops the oldest keys of the user with the most keys, so that one user can't push out another user's keys.
+// pruneKeys enforces MaxKeys, the limit on the submission keys of forgotten jobs. It drops temporary keys first.
+// It then drops the oldest keys of the user with the most keys, so that one user can't push out another user's
+// keys.
 func (l *Ledger) pruneKeys() {
-	if len(l.state.Keys)-len(l.state.Jobs) <= l.cfg.MaxKeys { // a kept job has at most one key
+	// Each known job has at most one key, so this difference is a quick lower bound on the keys of forgotten jobs.
+	if len(l.state.Keys)-len(l.state.Jobs) <= l.cfg.MaxKeys {
 		return
 	}
 	type ranked struct {

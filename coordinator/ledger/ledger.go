@@ -28,38 +28,42 @@ type Ledger struct {
 
 	fleet   *workers.Fleet
 	loads   map[*workers.Worker]*workerLoad
-	crowded []*workers.Worker // workers at which leases wait for a slot, by name
-	woken   []*workers.Worker // workers to feed at the end of the step
+	crowded []*workers.Worker // the workers that have queued leases, sorted by name
+	woken   []*workers.Worker // the workers that are offered leases at the end of the step
 	newWork bool              // a batch may have become available to any worker
 	awaited map[plan.WorkerID]bool
-	awaitBy plan.Time             // the end of the grace period for awaited
-	starts  []*facts.RangeStarted // starts logged by earlier leaders; kept until the grace period ends
-	pools   []*pool               // in the order of plainerFirst
-	samples []*workers.Worker     // the latest worker with each set of labels, the oldest first
+	awaitBy plan.Time // when the wait for the previous leader's workers ends
+	// starts lists the attempts whose start an earlier leader has logged. It is kept until the grace period ends.
+	starts []*facts.RangeStarted
+	pools  []*pool // sorted by plainerFirst
+	// samples holds the most recently attached worker for each set of labels, oldest first.
+	samples []*workers.Worker
 
 	jobs       map[plan.JobID]*job // live jobs
 	past       []pastJob           // the latest ended jobs, the oldest first
 	users      map[string]*user
 	groups     map[string]*group
 	waiting    []*share            // shares with queued jobs
-	candidates heapOf[*job]        // scratch space of turns
+	candidates heapOf[*job]        // scratch space for the method turns
 	excluding  map[plan.JobID]bool // jobs whose open stages may have excluded a worker
 	leases     map[plan.Fence]*lease
-	anchored   []*work // the stages that have anchors
+	anchored   []*work // the stages whose leases share their slots with guests
 	executing  []*work // the stages that have executors
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 
-	findings map[plan.JobID]slow.Findings // from finished stages; kept until the job is forgotten
+	// findings holds the reasons why each job's finished stages were slow. An entry is kept until its job is
+	// forgotten.
+	findings map[plan.JobID]slow.Findings
 
 	timers   timers
 	expiry   plan.Time // the time of the next expiryDue
 	memory   memoryUse
-	readers  map[plan.JobID]int // the number of open readers of each job that has any
-	prunable int                // ended jobs that are not pinned
+	readers  map[plan.JobID]int // the number of open readers per job; no entry for 0
+	prunable int                // the number of ended jobs that count toward KeepJobs
 	decision Decision
-	initial  Decision   // what New decided; the first step returns it
-	changed  plan.JobID // the job last notified in this step
+	initial  Decision   // the facts and orders from New, which the first step returns
+	changed  plan.JobID // the last job whose watchers were notified in this step
 	totals   Totals
 }
 
@@ -67,19 +71,19 @@ type Ledger struct {
 type Decision struct {
 	// Orders are carried out at once. If an order is lost, the worker's next attach makes up for it.
 	Orders []Order
-	// Facts go to the log, in order. They are already applied.
+	// Facts must be appended to the log, in order. They are already applied to the ledger's state.
 	Facts []state.Fact
 	// Promises are carried out when the facts of this step and all earlier steps are durable.
 	Promises []Order
 	// Answer is set if the event was a request. The shell builds its reply at once, and sends it
 	// when the promises are carried out.
 	Answer *Answer
-	// Wake is when to step with [Ticked] if nothing else happens before.
+	// Wake is the time at which the shell must pass a [Ticked] event to Step, unless another event comes first.
 	Wake plan.Time
 }
 
-// New returns the ledger for a leader's new term, which begins at the wall-clock time wall. It panics if the term
-// is not higher than all earlier terms.
+// New returns the ledger for a leader's new term. The argument wall is the wall-clock time at which the term
+// begins. New panics if the term is not higher than all earlier terms.
 func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.Time) *Ledger {
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
@@ -93,7 +97,9 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
-		if cfg.LoneWorker { // the previous process's worker and hosts ended with it
+		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
+		// process.
+		if cfg.LoneWorker {
 			break
 		}
 		l.fleet.Expect(id, at)
@@ -115,7 +121,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	if len(l.awaited) > 0 {
 		l.schedule(l.awaitBy, l.endGrace)
 	}
-	// Record this late, so that the leases of existing jobs don't depend on it.
+	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
 	l.record(&facts.TermBegan{Term: uint64(term)})
 	l.closeOldReaders()
 	if cfg.LoneWorker {
@@ -130,8 +136,8 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	return l
 }
 
-// Now returns the time of the last step. Before the first step, it returns the start time from which the shell
-// must count, which may differ from the wall clock.
+// Now returns the time of the last step. Before the first step, it returns the ledger's start time, which may
+// differ from the wall clock. The shell must compute later times by adding the elapsed time to it.
 func (l *Ledger) Now() plan.Time { return l.now }
 
 // State returns the durable state. The caller must not change it.
@@ -157,23 +163,26 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	// Reuse the slices, except for Facts, which the log still uses.
 	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts}
 	l.initial, l.changed = Decision{}, 0
-	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill { // a timer may be set in the past
-		l.resumedAt = at // the workers' heartbeats are still unread
+	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
+	// be set in the past.
+	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill {
+		l.resumedAt = at // the workers' heartbeats are still unread, so extend their leases
 	}
-	if at > l.now { // a new leader's clock may lag the old one's
+	// Never move the time backwards. A new leader's clock may be behind the previous leader's clock.
+	if at > l.now {
 		l.idle += at.Sub(l.now) * time.Duration(l.fleet.Free)
 		l.now = at
 	}
 	l.seed = seed
 }
 
-// catchingUp reports whether the leader was just suspended, so that the workers' progress and
-// outcomes may still be unread.
+// catchingUp reports whether the leader has just resumed after a suspension. The workers' progress reports and
+// outcomes may then still be unread.
 func (l *Ledger) catchingUp() bool {
 	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.Lease)
 }
 
-// record applies a fact, and adds it to the decision for the log.
+// record applies a fact to the state, and adds it to the step's Decision, so that the shell logs it.
 func (l *Ledger) record(f state.Fact) {
 	if err := l.state.Apply(f); err != nil {
 		panic("ledger: " + err.Error())
@@ -189,7 +198,8 @@ func (l *Ledger) answer(id plan.JobID, code AnswerCode) {
 	l.decision.Answer = &Answer{Code: code, Job: id}
 }
 
-// notifyJob notifies a job's watchers. Consecutive calls for one job in a step count once.
+// notifyJob notifies a job's watchers. Consecutive calls for the same job within a step send only one
+// notification.
 func (l *Ledger) notifyJob(id plan.JobID) {
 	if l.changed != id {
 		l.changed = id

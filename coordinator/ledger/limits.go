@@ -7,10 +7,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Each program or function has its own limits, which the planner has matched to the stages. All other stages
-// have the job's limits, and share its concurrency.
+// Each program or function in a job has its own limits, and the planner has assigned these limits to the stages
+// that run it. All other stages use the job's limits, and share the job's concurrency limit.
 
-// anyConcurrency is more than the slots of any worker.
+// anyConcurrency stands for no concurrency limit. It is larger than the number of slots on any worker.
 const anyConcurrency = 1 << 16
 
 // limitsOf returns the limits of a stage's batches. If several steps run in the same batches, the lowest of their
@@ -21,7 +21,8 @@ func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
 	limits := all.OfBatches(k.plan)
 	switch {
 	case !l.cfg.OneWorker || !all.Uneven(k.plan):
-	case k.plan.GetCalls().GetShared(): // guests take no slots, so its leases need this limit
+	// Guest leases take no slots, so only this limit bounds the number of the stage's leases.
+	case k.plan.GetCalls().GetShared():
 		limits.Concurrency = all.OfCalls(k.plan).Concurrency
 	default:
 		limits.Concurrency = anyConcurrency
@@ -29,10 +30,10 @@ func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
 	return limits
 }
 
-// maxAttempts is Settings.max_attempts for the stage.
+// maxAttempts returns the max_attempts setting that applies to the stage.
 func (k *work) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
 
-// countedLeases returns the leases that count against the stage's concurrency.
+// countedLeases returns the number of leases that count against the stage's concurrency limit.
 func (k *work) countedLeases() int {
 	if len(k.steps) > 0 && k.role != roleStream || k.inPipeline() {
 		return k.leases
@@ -46,8 +47,9 @@ func (k *work) full() bool {
 	return limit > 0 && k.countedLeases() >= limit
 }
 
-// fillsCores reports whether a stage without a concurrency limit already uses as many slots on a worker as the
-// worker has cores. The worker added its remaining slots only for the concurrency of another step.
+// fillsCores reports whether a stage without a concurrency limit already uses one slot for each of a worker's
+// cores. The stage should get no more slots there, because the worker has extra slots only to satisfy the
+// concurrency of another step.
 func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
 	hasAddedSlots := w.Cores > 0 && w.Cores < w.Slots
 	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {

@@ -12,16 +12,18 @@ import (
 // its worker, and a smaller batch or a second attempt would only send more bytes. So batch sizes, speculation and
 // recuts are based on an attempt's own time: its total time minus the link time.
 
-// linkDivisor sets the threshold for job.linksMatter: an attempt has spent a tenth of its time waiting for a link.
+// linkDivisor sets the threshold at which a job's network links matter (job.linksMatter): an attempt must have
+// spent a tenth of its time waiting for a link.
 const linkDivisor = 10
 
-// linkReport is the latest report about a lease's link.
+// linkReport is the latest report of how long a lease has waited for a network link.
 type linkReport struct {
 	wait *workpb.LinkWait // may be nil
 	at   plan.Time
 }
 
-// noteLink stores the link report of a lease that has run for the duration ran.
+// noteLink stores a lease's report of how long it has waited for a network link. The argument ran is the lease's
+// total running time.
 func (l *Ledger) noteLink(x *lease, wait *workpb.LinkWait, ran time.Duration) {
 	x.link = linkReport{wait, l.now}
 	if waited := linkTime(wait); waited > 0 && waited >= ran/linkDivisor {
@@ -31,7 +33,8 @@ func (l *Ledger) noteLink(x *lease, wait *workpb.LinkWait, ran time.Duration) {
 
 func linkTime(wait *workpb.LinkWait) time.Duration { return wait.GetTime().AsDuration() }
 
-// sharedLinkTime is the time on a link that all workers share, which more workers can't shorten.
+// sharedLinkTime returns the time spent waiting for a link that all workers share. Adding workers can't shorten
+// this time.
 func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 	if link := wait.GetLink(); link == workpb.Link_LINK_COORDINATOR || link == workpb.Link_LINK_ORIGIN {
 		return linkTime(wait)
@@ -39,8 +42,8 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 	return 0
 }
 
-// heldUp returns how much of a lease's age may have been spent waiting for a link. If the job's links matter, this
-// includes the time since the latest report, up to two heartbeats.
+// heldUp returns an upper estimate of how long a lease has waited for a network link. If the job's attempts are
+// known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
 func (x *lease) heldUp(at plan.Time) time.Duration {
 	held := linkTime(x.link.wait)
 	if x.task.work.job.linksMatter {
@@ -51,11 +54,13 @@ func (x *lease) heldUp(at plan.Time) time.Duration {
 
 // ownTime returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
 func (x *lease) ownTime(at plan.Time) time.Duration {
-	if x.task.work.job.linksMatter { // count from the start: a link may have delayed the slot's previous lease
+	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
+	// in the same slot.
+	if x.task.work.job.linksMatter {
 		return x.age(at) - x.heldUp(at)
 	}
 	return at.Sub(x.granted) - x.heldUp(at)
 }
 
-// ownTimeOf is the workTime of an attempt without its time on a link.
+// ownTimeOf returns an attempt's workTime, minus the time that the attempt waited for a network link.
 func ownTimeOf(o *workpb.Outcome) time.Duration { return max(workTime(o)-linkTime(o.LinkWait), 0) }

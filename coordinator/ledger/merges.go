@@ -7,11 +7,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A merge replaces neighbouring outputs with a single output, in one fact. Before a stage starts its first batch,
-// its inputs are merged in rounds. Each round merges the outputs of one stage that it reads.
+// A merge replaces neighbouring outputs with a single output, and is logged as one fact. A stage's inputs are
+// merged in rounds, before the stage starts its first batch. Each round merges the outputs of one earlier stage.
 
-// merges returns the next round of merges for a stage: the earlier stage whose outputs to merge, and the ranges to
-// merge.
+// merges returns the next round of merges that a stage needs before it starts. The results are the earlier stage
+// whose outputs must be merged, and the ranges to merge.
 func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
 	if !k.partitioned() {
 		return k.stage - 1, l.rangesToCombine(k)
@@ -30,7 +30,7 @@ func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
 	return 0, nil
 }
 
-// keyedInputs returns the stages whose outputs a stage reads by key.
+// keyedInputs returns the earlier stages whose outputs the stage s reads by key.
 func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
@@ -43,24 +43,25 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	return slices.Compact(stages)
 }
 
-// numbersRecordsOf reports whether another stage uses this stage's records as its positions. If so, the order of
-// the records must not change.
+// numbersRecordsOf reports whether a later stage numbers the output records of the given stage, and uses the
+// numbers as its positions. If so, the order of those records must not change.
 func (j *job) numbersRecordsOf(stage uint32) bool {
 	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
 
-// dropsMerged reports whether each merge deletes its inputs at once. This is done for an exchange, which would
-// otherwise take twice the space. It is also done in a stage that may run again, where dropReleased doesn't know
-// the inputs' names. A retry of dead letters keeps an exchange's inputs, because the retry may be undone.
+// dropsMerged reports whether each merge deletes its inputs as soon as it is done. This applies to an exchange,
+// which would otherwise take twice the space. It also applies to a stage that may run again, because dropReleased
+// would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
+// because the retry may be undone.
 func (k *work) dropsMerged() bool {
 	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
 	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.stage))
 }
 
-// rangesToCombine returns the ranges of a stage's inputs that should be merged first. Inputs are
-// merged only if they are many and large in total, and their stage has a combiner.
+// rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
+// merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
 func (l *Ledger) rangesToCombine(k *work) (runs [][2]plan.Position) {
 	if k.stage < 2 || !plan.Collects(k.job.Plan, k.stage) {
 		return nil
@@ -69,7 +70,8 @@ func (l *Ledger) rangesToCombine(k *work) (runs [][2]plan.Position) {
 	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
-	large := before.Bytes / int64(l.cfg.MergeFanIn) // merging a larger output would only copy it
+	// Outputs above this size are not merged, because the merge would only copy them.
+	large := before.Bytes / int64(l.cfg.MergeFanIn)
 	list := before.Done.List
 	joins := func(first, next int) bool { // don't merge across set-aside ranges, which a retry may undo
 		return list[next].Value.GetBytes() <= large && !before.Aside.Overlaps(list[first].From, list[next].To)

@@ -13,8 +13,8 @@ import (
 )
 
 // With --retries 0, a user's program is never started twice on the same batch. Every new attempt goes through
-// makeReady, which passes such a batch to abandon instead. Each start is logged before its grant is sent, so the
-// guarantee holds even if the leader and the worker are lost together.
+// makeReady, which calls abandon instead if the batch has already started once. Each start is logged before its
+// grant is sent, so the guarantee holds even if the leader and the worker are lost together.
 
 const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a second attempt"
 
@@ -32,18 +32,20 @@ func (k *work) runsUsersCode() bool {
 // runsOnce reports whether the task may be started only once.
 func (t *task) runsOnce() bool { return t.kind == plan.KindProcess && t.work.runsOnce() }
 
-// usedUp reports whether the task has had its only attempt, or its last call.
+// usedUp reports whether the task may not be started again, because it has had its only attempt or its record has
+// had its last call.
 func (t *task) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
 
-// interrupt records that a batch's only attempt was stopped from outside.
+// interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
+// itself.
 func (l *Ledger) interrupt(t *task, worker plan.WorkerID, reason string) {
 	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: t.tries}
 	l.logFailure(t, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(t)
 }
 
-// abandon handles a batch that has used its only attempt. If that attempt was interrupted, the job fails only
-// after its other batches have finished, so that they are not interrupted too.
+// abandon handles a batch that has used its only allowed attempt. If that attempt was interrupted, the job fails
+// only after its other batches have finished. Failing at once would interrupt those batches too.
 func (l *Ledger) abandon(t *task) {
 	j, interrupted := t.work.job, t.lastErr.class == plan.ClassExpired
 	switch {
@@ -62,12 +64,12 @@ func (l *Ledger) abandon(t *task) {
 	}
 }
 
-// logStart logs the lease of a batch that may run only once.
+// logStart records in the log that a batch that may run only once has been leased.
 func (l *Ledger) logStart(x *lease) {
 	l.record(&facts.RangeStarted{Range: x.task.rangeOf().Proto(), Worker: string(x.worker.Worker), Incarnation: x.worker.Incarnation, Fence: x.fence.Proto()})
 }
 
-// inheritStarts collects the starts that earlier leaders have logged for a job.
+// inheritStarts collects the attempts of a job whose start an earlier leader has logged.
 func (l *Ledger) inheritStarts(j *job) {
 	for _, k := range j.works {
 		for _, x := range k.durable.Started.List {
@@ -76,7 +78,8 @@ func (l *Ledger) inheritStarts(j *job) {
 	}
 }
 
-// unreported reports whether an inherited start has neither a lease nor an outcome.
+// unreported takes an attempt whose start an earlier leader has logged. It reports whether this leader has seen
+// neither a lease nor an outcome for that attempt.
 func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 	r := plan.RangeOf(s.Range)
 	if l.jobs[r.Job] == nil || l.workOf(r) == nil || l.leases[plan.FenceOf(s.Fence)] != nil {
@@ -86,9 +89,9 @@ func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 	return x != nil && x.Value == s
 }
 
-// settleStarts resolves the inherited starts of a worker that attaches. A lease that has finished is adopted, so
-// that its failure counts. If the worker is still the same process but doesn't know the lease, the grant never
-// arrived, and the start is cancelled.
+// settleStarts is called when a worker attaches. It resolves the worker's attempts whose start an earlier leader
+// has logged. If such an attempt has finished, its lease is adopted, so that a failure is counted. If the worker
+// is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
 func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
 	for _, s := range l.starts {
 		if plan.WorkerID(s.Worker) != w.Worker || !l.unreported(s) {
@@ -104,7 +107,8 @@ func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
 	}
 }
 
-// interruptUnreported treats the inherited starts that no worker has reported as interrupted attempts.
+// interruptUnreported handles the attempts whose start an earlier leader has logged, and that no worker has
+// reported since. It treats them as interrupted.
 func (l *Ledger) interruptUnreported() {
 	for _, s := range l.starts {
 		if !l.unreported(s) {

@@ -7,13 +7,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Order is something for the shell to do. The types are returned by value.
+// Order is an action that the shell must carry out. It is one of the types in this file, passed by value.
 type Order any
 
 // Orders for workers. Each applies only to the session that it names.
 type (
-	// Attached answers an attach. Keep lists the worker's leases that continue, and Drop lists the
-	// leases that must stop. Acknowledgements and grants follow.
+	// Attached accepts a worker's new session. Keep lists the worker's leases that continue, and Drop lists the
+	// leases that must stop. Acknowledgements and grants follow as separate orders.
 	Attached struct {
 		Worker           plan.WorkerID
 		Session          plan.SessionID
@@ -34,9 +34,9 @@ type (
 		Session  plan.SessionID
 		Sequence uint64
 	}
-	// Grant gives a lease to a worker once the number of durable facts reaches After, which is usually true
-	// already. The shell may set the lease's top-level fields and its seal. The messages nested in the lease are
-	// shared, and must not be changed.
+	// Grant gives a lease to a worker. It may be sent once the number of durable facts has reached After, which is
+	// usually true already. The shell may set the lease's top-level fields and its seal. The messages nested in
+	// the lease are shared, and must not be changed.
 	Grant struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -59,7 +59,7 @@ type (
 		Fence   plan.Fence
 		Refused string
 	}
-	// Permit lets a worker start calls of a job's step now.
+	// Permit allows a worker to start calls of a rate-limited step immediately.
 	Permit struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -67,8 +67,8 @@ type (
 		Step    uint32
 		Calls   int
 	}
-	// HandOver asks a worker to move the outputs that it holds for a job to the store. It answers
-	// with [HandedOver].
+	// HandOver asks a worker to move a job's outputs from its own disk to the store. The worker answers with
+	// [HandedOver].
 	HandOver struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -95,9 +95,10 @@ type (
 // Answer is the ledger's answer to the event of a client or an operator.
 type Answer struct {
 	Code AnswerCode
-	// Job is the job that the request names, or that a submission has added or found.
+	// Job is the job named in the request. For a submission, it is the new job, or the existing job with the same
+	// key.
 	Job plan.JobID
-	// Existed: the submission's key was known.
+	// Existed is true if a job with the submission's key already existed.
 	Existed bool
 	// Differences lists the options in which a submission differs from the existing job with the same key.
 	Differences []string
@@ -125,7 +126,7 @@ const (
 
 // Orders for the store, and for workers that keep data of a job.
 type (
-	// Pack asks the shell to write small outputs to one object. It answers with [OutputPacked].
+	// Pack asks the shell to write small outputs to one object. The shell answers with [OutputPacked].
 	Pack struct {
 		Range plan.Range
 		Data  []byte
@@ -137,17 +138,19 @@ type (
 	}
 	// DropObjects deletes single objects.
 	DropObjects struct{ Objects []string }
-	// DropHeld deletes objects on their holder. If the order is lost, they stay until their job ends.
+	// DropHeld tells a worker to delete outputs that it holds on its disk. If the order is lost, the outputs stay
+	// there until their job ends.
 	DropHeld struct {
 		Worker  plan.WorkerID
 		Objects []string
 	}
-	// StageEnded announces the end of a stage that has warm processes. Workers then stop those processes.
+	// StageEnded announces the end of a stage whose processes stay loaded between batches. Workers then stop those
+	// processes.
 	StageEnded struct {
 		Job   plan.JobID
 		Stage int
 	}
-	// JobEnded announces a job's end. Workers can free what they keep for it.
+	// JobEnded announces a job's end, so that workers can free the data that they keep for the job.
 	JobEnded struct {
 		Job   plan.JobID
 		Phase state.Phase

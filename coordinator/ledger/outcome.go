@@ -19,7 +19,8 @@ import (
 func (l *Ledger) outcomesReported(e OutcomesReported) {
 	w := l.fleet.Of(e.Worker, e.Session)
 	if w == nil {
-		return // the worker repeats the outcomes when it attaches
+		// Ignore outcomes from an old session. The worker sends them again when it attaches.
+		return
 	}
 	l.fleet.Hear(w, l.now)
 	for _, o := range e.Outcomes {
@@ -61,7 +62,9 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 		}
 	}
 	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
-		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // the winning attempt has repeated its report
+		// This outcome was already accepted, and the worker has only repeated its report, so acknowledge it as a
+		// success.
+		l.promise(Acknowledge{w.Worker, w.Session, fence, ""})
 		return
 	}
 	l.promise(Acknowledge{w.Worker, w.Session, fence, refused})
@@ -89,7 +92,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 	}
 }
 
-// batchFailed handles an outcome of an active lease that is not a success.
+// batchFailed handles an unsuccessful outcome of an active lease.
 func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
 	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
@@ -108,14 +111,15 @@ func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 	}
 }
 
-// whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but reports
-// different work. Only a faulty worker sends such an outcome. It returns "" if the outcome matches the lease, or
-// if x is nil.
+// whyNotOf checks that an outcome describes the same work as its lease x. If it doesn't, whyNotOf returns the
+// reason for refusing the outcome. Only a faulty worker sends such an outcome. The result is "" if the outcome
+// matches, or if x is nil.
 func (x *lease) whyNotOf(o *workpb.Outcome) string {
 	if x == nil {
 		return ""
 	}
-	// A lease that is adopted after it stopped covers only the positions up to the stop.
+	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
+	// up to the stop.
 	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
 	if own := x.task.rangeOf(); o.Kind == x.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
 		return ""
@@ -123,7 +127,8 @@ func (x *lease) whyNotOf(o *workpb.Outcome) string {
 	return "its lease was granted for other work"
 }
 
-// whyStale returns why an attempt can't count or continue, or "" if it can.
+// whyStale returns why an attempt is out of date, so that it must stop and its result is refused. It returns "" if
+// the attempt is still valid.
 func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Log != l.log {
 		return "it belongs to another coordinator's log"
@@ -143,7 +148,8 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
+// batchDone records a successful attempt. For a lease of KindHalve, it instead splits the batch at the cuts that
+// the worker has found.
 func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	j := l.jobs[r.Job]
@@ -156,7 +162,8 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 			l.holdSeat(x)
 		}
 	}
-	replans := o.Kind == plan.KindProcess && k.plan.Replans && !j.RetryAdds() // new stages would read all input again
+	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
+	replans := o.Kind == plan.KindProcess && k.plan.Replans && !j.RetryAdds()
 	if o.Kind != plan.KindPlan && !replans {
 		o.Plan = nil
 	}
@@ -191,15 +198,17 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	l.rangeDone(k, w, o)
 }
 
-// misspelled detects a misspelled column name when an outcome completes its stage. It returns an error if a query
-// in any complete stage uses a column that was never found in the input, and nil otherwise.
+// misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
+// completed query uses a column that never appeared in the input. Otherwise it returns nil.
 func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
 	r, g := plan.RangeOf(o.Range), k.durable
 	if completes := g.Done.Size+r.To-r.From == g.Width && !g.Growing; !completes || k.job.Before != nil {
 		return nil
 	}
 	notes := note.Gather(g.Sum.GetNotes(), o.Counters.GetNotes()...)
-	for _, other := range k.job.Stages { // other stages may be complete too, by a LIMIT or the end of their input
+	// Include the notes of other complete stages, which may have ended through a LIMIT or at the end of their
+	// input.
+	for _, other := range k.job.Stages {
 		if other != g && other.Complete() {
 			notes = slices.Concat(notes, other.Sum.GetNotes())
 		}
@@ -210,7 +219,8 @@ func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
 // rangeDone logs the range of a successful attempt, and advances its job.
 func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	j, r := k.job, plan.RangeOf(o.Range)
-	if cause := k.misspelled(o); cause != nil { // the range stays open, so that a retry fails too
+	// Fail the job without recording the range as done, so that a retry fails in the same way.
+	if cause := k.misspelled(o); cause != nil {
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
@@ -226,7 +236,8 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	if k.dropsMerged() {
 		l.dropOutputs(k.durable.Done.List, r.From, r.To)
 	}
-	// The job's last fact must include all of the remaining slot time.
+	// Log the slot time about once a second, and also if this may be the job's last fact, which must include all
+	// remaining slot time.
 	if l.now.Sub(j.timeLogged) >= time.Second || k.mayEndWith(r) {
 		f.Time = l.takeSlotTime(j)
 	}
@@ -240,7 +251,9 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	l.record(f)
 	if k.role == roleStream {
 		k.basis = l.state.Facts // the next batch depends on this one's output
-		k.withheld = 0          // and so no lease of an earlier leader is still valid
+		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such
+		// leases.
+		k.withheld = 0
 		if r.From == 0 {
 			l.replace(j)
 			l.dropContinued(j)
@@ -250,7 +263,7 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	l.advance(j, k, o)
 }
 
-// mayEndWith reports whether a range that is about to be done can be the stage's last.
+// mayEndWith reports whether finishing the given range could complete the stage.
 func (k *work) mayEndWith(r plan.Range) bool {
 	return k.durable.Done.Size+r.To-r.From == k.durable.Width || k.limited()
 }
@@ -258,7 +271,8 @@ func (k *work) mayEndWith(r plan.Range) bool {
 // limited reports whether the stage ends once it has enough records for a LIMIT.
 func (k *work) limited() bool { return k.plan != nil && k.plan.PrefixLimit != nil }
 
-// replace cancels the stream that the job by has taken over, and all earlier replacements of that stream.
+// replace is called when a new stream has taken over from an old stream. It cancels the old stream, and all
+// earlier jobs in the same chain of replacements.
 func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
@@ -268,7 +282,7 @@ func (l *Ledger) replace(by *job) {
 	}
 }
 
-// succeeded learns from a success: it updates the speeds, and closes the breaker.
+// succeeded updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if x != nil {
 		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
@@ -295,7 +309,8 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outco
 	k.breaker, k.fullDisk = breaker{}, fullDisk{}
 }
 
-// whyFatal returns why a successful outcome fails its job, or "" if it doesn't.
+// whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns
+// "".
 func (j *job) whyFatal(o *workpb.Outcome) string {
 	r := plan.RangeOf(o.Range)
 	if o.Kind == plan.KindPlan {
@@ -320,7 +335,8 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 	return j.tooManyWith(o).GetText()
 }
 
-// tooManyWith returns the cause if an outcome's bad records exceed the job's limit, or else nil.
+// tooManyWith checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
+// explains the failure. Otherwise it returns nil.
 func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
 	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.workAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesRuns() {
 		return tooMany(bad, j.MaxBad())
@@ -340,8 +356,8 @@ func cutsInside(o *workpb.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// advance continues a job after the range of an outcome is done: it packs outputs, opens the next
-// stages, or closes the job.
+// advance moves a job forward after a range has finished. Depending on the job's state, it packs outputs, opens
+// the next stages, or closes the job.
 func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
@@ -354,8 +370,10 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	case j.Phase.Over():
 		l.closeJob(j)
 		return
-	case k.role == roleMerge && len(k.tasks.List) > 0: // other merges are unfinished
-		// An earlier leader's merge may have replaced a pile that the other merges wait for.
+	// Other merges of this round are still unfinished, so the next stage can't open yet.
+	case k.role == roleMerge && len(k.tasks.List) > 0:
+		// A merge granted by an earlier leader may have replaced a pile that was being packed. Restart the
+		// packing, because the other merges wait for it.
 		if k.unpacked {
 			delete(k.packing, plan.Range{Stage: k.stage, From: plan.Position(o.Range.From)})
 			l.packInputs(k)
@@ -373,13 +391,15 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	default:
 		l.chronicleWanted(j)
 		if o.Kind != plan.KindSetAside {
-			l.retrySuspects(k) // only after recording the outcome, since this may end the job
+			// This may end the job, so it must come after the outcome is recorded.
+			l.retrySuspects(k)
 		}
 		l.unpark(k)
 		l.settleSuspects(k)
 	}
 	for _, other := range j.works {
-		if other.inPipeline() && !j.Phase.Over() { // its suspects may have waited for this stage
+		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
+		if other.inPipeline() && !j.Phase.Over() {
 			l.settleSuspects(other)
 		}
 	}

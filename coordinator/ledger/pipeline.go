@@ -11,39 +11,41 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file schedules the stages of a pipeline; state/pipeline.go has their queues. A free slot goes to the last
-// stage that can use it, and a producer waits while its consumer has enough records (backpressure).
+// This file schedules the stages of a pipeline. The queues between the stages are in state/pipeline.go. A free
+// slot goes to the last stage that can use it. A producer waits while its consumer has enough records
+// (backpressure).
 
 const (
-	// queuedBatches is how many batches should wait for each slot of a consumer.
+	// queuedBatches is how many batches' worth of records should be queued for each slot of a consumer.
 	queuedBatches = 2
-	// queuedBytes limits the bytes of the queued batches, for each slot. A queue may always hold queuedBatches
-	// whole calls, even if they exceed this limit.
+	// queuedBytes limits the size of a consumer's queue, in bytes per slot. A queue may always hold the records
+	// for queuedBatches calls, even if they exceed this limit.
 	queuedBytes = 16 << 20
-	// The outputs that wait behind a slow batch are limited to heldQueues times the queue's size, or to
-	// Config.UnreadBytes if that is more.
+	// heldQueues limits the finished outputs that can't enter a queue yet because an earlier batch is slow. They
+	// may total heldQueues times the queue's size, or Config.UnreadBytes if that is more.
 	heldQueues = 4
-	// startUp is how long after its first finished batch a producer is kept from running far ahead of its other
-	// batches. Those batches are often slow only because their processes are still starting.
+	// startUp is the warm-up period that follows a producer's first finished batch. During this period, new
+	// batches may not get far ahead of the producer's unfinished batches, which are often slow only because their
+	// processes are still starting.
 	startUp = 5 * time.Second
 	// queriedRecords is the minimum batch size, in records, of a stage that only runs a query.
 	queriedRecords = 1024
 )
 
-// flow is the volatile state of a stage in a pipeline.
+// flow is the in-memory state of a stage in a pipeline.
 type flow struct {
-	startUpEnd  plan.Time     // 0 before its first finished batch
-	width       plan.Position // the stage's width when its free positions were last extended
-	recordBytes float64       // the size of the latest records in its queue; 0 if unknown
-	queueSize   float64       // the target number of records in its queue
-	anyGroup    *group        // includes the workers of all stages of the job
+	startUpEnd  plan.Time     // when the startUp period ends; 0 until a batch has finished
+	width       plan.Position // the stage's number of positions when grow last ran
+	recordBytes float64       // the size of the latest records in the stage's queue; 0 if unknown
+	queueSize   float64       // the target number of records in the stage's queue
+	anyGroup    *group        // the group of the workers that can run any stage of the job
 	hosts
 }
 
 func (k *work) inPipeline() bool { return k.flow.anyGroup != nil }
 func (k *work) isFed() bool      { return k.runsSteps() && k.job.IsFed(k.stage) }
 
-// consumer returns the work that the stage feeds, or nil.
+// consumer returns the stage that reads this stage's records through a queue, or nil.
 func (k *work) consumer() *work {
 	if !k.plan.GetFeeds() {
 		return nil
@@ -69,7 +71,7 @@ func (l *Ledger) passOn(k, consumer *work) {
 	l.grow(consumer)
 }
 
-// grow marks the positions that a consumer has newly gained as free.
+// grow extends a consumer's free range after its producer has added records to the queue.
 func (l *Ledger) grow(k *work) {
 	g := k.durable
 	if n := len(g.Queue.List); n > 0 {
@@ -79,12 +81,14 @@ func (l *Ledger) grow(k *work) {
 	k.layout = cut.OfRecords(k.plan.Cut, g.Width, int64(min(k.flow.recordBytes*float64(g.Width), 1<<60)))
 	if g.Width > k.flow.width {
 		k.free.Add(k.flow.width, g.Width)
-		// Leases must depend on the latest fact, or a failover could give these positions other records.
+		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
+		// could refer to different records.
 		k.flow.width, k.basis = g.Width, l.state.Facts
 	}
 }
 
-// endingWith returns k, which has ended, together with the other stages of its pipeline that are now complete too.
+// endingWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
+// that are now complete too.
 func (j *job) endingWith(k *work) []*work {
 	if !k.inPipeline() {
 		return []*work{k}
@@ -92,22 +96,24 @@ func (j *job) endingWith(k *work) []*work {
 	return slices.DeleteFunc(slices.Clone(j.works), func(other *work) bool { return !other.durable.Complete() })
 }
 
-// callPositions returns the positions of one call.
+// callPositions returns the number of positions that one call of the user's code processes.
 func (k *work) callPositions() plan.Position { return plan.Position(max(k.calls().GetPositions(), 1)) }
 
-// wholeCalls rounds the last free range of a growing stage down to whole calls, so that a call waits until it has
-// all its records.
+// wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
+// last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
 func (k *work) wholeCalls(from, to plan.Position) plan.Position {
 	if !k.durable.Growing || to < k.durable.Width || k.job.failing != nil {
 		return to
 	}
-	if k.job.MaxBad().Share > 0 { // hold back a record, so that a final outcome can check the percentage
+	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
+	// percentage.
+	if k.job.MaxBad().Share > 0 {
 		to--
 	}
 	return to - (to-from)%k.callPositions()
 }
 
-// yield returns the number of output records per position; 0 if unknown.
+// yield returns how many output records the stage produces per input position, or 0 if that is unknown.
 func (k *work) yield() float64 {
 	return float64(k.durable.Sum.GetRecordsOut()) / float64(max(k.durable.Done.Size, 1))
 }
@@ -125,7 +131,8 @@ func (l *Ledger) sizeQueues(j *job) {
 func (l *Ledger) queueSize(producer, consumer *work) float64 {
 	writers, readers := float64(l.slotsFor(producer)), float64(l.slotsFor(consumer))
 	calls := max(readers*float64(consumer.callPositions()), writers*float64(producer.callPositions())*producer.yield())
-	if consumer.durable.Batches == 0 { // its model may still be loading
+	// Keep the queue minimal until the consumer has finished a batch, because it may still be loading its model.
+	if consumer.durable.Batches == 0 {
 		return calls + 1
 	}
 	records := queuedBatches * readers * l.usualBatch(consumer)
@@ -135,7 +142,7 @@ func (l *Ledger) queueSize(producer, consumer *work) float64 {
 	return max(records, queuedBatches*calls)
 }
 
-// usualBatch returns the number of records in a consumer's batch when its queue has plenty of records.
+// usualBatch returns how many records a consumer's batch has when the queue holds plenty of records.
 func (l *Ledger) usualBatch(k *work) float64 {
 	most := l.mostFor(k)
 	if k.sizedByCalls() {
@@ -144,8 +151,8 @@ func (l *Ledger) usualBatch(k *work) float64 {
 	return min(max(k.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
-// mostFor returns the maximum batch size in positions: enough for a LIMIT, or enough to fill the batch's share of
-// the consumer's queue. It returns 0 for no maximum.
+// mostFor returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no
+// more than a LIMIT needs, and no more than its share of the consumer's queue.
 func (l *Ledger) mostFor(k *work) plan.Position {
 	switch c := k.consumer(); {
 	case k.limited():
@@ -157,8 +164,8 @@ func (l *Ledger) mostFor(k *work) plan.Position {
 	}
 }
 
-// feedable returns the last position at which a producer's batch may start, or -1. A producer never waits for a
-// consumer that has nothing to do.
+// feedable applies backpressure to a producer. It returns the last position at which the producer may start a
+// batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
 func (l *Ledger) feedable(k, consumer *work) plan.Position {
 	g, next, size := k.durable, consumer.durable, consumer.flow.queueSize
 	tooMuch := func(bytes float64, outputs int) bool {
@@ -176,8 +183,8 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 	return g.Width
 }
 
-// offeredGroup returns the group of workers to which a job is offered. The argument first is the job's first open
-// stage that has a batch to lease.
+// offeredGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
+// that has a batch to lease.
 func (j *job) offeredGroup(first *work) *group {
 	if j.findWork(func(k *work) bool { return k.offered && k.group != first.group }) == nil {
 		return first.group
@@ -194,6 +201,7 @@ func (k *work) badShare() uint64 {
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}
 	width := float64(k.durable.Width)
-	all := math.Round(width / max(good, 1e-9)) // the width if the earlier stages had no bad records
+	// Estimate how many records this stage would get if the earlier stages had no bad records.
+	all := math.Round(width / max(good, 1e-9))
 	return uint64(max(float64(j.MaxBad().Of(all))-(all-width), 0))
 }

@@ -12,49 +12,51 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// These bound the work of one placement.
+// These limits bound the time that computing one placement takes.
 const (
 	// Once maxPlaced leases are placed, each further job gets at most maxPlaced divided by the number of jobs.
 	maxPlaced = 100_000
-	// After maxRefusals, a worker that can't finish one job's batch counts as full for the job's group.
+	// maxRefusals limits how often a placement may find that a worker can't finish a batch. After that, such a
+	// worker is treated as full for all jobs of the same group, and is not tried again.
 	maxRefusals = 50_000
 )
 
-// placement is a dry run that assigns each wanted lease to a worker: the worker that already runs it, an attached
-// worker with room, or a new worker from a pool. This way, demand that several kinds of workers could serve is
-// counted only once.
+// placement is a dry run of scheduling, which counts the workers that the jobs need. It assigns each wanted lease
+// to the worker that already runs it, to an attached worker with room, or to a new worker from a pool. So a lease
+// is counted only once, even if several kinds of workers could run it.
 type placement struct {
 	l        *Ledger
 	attached map[*workers.Worker]*bin
 	open     map[*group][]*bin // the ready workers of each group that may still have room
-	growths  []growth          // in the order in which pools are asked
-	slots    map[*user]int     // placed so far
+	growths  []growth          // one per pool, in the order in which pools are tried
+	slots    map[*user]int     // the slots placed so far for each user
 	refusals int
 	detours  map[*pool]detour
 }
 
-// bin is the use of one worker in a placement.
+// bin tracks how much of one worker a placement has used.
 type bin struct {
 	worker *workers.Worker
 	slots  int
 	gpus   needs.Share
 }
 
-// growth is the new workers of one pool in a placement.
+// growth tracks the new workers that a placement requests from one pool.
 type growth struct {
 	pool           *pool
 	workers, slots int
 	last           *bin // the bin of the newest worker; may be nil
 }
 
-// Wanted returns how many slots and workers of a kind the jobs could use, ignoring the pools' limits. A worker
-// belongs to the kind if it has the kind's labels. The kind may be nil.
+// Wanted returns how many slots and workers of the given kind the jobs could use, ignoring the pools' limits. A
+// worker is of that kind if it has the kind's labels. The kind may be nil.
 func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
 	rest := l.newPool(&pb.Pool{Kind: kind, Max: math.MaxInt32}, kind.GetLabels())
 	return l.place(append(slices.Clip(l.pools), rest), nil, max(at, l.now)).count(rest.labels)
 }
 
-// place places the leases of all jobs. It skips stalled pools, unless the stalled pool is the one that is asking.
+// place computes a placement for the wanted leases of all jobs. It skips pools that currently fail to start
+// workers, except for the pool that is asking.
 func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, detours: map[*pool]detour{}}
 	for w := range l.loads {
@@ -85,8 +87,8 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	return m
 }
 
-// keep leaves the oldest running leases on their current workers, and returns how many it kept. The argument most
-// limits that number.
+// keep assigns running leases to their current workers, oldest first, up to the given maximum. It returns the
+// number of leases that it has assigned.
 func (m *placement) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
 	for _, x := range running {
@@ -113,7 +115,8 @@ func (m *placement) add(k *work, n int) {
 	m.slots[u] += (n - left) * each
 }
 
-// fillAttached places n leases like t on attached workers, and returns how many are left.
+// fillAttached places up to n leases with the same needs as t on attached workers. It returns how many leases
+// remain unplaced.
 func (m *placement) fillAttached(t *task, n int) int {
 	k := t.work
 	open, known := m.open[k.group]
@@ -143,7 +146,8 @@ func (m *placement) fillAttached(t *task, n int) int {
 	return n
 }
 
-// grow places n leases like t on new workers of a pool, and returns how many are left.
+// grow places up to n leases with the same needs as t on new workers of a pool. It returns how many leases remain
+// unplaced.
 func (m *placement) grow(g *growth, t *task, n int) int {
 	k := t.work
 	if m.l.poolUnfit(g.pool, t).Kind != why.Nothing {
@@ -166,7 +170,7 @@ func (m *placement) grow(g *growth, t *task, n int) int {
 	}
 }
 
-// take places up to n leases of a stage, and returns their number.
+// take places up to n leases of a stage on the bin's worker, and returns how many it has placed.
 func (b *bin) take(k *work, n int) int {
 	each := k.needs.Slots(b.worker.Slots)
 	n = min(n, (b.worker.Slots-b.slots)/each)
@@ -178,9 +182,9 @@ func (b *bin) take(k *work, n int) int {
 	return n
 }
 
-// count returns the number of wanted slots and workers that have the given labels. If new workers are needed, they
-// are counted on top of all attached workers, including unused workers. An attached worker is then unused only
-// because it can't do the work, for example because it is cordoned.
+// count returns how many slots and workers with the given labels the placement needs. If it needs new workers, the
+// result includes all attached workers, even unused ones. An attached worker is then unused only because it can't
+// do the work, for example because it is cordoned.
 func (m *placement) count(labels map[string]string) (slots, count int) {
 	attached, used, added := 0, 0, 0
 	for w, b := range m.attached {

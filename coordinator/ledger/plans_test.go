@@ -81,9 +81,14 @@ func makePlan(a args) *workpb.Plan {
 	return made
 }
 
-// graphOf parses a stage's inputs from its word in a script, and returns the rest of the word. @FIRST-COUNT is a
-// scan, and *N is N partitions. Each <MSTAGE[.STAGE…] is a read. M is the read's mode: a, f, h or r, in upper case
-// if the read is a table.
+// graphOf parses a stage's inputs from the word that describes the stage in a script, and returns the rest of the
+// word. The word may have these suffixes:
+//
+//	@FIRST-COUNT       the stage scans these fragments
+//	*N                 the stage has N partitions
+//	<MSTAGE[.STAGE…]   the stage reads these stages; may be repeated
+//
+// M is the letter of the read's mode: a, f, h or r. It is in upper case if the read is a table.
 func graphOf(word string, s *workpb.StagePlan) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {

@@ -18,31 +18,34 @@ import (
 const (
 	// MaxPools limits the pools of a cluster.
 	MaxPools = 64
-	// reportLasts is how long a pool is known after its last report.
+	// reportLasts is how long the ledger remembers a pool after the pool's last report.
 	reportLasts = 2 * time.Minute
-	// stallAfter is how long a pool may take to bring a worker, before other pools are asked too.
+	// stallAfter is how long a pool may take to start a worker. After that, other pools are asked for workers too.
 	stallAfter = time.Minute
-	// maxSamples limits the sets of labels for which the latest worker is remembered.
+	// maxSamples limits how many example workers the ledger remembers. It keeps one example for each set of
+	// labels.
 	maxSamples = 256
-	// maxExpectedSlots limits how many slots that don't exist yet are taken into account when batches are cut.
+	// maxExpectedSlots limits how many future slots from pools are counted when batches are sized.
 	maxExpectedSlots = 64
-	// unknownSize is the assumed number of slots or GPUs of a kind of worker that has never been seen. All leases
-	// fit on such a worker, so only one is requested.
+	// unknownSize is the assumed number of slots or GPUs for a kind of worker that has never attached. It is so
+	// large that all leases fit on one such worker, so only one worker is requested at first.
 	unknownSize = math.MaxInt32
 )
 
 // pool is a loop outside the coordinator that starts workers of one kind.
 type pool struct {
-	*pb.Pool                     // the last report, with the answer
-	labels     map[string]string // the labels of its workers
-	workers    []string          // attached at the last report, sorted
-	sample     *workers.Worker   // the worker that attached last; it may have left, or be nil
-	life       time.Duration     // the longest Life of its workers
-	since      plan.Time         // the time of its first report
-	expires    plan.Time
-	shortSince plan.Time  // when it began to lack workers, reset by each attach; Never if it has enough
-	bad        []*badHost // oldest first
-	detour     detour     // as of its last report
+	*pb.Pool                   // the pool's last report, plus the ledger's answer
+	labels   map[string]string // the labels of the pool's workers
+	workers  []string          // the workers that were attached at the last report, sorted
+	sample   *workers.Worker   // the pool's most recently attached worker, which may have left; or nil
+	life     time.Duration     // the longest lifetime of the pool's workers
+	since    plan.Time         // the time of the pool's first report
+	expires  plan.Time
+	// shortSince is the time since which the pool has had too few workers. It is reset whenever one of its workers
+	// attaches, and is Never if the pool has enough workers.
+	shortSince plan.Time
+	bad        []*badHost // the pool's bad hosts, oldest first
+	detour     detour     // the host to avoid, as computed at the pool's last report
 }
 
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
@@ -55,7 +58,8 @@ func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	return p
 }
 
-// stalled reports whether the pool's workers wait in a queue, or fail to start.
+// stalled reports whether the pool has lacked workers for a long time, for example because they wait in a cluster
+// manager's queue or fail to start.
 func (p *pool) stalled(at plan.Time) bool { return at >= p.shortSince.Add(stallAfter) }
 
 // poolNamed returns a pool, or nil.
@@ -69,7 +73,7 @@ func (l *Ledger) poolNamed(name string) *pool {
 // poolOf returns a worker's pool, or nil.
 func (l *Ledger) poolOf(w *workers.Worker) *pool { return l.poolNamed(w.Labels[protocol.PoolLabel]) }
 
-// Pools returns the last report of each pool with its bad hosts, sorted by name.
+// Pools returns the last report of each pool, with the pool's bad hosts added. The list is sorted by pool name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
 	for _, p := range l.pools {
 		report := plan.Copy(p.Pool)
@@ -90,13 +94,15 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 	for _, bad := range l.badHosts(p) {
 		answer.BadHosts = append(answer.BadHosts, bad.Host)
 	}
-	if host := p.detour.host; host != "" { // put it last, where the pool avoids it most; a wait may outlast badFor
+	// Put this host last, because the pool avoids the last host most strongly. It may be missing from the list,
+	// since a batch can wait longer than badFor.
+	if host := p.detour.host; host != "" {
 		answer.BadHosts = append(without(answer.BadHosts, host), host)
 	}
 	return answer
 }
 
-// poolReported keeps a pool's report, and counts the workers that the pool should have.
+// poolReported stores a pool's report, and computes how many workers the pool should have.
 func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	p, own := l.poolNamed(e.Pool.Name), map[string]string{protocol.PoolLabel: e.Pool.Name}
 	switch {
@@ -137,12 +143,13 @@ func (l *Ledger) listPoolWorkers() {
 	}
 }
 
-// plainerFirst orders pools so that pools of special machines are asked last.
+// plainerFirst orders pools so that pools of ordinary machines are asked for workers before pools of special
+// machines.
 func plainerFirst(a, b *pool) int {
 	return cmp.Or(cmp.Compare(a.gpus(), b.gpus()), cmp.Compare(len(a.labels), len(b.labels)), cmp.Compare(a.Name, b.Name))
 }
 
-// gpus returns the GPUs of each worker; 0 while they are unknown.
+// gpus returns the number of GPUs on each of the pool's workers, or 0 if that is not known yet.
 func (p *pool) gpus() int {
 	if p.declaresGPUs() || p.sample == nil {
 		return int(p.Kind.GetGpus())
@@ -166,7 +173,7 @@ func (l *Ledger) forgetPool(p *pool) {
 	l.checkAllExcluded()
 }
 
-// takeSample remembers a worker that has attached as the example of its kind.
+// takeSample remembers a newly attached worker as the example for all workers with the same labels.
 func (l *Ledger) takeSample(w *workers.Worker) {
 	l.samples = slices.DeleteFunc(l.samples, func(o *workers.Worker) bool { return maps.Equal(o.Labels, w.Labels) })
 	l.samples = append(l.samples[max(len(l.samples)+1-maxSamples, 0):], w)
@@ -175,9 +182,9 @@ func (l *Ledger) takeSample(w *workers.Worker) {
 	}
 }
 
-// newWorker returns the worker that a pool would probably start now. The pool's machines may have changed since
-// its sample worker left. So the new worker is assumed to meet the stage's needs, unless the sample has been
-// attached since the job began.
+// newWorker returns a model of the worker that a pool would start now. The model is based on the pool's last
+// worker, but the pool's machines may have changed since that worker left. So the model is assumed to meet the
+// stage's needs, unless the last worker has been attached at some time since the job began.
 func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 	w := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: k.group.processors}}
 	if p.declaresGPUs() {
@@ -192,18 +199,20 @@ func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 		return w
 	}
 	w.Processors, w.GPUs = s.Processors, p.gpus()
-	if p.Name != "" { // all workers of a pool are alike, whatever the pool declares
+	// Trust the example worker's GPUs over the pool's declaration, because all workers of a pool are alike.
+	if p.Name != "" {
 		w.GPUs = s.GPUs
 	}
-	if p.life > 0 { // leave a margin: some workers take longer to start
+	// Assume a slightly shorter lifetime, because some workers take longer to start.
+	if p.life > 0 {
 		w.Life, w.Until = p.life, l.now.Add(p.life-p.life/freshDivisor/2)
 	}
 	return w
 }
 
-// poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. One worker's failure doesn't
-// disqualify the pool while another of its workers runs a batch of the job, or while the pool may still try
-// another host.
+// poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. A failure on one worker
+// usually disqualifies the whole pool. It doesn't if another of the pool's workers is running a batch of the job,
+// or if the pool can still try another host.
 func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
 	runsThere := func(x *lease) bool { return x.started && l.poolOf(x.worker) == p }
 	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.work.job), runsThere) {
@@ -212,7 +221,8 @@ func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
 	return l.canFinish(t, l.newWorker(p, t.work))
 }
 
-// exclusionOf returns the exclusion of one of the pool's workers that lacks the batch's program or input, or nil.
+// exclusionOf looks for a worker of the pool that is barred from the batch because it lacks the batch's program or
+// input. It returns that worker's exclusion, or nil.
 func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
 	if d := l.awaitedDoubt(t); d != nil && p.offersOther(d.host) {
 		return nil
@@ -225,8 +235,8 @@ func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
 	return nil
 }
 
-// acquitPool is called when a worker finishes a batch. The success shows that the stage's earlier failures in this
-// worker's pool were caused by single machines, not by the whole pool.
+// acquitPool is called when a worker finishes a batch, and stops blaming the worker's pool for the stage's earlier
+// failures. The success shows that individual machines caused those failures.
 func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 	for i := range k.excluded {
 		if x := &k.excluded[i]; x.pool != nil && x.pool == l.poolOf(w) {
@@ -235,7 +245,8 @@ func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 	}
 }
 
-// fitPool returns the first pool that has not failed the batch and whose new workers could run it, or nil.
+// fitPool returns the first pool whose new workers could run the batch, or nil. It skips pools in which the batch
+// has already failed.
 func (l *Ledger) fitPool(t *task) *pool {
 	for _, p := range l.pools {
 		if l.exclusionOf(p, t) == nil && l.poolUnfit(p, t).Kind == why.Nothing {
@@ -255,7 +266,8 @@ func (l *Ledger) expectedSlots(k *work) (n int) {
 	return min(n, maxExpectedSlots, cmp.Or(k.concurrency(), n))
 }
 
-// explainPools returns the state of the pools that could run a batch. If none could, it says why.
+// explainPools describes the state of the pools that could run a batch. If no pool could run it, the result says
+// why.
 func (l *Ledger) explainPools(t *task) []why.Reason {
 	var fit, unfit []why.Reason
 	for _, p := range l.pools {

@@ -5,15 +5,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A batch can stop at a failed call that has a retry left. The record then waits in the ledger as a task, and the
-// slot is free for other work. The retry's number is logged, so a failover doesn't give the record extra calls.
+// When a call fails and has a retry left, its batch can stop there. The record then waits in the ledger as a task
+// of its own, and the slot is free for other work. The retry's number is logged, so a failover doesn't give the
+// record extra calls.
 
-// At most waitingTasks tasks, plus waitingPerLease for each lease, may wait for a retry. Beyond that limit,
-// batches back off in their slots. Otherwise one short outage would use up the retries of all records of a job.
+// The number of records whose retry is postponed is limited to waitingTasks, plus waitingPerLease for each lease.
+// Beyond that limit, a batch keeps its slot while it backs off. Without the limit, all records of a job would fail
+// during one short outage, and use up their retries.
 const waitingTasks, waitingPerLease = 100, 4
 
-// mayPostpone reports whether a batch may stop at a failed call, instead of backing off in its slot. A batch whose
-// bounds the user chose may not.
+// mayPostpone reports whether a batch may stop at a failed call, instead of keeping its slot while it backs off.
+// It returns false if the user has chosen the batch's bounds.
 func (t *task) mayPostpone() bool {
 	k := t.work
 	hasRetries := k.calls().GetRetries() > 0 && !t.runsOnce()
@@ -25,21 +27,21 @@ func (t *task) mayPostpone() bool {
 	return hasRoom && (k.sizedByCalls() || isOneItem)
 }
 
-// hasRetry reports whether the task's record is still entitled to the retry p, which may be nil.
+// hasRetry reports whether the task's record may still make the postponed retry p. The argument may be nil.
 func (t *task) hasRetry(p *workpb.PostponedRetry) bool {
 	return !t.lastCall && t.firstRetry < p.GetNumber() && p.GetNumber() <= t.work.calls().GetRetries()
 }
 
 // postpone logs a failed call, and makes its record wait for its retry.
 func (l *Ledger) postpone(t *task, e attemptError, p *workpb.PostponedRetry) {
-	// No worker is blamed yet.
+	// Record the error without a worker, because no worker is blamed while the record has retries left.
 	t.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt}
 	l.record(&facts.RangeFailed{Range: t.rangeOf().Proto(), Fence: e.fence.Proto(), Class: e.class, CallRetries: e.callRetries, Postponed: p})
 	t.retryLogged = l.state.Facts
 	l.awaitRetry(t, p)
 }
 
-// awaitRetry delays a record for the pause before its retry.
+// awaitRetry delays a record's task until its retry is due.
 func (l *Ledger) awaitRetry(t *task, p *workpb.PostponedRetry) {
 	t.firstRetry, t.tries = p.Number, max(t.tries, p.Number)
 	l.delay(t, max(p.Pause.AsDuration(), 1))

@@ -9,12 +9,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// costlyWait multiplies PreemptAfter for a batch that is costly to preempt, because it has no retries or needs a
-// whole worker.
+// costlyWait is the factor by which PreemptAfter is raised for a batch that is costly to preempt. Such a batch has
+// no retries, or needs a whole worker.
 const costlyWait = 10
 
-// preempt frees a slot for each user who has waited too long. It frees the next slot as soon as the user has used
-// the previous one. It needs no timer, because heartbeats step the ledger.
+// preempt frees one slot for each user who has waited too long. As soon as the user has used that slot, it frees
+// the next. It needs no timer, because it runs on every step, and heartbeats cause regular steps.
 func (l *Ledger) preempt() {
 	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {
@@ -26,7 +26,8 @@ func (l *Ledger) preempt() {
 		x := l.victim(s)
 		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
 		if x != nil {
-			if !x.executes() { // an executor's work has already counted
+			// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
+			if !x.executes() {
 				x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			}
 			x.task.slots = max(x.task.slots, oneSlot)
@@ -42,10 +43,11 @@ func (l *Ledger) preempt() {
 	}
 }
 
-// victim returns the lease to preempt for a share, or nil. It prefers leases that are cheap to preempt, then
-// leases of the user with the most slots, then the youngest lease.
+// victim returns the lease to preempt so that the share s gets a slot, or nil. It prefers leases that are cheap to
+// preempt, then leases of the user with the most slots, then the youngest lease.
 func (l *Ledger) victim(s *share) (found *lease) {
-	for w, h := range l.loads { // in any order: compareVictims is a total order
+	// The random map order doesn't affect the result, because compareVictims is a total order.
+	for w, h := range l.loads {
 		best := found
 		for _, x := range h.leases {
 			if l.mustYield(x, s) && (best == nil || l.compareVictims(x, best) < 0) {
@@ -59,8 +61,8 @@ func (l *Ledger) victim(s *share) (found *lease) {
 	return found
 }
 
-// preemptAfter returns how long a lease must have run, and another user must have waited, before the lease is
-// preempted.
+// preemptAfter returns the minimum time before a lease may be preempted. The lease must have run for that long,
+// and another user must have waited for that long.
 func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	if x.task.runsOnce() || x.task.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
@@ -71,11 +73,12 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	return l.cfg.PreemptAfter
 }
 
-// mustYield reports whether a lease may be preempted for a share. The lease's user must have at least two slots
-// more than the share's user, or the two would only swap places.
+// mustYield reports whether a lease may be preempted in favour of a waiting share. The lease's user must have at
+// least two more slots than the waiting user. Otherwise the two users would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
-	if !x.running || x.guest() || x.task.work.commits() { // stopping a commit would leave the output half replaced
+	// Never preempt a commit, because that would leave the output half replaced.
+	if !x.running || x.guest() || x.task.work.commits() {
 		return false
 	}
 	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority
@@ -87,7 +90,7 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 
-// canUse reports whether a job of the share lacks only a free slot on the worker.
+// canUse reports whether one of the share's jobs could run on the worker if the worker had a free slot.
 func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	lacksSlot := func(k *work) bool {
 		t := l.next(k)
@@ -99,9 +102,9 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	})
 }
 
-// canEmpty reports whether a worker is reserved for a job of the share, and all of the worker's leases may be
-// preempted. No lease's user may end up more than one slot behind the share's user, or that user would preempt in
-// turn.
+// canEmpty reports whether all of a worker's leases may be preempted for a job of the share that has reserved the
+// worker. Afterwards, no preempted user may be more than one slot behind the share's user, because that user would
+// then preempt in turn.
 func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	stays := func(x *lease) bool {
 		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
@@ -109,12 +112,13 @@ func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	return l.reservedFor(s, w) && !slices.ContainsFunc(l.loads[w].leases, stays)
 }
 
-// recallStalled recalls leases that have been queued at a worker for a long time, behind batches that may never
-// end. Their users then wait at the coordinator, where preempt sees them.
+// recallStalled takes back leases that have been queued at a worker for a long time, behind batches that may never
+// end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
 func (l *Ledger) recallStalled(w *workers.Worker) {
 	h := l.loads[w]
 	patience := l.cfg.PreemptAfter
-	if l.fleet.Free > 0 { // a new worker may have come for these leases
+	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
+	if l.fleet.Free > 0 {
 		patience = min(patience, worthASlot)
 	}
 	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= patience }

@@ -19,16 +19,17 @@ const (
 	slowTimes      = 5
 	slowAfter      = 10 * time.Second
 	slowFirstAfter = time.Minute
-	// maxSlow is how many slow batches a job's view has.
+	// maxSlow is the maximum number of slow batches that a job's view lists.
 	maxSlow = 3
-	// readAhead is how many bytes a batch is assumed to have read but not yet processed. It doesn't apply to
-	// batches that count their calls.
+	// readAhead is how many bytes a running batch is assumed to have read but not yet processed. It is not used
+	// for batches that report their number of finished calls.
 	readAhead = 1 << 20
-	// mostDone is the largest share of a running batch that counts as done.
+	// mostDone caps the fraction of a running batch that is shown as done.
 	mostDone = 0.99
 )
 
-// addRunning adds the progress inside the running batches to a job's view, and lists the slow ones.
+// addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
+// slow.
 func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 	if !k.runsSteps() || k.role == roleStream {
 		return
@@ -52,8 +53,10 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 	v.Slow = l.viewLeases(slow, maxSlow, at)
 	v.Stats.AddRunning(v.Job, k.stage, positions)
 	switch items := &v.Stats.Items; {
-	case k.durable.Growing: // the stage's producer knows the total
-	case k.plan.Calls != nil && !k.scans(): // the stage's records are not the job's input records
+	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
+	case k.durable.Growing:
+	// Count this stage's own records, which differ from the job's input records.
+	case k.plan.Calls != nil && !k.scans():
 		*items = why.Items{Unit: protocol.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
 		if k.durable.Width > 1 && !k.partitioned() {
 			items.Total = int64(k.durable.Width)
@@ -83,8 +86,8 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 	return 0
 }
 
-// noteStream stores a stream's status report, which may be nil. It adds the counts of earlier leases, and the last
-// checkpoint if the report has none.
+// noteStream stores a stream's status report, which may be nil. The report covers only the current lease, so
+// noteStream adds the counts of earlier leases. If the report has no checkpoint, it also adds the last checkpoint.
 func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
 	if s == nil || k.role != roleStream {
 		return
@@ -98,12 +101,14 @@ func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
 		s.Checkpoint = k.stream.GetCheckpoint()
 	}
 	k.stream = s
-	l.requeue(k.job) // it may want more executors, or fewer
+	// Requeue the job, because the stream may now want more or fewer executors.
+	l.requeue(k.job)
 }
 
-// shareDone is the share of its work that a lease has reported as done; 0 if unknown.
+// shareDone returns the fraction of a lease's work that its worker has reported as done, or 0 if it is unknown.
 func (x *lease) shareDone() float64 {
-	if share := float64(x.share); share > 0 { // false for NaN
+	// This comparison also rejects NaN.
+	if share := float64(x.share); share > 0 {
 		return min(share, mostDone)
 	}
 	return 0
@@ -118,7 +123,7 @@ func (x *lease) isSlow(at plan.Time) bool {
 	return x.started && at.Sub(x.began)-x.heldUp(at) > limit && k.runsUsersCode()
 }
 
-// showProgress notifies the watchers of a lease's job, if a report changes what they see.
+// showProgress notifies the watchers of a lease's job if a progress report changes the job's view.
 func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 	x.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
 	moved := !sameProgress(p, x.read) || p.ShareDone != x.share

@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The interval between searches for stragglers is between raceEvery and raceSeldom. Each lease adds racePerLease
-// to the interval, so that searching takes a bounded fraction of the time.
+// These constants set the interval between searches for stragglers, which ranges from raceEvery to raceSeldom.
+// Each active lease adds racePerLease to the interval, so that searching takes a bounded fraction of the time.
 const raceEvery, raceSeldom, racePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
 
 // raceIn returns the time until the next search for stragglers. It grows with the age of the
@@ -37,7 +37,8 @@ func (l *Ledger) race() {
 		for w := range l.fleet.WithDemand(h) {
 			t := l.slowest(w, works, slots)
 			if t == nil {
-				break // there is probably no straggler for the other workers either
+				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
+				break
 			}
 			l.speculate(t, w)
 			l.fleet.MoveToBack(w)
@@ -52,8 +53,8 @@ func (l *Ledger) race() {
 	l.match()
 }
 
-// speculates reports whether the stage's batches may run twice at the same time. The user's code may
-// have side effects, so it needs the user's consent.
+// speculates reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
+// same time. If the stage runs the user's code, which may have side effects, the user must have allowed this.
 func (k *work) speculates() bool {
 	if given := k.job.Settings.Speculate; given != nil {
 		return *given
@@ -74,8 +75,9 @@ func (l *Ledger) racing() (works []*work) {
 	return works
 }
 
-// cancelSuperseded cancels the original attempt of a batch that was split, if that attempt makes no progress and
-// its slot is needed. The slot is needed if no slot is free, or if a batch waits for that whole worker.
+// cancelSuperseded cancels the original attempt of a straggler whose range is being rerun in parts. It does so if
+// that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch
+// waits for that whole worker.
 func (l *Ledger) cancelSuperseded(k *work) {
 	for _, x := range slices.Clone(k.duplicates) {
 		needed := l.fleet.Free == 0 || l.loads[x.worker].reservation.job != nil
@@ -85,11 +87,13 @@ func (l *Ledger) cancelSuperseded(k *work) {
 	}
 }
 
-// speculate frees a batch's range while its lease continues. The range is cut again, and w gets the
-// first part.
+// speculate starts a speculative attempt at a running batch. The original lease continues, but the batch's range
+// becomes free and is cut again. The worker w gets the first part.
 func (l *Ledger) speculate(t *task, w *workers.Worker) {
 	k := t.work
-	if !l.tooLarge(t, w, t.ownEstimate(w)) { // the parts of an oversized batch may be raced again
+	// Mark the range so that it is not raced twice. An oversized batch is exempt, because its parts may straggle
+	// too.
+	if !l.tooLarge(t, w, t.ownEstimate(w)) {
 		k.raced.Add(t.from, t.to)
 	}
 	l.detachLease(t)
@@ -101,7 +105,8 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 	l.requeue(k.job)
 }
 
-// detachLease separates a lease from its task. The lease's outcome still counts if it arrives first.
+// detachLease separates a running lease from its task, and turns the lease into a duplicate. The lease's outcome
+// still counts if it is the first to arrive for the range.
 func (l *Ledger) detachLease(t *task) {
 	t.lease.duplicate = true
 	t.lease.noteCalled()
@@ -109,7 +114,7 @@ func (l *Ledger) detachLease(t *task) {
 	t.enter(taskUndecided)
 }
 
-// silentFor returns how long a lease has made no progress; 0 before its start.
+// silentFor returns how long a lease has made no progress, or 0 if the lease has not started.
 func (l *Ledger) silentFor(x *lease) time.Duration {
 	if !x.started {
 		return 0
@@ -142,49 +147,59 @@ func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *ta
 // raceDivisor limits speculative execution to half of the slots.
 const raceDivisor = 2
 
-// mayRace reports whether a batch runs, and may get a speculative attempt.
+// mayRace reports whether a batch is running and may get a speculative attempt.
 func (t *task) mayRace() bool {
 	switch k := t.work; {
 	case t.phase != taskLeased || t.lease.waits():
 		return false
-	case k.endless(): // a stream is slow because it waits for its input
+	// A stream is never raced: it is slow only because it waits for input.
+	case k.endless():
 		return false
-	case k.role == roleSend: // two senders would only fence each other
+	// A sender is never raced, because two senders would keep locking each other out of the sink.
+	case k.role == roleSend:
 		return false
-	case t.firstFailure > 0 || t.isolated: // its data is the likely cause, not its worker
+	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't
+	// help.
+	case t.firstFailure > 0 || t.isolated:
 		return false
 	}
 	return !t.work.raced.Overlaps(t.from, t.to)
 }
 
-// timeSaved returns how much sooner w would finish a running batch, or 0 if the gain is too small.
+// timeSaved returns how much sooner a running batch would finish if w started it anew. It returns 0 if the gain is
+// too small.
 func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	x := t.lease
 	if !t.mayRace() || x.worker == w {
 		return 0
 	}
 	if age := x.ownTime(l.now); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {
-		return age // planning has no expected duration
+		// Planning has no expected duration, so use the lease's age as the gain.
+		return age
 	}
 	if t.kind != plan.KindProcess {
 		return 0
 	}
 	left, fromStart := l.timeLeft(x), t.ownEstimate(w)
-	if fromStart == 0 { // only the workers' relative speeds are known
+	// There is no estimate for the batch, so compare the two workers by their relative speeds.
+	if fromStart == 0 {
 		left = x.ownTime(l.now)
 		fromStart = time.Duration(float64(left) * max(x.worker.Speed, 0.01) / w.Speed)
 	}
 	if l.tooLarge(t, w, fromStart) {
-		fromStart /= time.Duration(1 + l.fleet.Free) // each free slot runs a part
+		// The batch would be cut into parts, one for each free slot.
+		fromStart /= time.Duration(1 + l.fleet.Free)
 	}
-	fromStart += t.estimate(w) - t.ownEstimate(w) // the input would have to cross the link again
+	// Add the link time, because a new attempt would have to fetch the input again.
+	fromStart += t.estimate(w) - t.ownEstimate(w)
 	if left < raceEvery || float64(left) < l.cfg.Race*float64(fromStart) || l.fit(t, w).Kind != why.Nothing {
 		return 0
 	}
 	return left - fromStart
 }
 
-// tooLarge reports whether a batch would be cut into several at the speed that is now known.
+// tooLarge reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
+// several batches.
 func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool {
 	if takes < 2*l.cfg.Sizes.Target || !t.ofRecords() || !t.work.cutsAnywhere() {
 		return false
@@ -211,7 +226,9 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 
 // progress records a lease's progress.
 func (l *Ledger) progress(x *lease, p *workpb.Progress) {
-	if k := x.task.work; k.role == roleStream && p.Status != x.read.GetStatus() { // a new lease has no status at first
+	// Update the status only when it changes within a lease. A new lease has no status at first, and must not
+	// erase the previous status.
+	if k := x.task.work; k.role == roleStream && p.Status != x.read.GetStatus() {
 		k.status = p.Status
 		l.notifyJob(k.job.ID)
 	}

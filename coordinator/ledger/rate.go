@@ -10,19 +10,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RateSlack is how much unused time a rate limit carries over. It compensates for the round trips to the workers,
-// and it bounds a burst.
+// RateSlack is how much unused time a rate limit can save up for later calls. It makes up for the round trips to
+// the workers, and it bounds the size of a burst.
 const RateSlack = 40 * time.Millisecond
 
-// rate hands out the permits for a step's calls. A permit must be used immediately. So no worker owns a part of
-// the rate, and a dead or slow worker doesn't affect the others.
+// rate enforces a step's rate limit by handing out permits for calls. A worker must use a permit immediately. So
+// no worker owns a part of the rate, and a dead or slow worker doesn't affect the other workers.
 type rate struct {
-	interval time.Duration  // between two calls; 0 if the step has no rate
+	interval time.Duration  // the time between two calls; 0 if the step has no rate limit
 	next     plan.Time      // when the next permit is due
-	asks     []PermitsAsked // unanswered, at most one per worker, the oldest first
+	asks     []PermitsAsked // unanswered requests, oldest first; at most one per worker
 }
 
-// startRates gives each step its rate.
+// startRates sets up the rate limit of each of the job's steps.
 func (j *job) startRates() {
 	j.rates = make([]rate, len(j.limits))
 	for step, limits := range j.limits {
@@ -50,12 +50,14 @@ func (j *job) workOfStep(step uint32) *work {
 	return j.works[max(slices.IndexFunc(j.works, func(k *work) bool { return k.hasStep(step) }), 0)]
 }
 
-// hasStep reports whether the stage has a step. A stage without a program or function has step 0.
+// hasStep reports whether the stage contains the step with the given number. A stage without a program or function
+// counts as containing step 0.
 func (k *work) hasStep(step uint32) bool {
 	return step == 0 && len(k.steps) == 0 || slices.ContainsFunc(k.steps, func(s *workpb.Step) bool { return s.JobStage == step })
 }
 
-// permitsAsked queues a worker's request. A repeated request keeps its place.
+// permitsAsked queues a worker's request for permits. If the worker already has a request in the queue, the new
+// request takes over its place.
 func (l *Ledger) permitsAsked(e PermitsAsked) {
 	j := l.jobs[e.Job]
 	if j == nil || j.rateOf(e.Step) == nil || !l.runsOn(j, l.fleet.Of(e.Worker, e.Session)) {
@@ -66,14 +68,17 @@ func (l *Ledger) permitsAsked(e PermitsAsked) {
 		r.asks[i] = e
 		return
 	}
-	if r.asks = append(r.asks, e); len(r.asks) == 1 { // otherwise a timer is already set
-		// The slack is rounded down to whole intervals, so a low rate keeps its full gaps.
+	// If other requests are queued, a timer is already set for them.
+	if r.asks = append(r.asks, e); len(r.asks) == 1 {
+		// Round the slack down to whole intervals, so that with a low rate, calls are always a full interval
+		// apart.
 		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval)))
 		l.permit(j, e.Step)
 	}
 }
 
-// permit answers requests in their order while permits are due, and sets a timer for the rest.
+// permit grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
+// requests.
 func (l *Ledger) permit(j *job, step uint32) {
 	r := &j.rates[step]
 	r.next = max(r.next, l.now.Add(-RateSlack))
@@ -84,7 +89,9 @@ func (l *Ledger) permit(j *job, step uint32) {
 		}
 		due := 1 + int(l.now.Sub(r.next)/r.interval)
 		calls := min(ask.Calls, due)
-		if len(r.asks) == 1 { // spare permits save a fast function its round trips
+		// If no other worker is waiting, grant some spare permits too. They save round trips when the function is
+		// fast.
+		if len(r.asks) == 1 {
 			calls += (due - calls) / 2
 		}
 		r.next = r.next.Add(time.Duration(calls) * r.interval)

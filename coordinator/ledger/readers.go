@@ -8,9 +8,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// A job doesn't expire while a client reads its result, dead letters or logs. The leader counts the open readers.
-// The log records only whether a job has any readers, so that the next leader keeps the job until they have
-// resumed.
+// A job doesn't expire while a client reads its result, dead letters or logs. The leader counts the open readers
+// in memory. The log records only whether a job has any readers, so that the next leader keeps the job until those
+// readers have reconnected.
 
 func (l *Ledger) readerOpened(e ReaderOpened) {
 	if l.state.Job(e.Job) == nil {
@@ -22,7 +22,8 @@ func (l *Ledger) readerOpened(e ReaderOpened) {
 }
 
 func (l *Ledger) readerClosed(e ReaderClosed) {
-	if l.readers[e.Job] == 0 { // the job is forgotten
+	// The job has no registered readers if it was forgotten meanwhile.
+	if l.readers[e.Job] == 0 {
 		return
 	}
 	if l.readers[e.Job]--; l.readers[e.Job] == 0 {
@@ -31,7 +32,7 @@ func (l *Ledger) readerClosed(e ReaderClosed) {
 	}
 }
 
-// closeOldReaders records that the previous leader's readers ended with its term.
+// closeOldReaders records that the reads that were open under the previous leader have ended.
 func (l *Ledger) closeOldReaders() {
 	for _, j := range l.state.Jobs {
 		if j.Reading {
@@ -44,11 +45,11 @@ func (l *Ledger) setReading(id plan.JobID, reading bool) {
 	l.record(&facts.ReadingSet{Job: uint64(id), Reading: reading, At: int64(l.now)})
 }
 
-// keptEvery is how often the ledger checks whether a bookmark still keeps a job.
+// keptEvery is how often the ledger checks whether an ended job must still be kept for its bookmark.
 const keptEvery = time.Minute
 
-// expires returns when an ended job will be forgotten, unless it is read again. That time keeps moving ahead while
-// the job has a reader, is kept for its bookmark, or is a failed stream.
+// expires returns when an ended job will be forgotten, unless it is read again. The expiry is postponed again and
+// again while the job has a reader, is kept for its bookmark, or is a failed stream.
 func (l *Ledger) expires(j *state.Job) plan.Time {
 	keep := l.cfg.KeepFor
 	if own := j.Settings.KeepFor.AsDuration(); own > 0 {

@@ -9,16 +9,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stage reads the outputs of complete stages, or its queue. Packing moves outputs into objects, but their
-// order and sizes stay the same. So every leader gives a range the same inputs.
+// A stage reads either the outputs of complete stages, or its queue in a pipeline. Packing moves small outputs
+// into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
-// scans reports whether the stage's batches read fragments.
+// scans reports whether the stage's batches read fragments of the job's source.
 func (k *work) scans() bool { return k.runsSteps() && plan.Scans(k.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
 func (k *work) overRecords() bool { return k.runsSteps() && plan.OverRecords(k.plan) }
 
-// hasRecords reports whether the stage's positions locate records.
+// hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
+// earlier stages.
 func (k *work) hasRecords() bool { return k.scans() || k.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
@@ -30,11 +31,13 @@ func (k *work) repeats() bool {
 	return step != nil && k.opens >= int(step.First)
 }
 
-// outputs yields the ranges that have an output for a read, each with its stage.
+// outputs yields the inputs of the read r. Each input is a range with an output, along with the number of the
+// stage that produced it.
 func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
-			if j.Feeds(int(stage)) { // its outputs are read from a queue
+			// Skip a stage that feeds a pipeline, because its outputs are read through a queue.
+			if j.Feeds(int(stage)) {
 				continue
 			}
 			list := j.Stages[stage].Done.List
@@ -47,7 +50,7 @@ func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	}
 }
 
-// inputOf sums the outputs that a stage reads, and counts them.
+// inputOf returns the total sizes and the number of the outputs that a stage reads.
 func (j *job) inputOf(stage int) (input cut.Exchange, count int) {
 	input = cut.Exchange{Cut: j.StagePlan(stage).Cut, Width: j.Stages[stage].Width}
 	for _, r := range plan.Reads(j.Plan, stage) {
@@ -66,10 +69,12 @@ func (j *job) inputOf(stage int) (input cut.Exchange, count int) {
 	return input, count
 }
 
-// mostCounted bounds the time and the sums of inputOf. It is above MaxOutputs, because merges may follow.
+// mostCounted limits how many outputs inputOf adds up, which bounds its running time and its sums. The limit is
+// above MaxOutputs, because merges may still reduce the number of outputs.
 const mostCounted = 1 << 22
 
-// measureInputs notes the size of a stage's reads. If they have too many outputs, the job fails in jobDue.
+// measureInputs records the size of a stage's inputs. If the stage reads too many outputs, jobDue later fails the
+// job.
 func (l *Ledger) measureInputs(k *work) {
 	input, count := k.job.inputOf(k.stage)
 	if k.reads, k.input = plan.Reads(k.job.Plan, k.stage), input; count > l.cfg.MaxOutputs {
@@ -78,12 +83,12 @@ func (l *Ledger) measureInputs(k *work) {
 	}
 }
 
-// sharedInlineDivisor lowers MaxInline for a stage with many batches, because every lease carries a copy of the
-// inline inputs. It also applies in an iteration, because a large lease is stored as an object, and the rounds
-// never delete such objects.
+// sharedInlineDivisor divides MaxInline for a stage with many batches, because every lease carries its own copy of
+// the inline inputs. It also applies to the stages of an iteration. There, large leases would be stored as
+// objects, which would pile up because the rounds never delete them.
 const sharedInlineDivisor = 32
 
-// packInputs packs a stage's inline inputs if they are too large for a lease.
+// packInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
 func (l *Ledger) packInputs(k *work) {
 	inline, limit := 0, l.cfg.MaxInline
 	if k.hasRecords() || k.partitioned() || k.repeats() {
@@ -104,8 +109,8 @@ func (l *Ledger) packInputs(k *work) {
 	}
 }
 
-// numberInputs assigns positions to the input records of a stage over records. If there are no records, the
-// stage's single position gets an empty output, which supplies the columns.
+// numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
+// there are no records, the stage gets one position with an empty output, from which it learns the columns.
 func (k *work) numberInputs() {
 	k.layout = cut.OfRecords(k.plan.Cut, k.durable.Width, k.input.Divided)
 	var last *state.Span
@@ -119,8 +124,8 @@ func (k *work) numberInputs() {
 	}
 }
 
-// numberedInputs returns the outputs that contain the records of a batch, and the position of the first record in
-// those outputs.
+// numberedInputs returns the outputs that contain a batch's records. It also returns the position of the first
+// record of the first output.
 func (t *task) numberedInputs() (list []*workpb.Output, from int64) {
 	if t.work.isFed() {
 		return inputsAt(t, &t.work.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
@@ -163,15 +168,17 @@ func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 	return list
 }
 
-// dropReleased deletes the outputs that the job no longer needs after its latest finished batch. During a retry of
-// dead letters, it deletes only the outputs of an iteration's rounds, because the earlier result is in the same
-// folders.
+// dropReleased is called after a batch has finished, and deletes the outputs that the job no longer needs. During
+// a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
+// hold the job's earlier result.
 func (l *Ledger) dropReleased(j *job) {
 	l.dropOutputs(j.Spent(), 0, endOfInput)
 	for _, r := range j.Released() {
 		switch {
 		case j.Before != nil && plan.IterationOf(j.Plan, r.Stage) == nil:
-		case j.Rewrites(r.Stage): // a late deletion of the folder would hit the next run's outputs
+		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
+		// run's outputs.
+		case j.Rewrites(r.Stage):
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
 			l.promise(DropStage{j.ID, r.Stage})

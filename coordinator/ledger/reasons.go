@@ -23,11 +23,12 @@ func (k *work) startMeter() {
 	}
 }
 
-// waitOf returns what keeps a job from running more batches, judging by its slowest stage.
+// waitOf returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
 func (l *Ledger) waitOf(k *work) slow.Wait {
 	switch j := k.job; {
 	case j.queue != nil && j.leases == 0:
-		if len(k.ready) > 0 && k.ready[0].noRoom.class == plan.ClassNoRoom { // it waits for another disk
+		// The batch has hit a full disk, and waits for a worker with free space.
+		if len(k.ready) > 0 && k.ready[0].noRoom.class == plan.ClassNoRoom {
 			return slow.Room
 		}
 		return slow.Slot
@@ -48,12 +49,14 @@ func (l *Ledger) waitOf(k *work) slow.Wait {
 	return slow.Nothing
 }
 
-// hasSpareSlots reports whether slots are free, and the stage's workers have more than it uses.
+// hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible
+// workers have.
 func (l *Ledger) hasSpareSlots(k *work) bool {
 	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
 }
 
-// meterWait records what a job is waiting for from now on. The wait is charged only to the job's slowest stage.
+// meterWait records the job's current reason for waiting. The waiting time is attributed only to the job's slowest
+// stage.
 func (l *Ledger) meterWait(j *job) {
 	slowest, running := l.bottleneck(j), 0
 	for _, k := range j.works {
@@ -64,7 +67,7 @@ func (l *Ledger) meterWait(j *job) {
 	slowest.meter.Enter(l.now, l.waitOf(slowest), running)
 }
 
-// bottleneck returns the job's oldest stage that doesn't wait for its consumer.
+// bottleneck returns the job's oldest stage that is not held back by backpressure from its consumer.
 func (l *Ledger) bottleneck(j *job) *work {
 	return j.findWork(func(k *work) bool { return k.consumer() == nil || l.readable(k) >= 0 })
 }
@@ -72,7 +75,7 @@ func (l *Ledger) bottleneck(j *job) *work {
 // meterSlots notes how many batches of a stage could run at once.
 func (l *Ledger) meterSlots(k *work) { k.meter.Slots = min(l.slotsFor(k), l.coresFor(k)) }
 
-// measured describes a lease for the meter.
+// measured returns a lease's measurements in the form that package slow uses.
 func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
 	b := slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
 	b.Input, b.OnLink = cmp.Or(x.report.GetInput(), x.attempt.Input()), linkTime(x.link.wait)
@@ -84,7 +87,7 @@ func (x *lease) measured(to plan.Position, records int64, took plan.Duration) sl
 	return b
 }
 
-// withStage adds the findings of an open stage to earlier ones.
+// withStage analyses why an open stage is slow, and returns these findings combined with the earlier findings.
 func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Findings {
 	j := k.job
 	if k.meter.Brief(at) {
@@ -105,13 +108,14 @@ func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Fi
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
 		}
 	}
-	if !j.Phase.Over() && k.keeper() != nil { // otherwise the report is out of date
+	// Use the stream's status report only while a keeper is running. Otherwise the report is out of date.
+	if !j.Phase.Over() && k.keeper() != nil {
 		m.Stream = k.stream
 	}
 	return earlier.With(k.meter, m)
 }
 
-// keepFindings remembers the findings of a stage that ends.
+// keepFindings is called when a stage ends, and saves the reasons why the stage was slow.
 func (l *Ledger) keepFindings(k *work) {
 	if found := l.withStage(l.findings[k.job.ID], k, l.now); len(found) > 0 {
 		l.findings[k.job.ID] = found

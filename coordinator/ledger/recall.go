@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// updateCrowded updates the list of workers at which leases wait for a slot.
+// updateCrowded updates the worker's membership in l.crowded, the list of workers that have queued leases.
 func (l *Ledger) updateCrowded(w *workers.Worker) {
 	i, in := slices.BinarySearchFunc(l.crowded, w, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
 	switch waits := w.Taken > w.Slots; {
@@ -43,8 +43,8 @@ func (l *Ledger) recall() {
 	}
 }
 
-// recallFor recalls the newest lease of the busy worker from, if that lease has waited a long time and could run
-// on w.
+// recallFor tries to move work from a busy worker to the idle worker w. It recalls the busy worker's newest lease,
+// if that lease has been queued for a long time and could run on w.
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.loads[from].leases
 	for list[len(list)-1].guest() {
@@ -60,8 +60,8 @@ func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 
 func (l *Ledger) mayRecall(x *lease) bool { return !x.started && !x.guest() && l.now >= x.recallAt }
 
-// recallLease asks a worker to return a lease unless it has started. The request may be repeated
-// later, because it is lost if the session breaks, or if the grant still waits for the log.
+// recallLease asks a worker to return a lease, unless the lease has started. The request may have to be repeated
+// later: it is lost if the session breaks, or if the grant is still waiting for the log.
 func (l *Ledger) recallLease(x *lease, reason string) {
 	x.recallAt = l.now.Add(l.cfg.Fleet.Lease)
 	l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, true, reason})

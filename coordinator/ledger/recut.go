@@ -6,20 +6,21 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// The stages before and after a small exchange get few batches. That is right only if their run time is
-// proportional to their bytes. A costly query, such as a fuzzy join, can be recognized only while it runs.
+// If an exchange is small, the stages before and after it get few batches. That works well only if their run time
+// is proportional to their input size. A costly query, such as a fuzzy join, breaks this assumption, and can be
+// recognized only while it runs.
 
 const (
-	// A batch is costly once it has run for costlyTargets times Sizes.Target, plus one more Sizes.Target for every
-	// Sizes.First bytes of its input.
+	// costlyTargets sets the running time at which a batch counts as costly. That time is costlyTargets times
+	// Sizes.Target, plus one more Sizes.Target for every Sizes.First bytes of the batch's input.
 	costlyTargets = 3
-	// leastParts is the minimum number of batches that must replace each costly batch, to make up for the lost
-	// work.
+	// leastParts is the minimum number of new batches for each costly batch that is stopped. With fewer, cutting
+	// again would not make up for the lost work.
 	leastParts = 2
 )
 
-// recut stops a stage's batches and cuts their ranges again for all slots. It does so if most of the stage is
-// costly while slots are idle, and at most once per stage.
+// recut stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
+// slots are idle while most of the stage runs much longer than its size suggests. A stage is recut at most once.
 func (l *Ledger) recut(k *work) {
 	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
 		return
@@ -37,7 +38,8 @@ func (l *Ledger) recut(k *work) {
 	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
 		return
 	}
-	k.wasRecut, k.pace = true, pace{} // reset the pace: an estimate from bytes read is too high
+	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
+	k.wasRecut, k.pace = true, pace{}
 	for _, t := range costly {
 		l.cancelRange(k, t.from, t.to, "the batch is divided among idle slots")
 	}
@@ -45,7 +47,7 @@ func (l *Ledger) recut(k *work) {
 	l.requeue(k.job)
 }
 
-// sizedByPieces reports whether the size of an exchange limits the number of the stage's batches.
+// sizedByPieces reports whether the stage's number of batches is limited by the size of an exchange.
 func (k *work) sizedByPieces() bool {
 	if !k.runsSteps() || k.wasRecut || k.runsUsersCode() {
 		return false

@@ -5,11 +5,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A worker can release the records that wait behind a slow call: it promises not to process them, and its lease
-// shrinks. This needs no fact in the log, because every later message about the lease repeats the promise.
+// A worker can give back (release) the records of its batch that wait behind a slow call. It commits to not
+// processing them, and its lease shrinks. The log needs no fact for this, because every later message about the
+// lease repeats which records were released.
 
-// mayRelease reports whether a lease may shrink. A range with a logged failure keeps its bounds, because the
-// next leader makes its task from the log.
+// mayRelease reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
+// next leader recreates the range's task from the log.
 func (x *lease) mayRelease() bool {
 	t := x.task
 	return x.callFor > 0 && t.to-t.from > 1 && !t.work.durable.Failed.Overlaps(t.from, t.to)
@@ -21,13 +22,15 @@ func (t *task) canEndAt(at plan.Position) bool {
 	return inside && t.kind == plan.KindProcess && t.work.mayStop()
 }
 
-// release shrinks a lease, if its worker has newly released positions.
+// release shrinks a lease if its worker has given back more of the lease's positions.
 func (l *Ledger) release(x *lease, from int64) {
 	t, at := x.task, plan.Position(from)
 	if !t.canEndAt(at) {
 		return
 	}
-	if x.duplicate { // its task is dropped, and other tasks have the positions
+	// Don't free the positions of a duplicate lease. Its task is already dropped, and other tasks own the
+	// positions.
+	if x.duplicate {
 		t.to = at
 		return
 	}
@@ -49,7 +52,8 @@ func (l *Ledger) shrink(t *task, at plan.Position) {
 	l.requeue(k.job)
 }
 
-// withoutReleased returns an outcome as if its lease never had the released positions.
+// withoutReleased returns the outcome with its range shortened, so that it omits the positions that the worker has
+// given back.
 func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReleasedFrom == 0 {
 		return o
@@ -59,8 +63,8 @@ func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
 	return kept
 }
 
-// shrinkWaiting shrinks the task of an expired lease to the range that its worker still has, so that the
-// lease can be adopted.
+// shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's task to
+// the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkWaiting(k *work, h *workpb.HeldLease) {
 	r, at := plan.RangeOf(h.Range), plan.Position(h.ReleasedFrom)
 	if x := k.tasks.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {

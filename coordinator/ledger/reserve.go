@@ -7,21 +7,22 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// reservation arbitrates between batches that need a whole worker and batches that would share it. The higher
-// priority always wins. At equal priority the whole-worker batch wins, unless the reservation yields.
+// reservation decides who gets a worker: a batch that needs the whole worker, or batches that would share it. The
+// higher priority always wins. At equal priority, the whole-worker batch wins, except during the period that ends
+// at yieldsUntil.
 type reservation struct {
 	// job is the job that waits for the worker to become empty, or nil.
 	job *job
-	// yieldsUntil is set when a whole-worker batch is preempted here. Otherwise that batch would
-	// take the worker back at once.
+	// yieldsUntil is set when a whole-worker batch is preempted on this worker. Until that time, other batches of
+	// the same priority win. Otherwise the preempted batch would take the worker back at once.
 	yieldsUntil plan.Time
 }
 
-// yields reports whether batches that share the worker win a tie.
+// yields reports whether ordinary batches currently win over a whole-worker batch of the same priority.
 func (r reservation) yields(now plan.Time) bool { return now < r.yieldsUntil }
 
-// outranks reports whether a job has reserved the worker, and takes precedence over a batch of the given priority
-// that would share it.
+// outranks reports whether the reservation keeps an ordinary batch of the given priority off the worker. It
+// returns false if no job has reserved the worker.
 func (r reservation) outranks(priority int32, now plan.Time) bool {
 	if r.job == nil {
 		return false
@@ -30,8 +31,8 @@ func (r reservation) outranks(priority int32, now plan.Time) bool {
 	return own > priority || own == priority && !r.yields(now)
 }
 
-// reserve stops giving a worker new leases, so that it becomes empty for a batch that needs all of it. A job
-// reserves at most one worker. Any other idle worker may still take the batch first.
+// reserve stops giving new leases to a worker, so that the worker becomes empty for a batch that needs all of its
+// slots. A job reserves at most one worker. If another worker becomes idle first, the batch may run there instead.
 func (l *Ledger) reserve(j *job, w *workers.Worker) {
 	if r := &l.loads[w].reservation; r.job == nil && (j.reserved == nil || !j.reserved.Ready()) {
 		l.unreserve(j)
@@ -54,14 +55,15 @@ func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
 	if h == nil || t.wantsAll() || !h.reservation.outranks(j.Settings.Priority, l.now) {
 		return false
 	}
-	// Other users aren't barred while the reserving user's own batch runs on the worker, because that batch may
+	// Don't bar other users while the reserving user has a batch running on this worker, because that batch may
 	// never end.
 	user := h.reservation.job.user
 	own := func(x *lease) bool { return x.task.work.job.user == user && x.task.work.role != roleStream }
 	return j.user == user || !slices.ContainsFunc(h.leases, own)
 }
 
-// reservedFor reports whether a job of the share has reserved a worker, and would get it once it is empty.
+// reservedFor reports whether a job of the share has reserved the worker, and would get the worker once it is
+// empty.
 func (l *Ledger) reservedFor(s *share, w *workers.Worker) bool {
 	r := l.loads[w].reservation
 	return r.outranks(s.priority, l.now) && r.job.share == s && l.occupied(w)

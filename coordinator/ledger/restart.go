@@ -15,13 +15,15 @@ func asksForWiderTypes(o *workpb.Outcome) bool {
 	return o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0
 }
 
-// restartsJob reports whether the lease's request for wider types is granted. A duplicate's failure
-// doesn't count, and a batch beyond a LIMIT must not change the types of the result.
+// restartsJob reports whether the job should restart if this lease asks for wider column types. It doesn't restart
+// for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which must
+// not change the types of the result.
 func (x *lease) restartsJob() bool {
 	return !x.duplicate && x.task.mayRestart() && !x.task.unneeded()
 }
 
-// restart ends an attempt, and starts its job again. The caller fills in only the cause in f.
+// restart ends an attempt, and starts its job again from the beginning. The caller sets only the cause in the fact
+// f, and restart fills in the other fields.
 func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	j := x.task.work.job
 	l.end(x, reported, "")

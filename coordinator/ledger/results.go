@@ -9,18 +9,18 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// Small outputs are stored inline in facts, and neighbouring ones are joined into a pile. A full pile is packed
-// into an object. When a job with a large result ends, its remaining piles are packed too. This keeps the state
-// small, and a million tiny batches need only a few objects.
+// Small outputs are stored inline in facts. Neighbouring small outputs are joined into a pile. When a pile is
+// full, it is packed, that is, moved into an object in the store. When a job with a large result ends, its
+// remaining piles are packed too. This keeps the state small, and a million tiny batches need only a few objects.
 
-// pack packs the pile at a position if it is full.
+// pack moves the pile of small outputs at a position into an object, if the pile is full.
 func (l *Ledger) pack(k *work, at plan.Position) {
 	if i := k.durable.Done.After(at); i < len(k.durable.Done.List) {
 		l.packOne(k, k.stage, &k.durable.Done.List[i], state.FullPile)
 	}
 }
 
-// packOne packs a pile if it has at least the given size.
+// packOne moves a pile of small outputs into an object, if the pile has at least the given size.
 func (l *Ledger) packOne(k *work, stage int, x *state.Span, least int) {
 	start := plan.Range{Stage: stage, From: x.From}
 	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || k.packing[start] {
@@ -33,7 +33,7 @@ func (l *Ledger) packOne(k *work, stage int, x *state.Span, least int) {
 	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.GetData()})
 }
 
-// packRest packs the outputs that an ended job keeps.
+// packRest moves the remaining inline outputs of an ended job into objects.
 func (l *Ledger) packRest(j *state.Job) {
 	l.packAll(j.ID, state.LetterStage, &j.Letters)
 	if j.Resumable {
@@ -45,7 +45,7 @@ func (l *Ledger) packRest(j *state.Job) {
 	}
 }
 
-// packAll packs a stage's inline outputs if they exceed InlineBytes in total.
+// packAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
 func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 	bytes := 0
 	for i := range g.Done.List {
@@ -58,7 +58,7 @@ func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 	}
 }
 
-// packLetters packs the full piles of a job's dead letters.
+// packLetters moves a job's inline dead letters into objects, one object for each full pile.
 func (l *Ledger) packLetters(j *job) {
 	for i := j.Letters.Done.After(j.lettersPacked); i < len(j.Letters.Done.List); i++ {
 		if x := &j.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullPile {
@@ -74,7 +74,8 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 		l.promise(DropObjects{[]string{e.Object}})
 		return
 	}
-	if !bytes.Equal(j.Inline(e.Range), e.Data) { // the pile has grown since, or was packed twice
+	// The new object is useless if the pile has grown since it was packed, or was packed twice.
+	if !bytes.Equal(j.Inline(e.Range), e.Data) {
 		if e.Range.Stage != state.LetterStage && !l.state.Holds(e.Range, e.Object) {
 			l.promise(DropObjects{[]string{e.Object}})
 		}
@@ -109,7 +110,8 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 	if len(j.Letters.Done.List) > 0 {
 		l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
 		kept, _ := j.Keeps()
-		for i := range cmp.Or(j.ResultStage(), len(j.Stages)) { // these outputs were kept for a retry
+		// Also delete the outputs of the earlier stages, which were kept only for a retry of the dead letters.
+		for i := range cmp.Or(j.ResultStage(), len(j.Stages)) {
 			forRetry := kept && j.Phase == state.PhaseDone && j.Retriable()
 			if forRetry && !j.AwaitsClient(i) {
 				l.promise(DropStage{j.ID, i})
@@ -134,7 +136,7 @@ func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 	l.dropHeld(list, from, to)
 }
 
-// resultSent resumes a job that waits for its reader.
+// resultSent records how much of a read-once result was sent. This resumes a job that was waiting for its reader.
 func (l *Ledger) resultSent(e ResultSent) {
 	if j := l.jobs[e.Job]; j != nil && e.To > j.sent {
 		j.sent = e.To
@@ -148,7 +150,8 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 	if j == nil || !j.Settings.Once || j.Result() == nil {
 		return
 	}
-	if e.To <= j.Read || e.To > j.Result().Front { // the report is repeated, or reaches beyond the finished part
+	// Ignore a repeated report, and a report that reaches beyond the finished part of the result.
+	if e.To <= j.Read || e.To > j.Result().Front {
 		return
 	}
 	if !j.Consumed() && j.Result().Bytes < j.Settings.RetainBytes {
@@ -162,8 +165,8 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 	}
 }
 
-// retain keeps the outputs that a live job's client has read. It packs the small ones, which would
-// otherwise fill the memory.
+// retain keeps the outputs of a live job that its client has already read. It packs small outputs into objects,
+// because they would otherwise fill the memory.
 func (l *Ledger) retain(j *job, to plan.Position) {
 	if j == nil || j.workAt(j.ResultStage()) == nil || to <= j.retained {
 		return

@@ -5,19 +5,19 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// role is the purpose of an open stage, such as planning or committing. The ledger sets it when it opens
-// the stage, and schedules the stage's batches by it.
+// role is the purpose of an open stage, such as planning or committing. The ledger sets the role when it opens the
+// stage. The role determines how the stage's batches are scheduled.
 type role uint8
 
 const (
 	roleBatches    role = iota // runs its steps over independent batches
-	rolePlan                   // plans a job that is no stream
+	rolePlan                   // plans a job that is not a stream
 	rolePlanStream             // plans a stream, which needs the stream's first records
-	roleMerge                  // merges an earlier stage's outputs, before their reader starts
+	roleMerge                  // merges an earlier stage's outputs before the next stage reads them
 	roleStream                 // runs a stream: one keeper at a time, from the last checkpoint, plus executors
 	rolePrepare                // any step of the commit except the last
 	rolePlace                  // the commit's last step, which moves the files into the output folder
-	roleSend                   // sends the result in epochs; it can stop, and continue at its mark
+	roleSend                   // sends the result in epochs; can stop, and resume after its last epoch
 )
 
 // roles has the properties of each role. See work.kind, work.endless and work.commits.
@@ -35,7 +35,7 @@ var roles = [...]struct {
 	roleSend:       {kind: plan.KindProcess, commits: true},
 }
 
-// roleOf returns the role of a stage whose inputs need no merges.
+// roleOf returns the role of a stage, assuming that its inputs don't have to be merged first.
 func roleOf(j *state.Job, stage int) role {
 	switch p := j.StagePlan(stage); {
 	case stage == 0 && j.Settings.Stream:
@@ -60,7 +60,7 @@ func (k *work) kind() plan.Kind { return roles[k.role].kind }
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
 func (k *work) endless() bool { return roles[k.role].endless }
 
-// commits reports whether the stage is a step of the commit of the job's files.
+// commits reports whether the stage is one of the steps that commit the job's output files.
 func (k *work) commits() bool { return roles[k.role].commits }
 
 // runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.

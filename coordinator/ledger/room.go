@@ -9,23 +9,24 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// This file places the leases that need GPUs or several slots. A GPU's use is always counted from the
-// worker's leases. Workers report those when they attach, so a failover loses nothing.
+// This file places the leases that need GPUs or several slots. The use of a worker's GPUs is always computed from
+// the worker's leases. Workers report their leases when they attach, so a failover loses no information about
+// GPUs.
 
-// awaited describes the slots or GPUs that a worker is saving up for a job that has no lease yet. Otherwise
-// smaller batches would take each slot or GPU share as it becomes free.
+// awaited is a reservation of a worker's slots or GPUs for a job that has no lease yet. Without it, smaller
+// batches would take each slot or share of a GPU as it becomes free, and the job would starve.
 type awaited struct {
-	work  *work    // nil if there is none
-	lacks why.Kind // FewSlots or GPUsTaken
+	work  *work    // the stage that waits; nil if nothing is reserved
+	lacks why.Kind // what the stage lacks: FewSlots or GPUsTaken
 }
 
-// bars reports whether a stage must not use the slots or GPUs that are being saved up.
+// bars reports whether the reservation forbids the stage k to use the reserved slots or GPUs.
 func (a awaited) bars(k *work) bool {
 	return a.work != nil && a.work != k && (a.lacks == why.FewSlots || k.needs.GPUs > 0)
 }
 
-// await saves up a worker's slots or GPUs for a stage that lacks nothing else. The reservation lasts until the
-// worker is next offered leases.
+// await reserves a worker's slots or GPUs for a stage, if they are all that the stage lacks to run there. The
+// reservation lasts until the worker is next offered leases.
 func (l *Ledger) await(k *work, w *workers.Worker) {
 	h := l.loads[w]
 	fitsAnySlot := k.needs.CPUs <= 1 && k.needs.GPUs == 0
@@ -42,14 +43,17 @@ func (l *Ledger) await(k *work, w *workers.Worker) {
 	}
 }
 
-// lacksRoom returns why a worker has no GPUs or too few slots for a stage's next lease, or why.Nothing.
+// lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
+// missing, or why.Nothing.
 func (l *Ledger) lacksRoom(k *work, w *workers.Worker) why.Reason {
 	switch {
 	case k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0:
 		return why.Reason{Kind: why.GPUsTaken, Name: k.needs.GPUs.String()}
 	case l.loads[w].awaited.bars(k):
 		return why.Reason{Kind: why.Awaited}
-	case k.needs.CPUs > 1 && w.Free() < k.needs.Slots(w.Slots) && l.occupied(w): // keepers never free their slots
+	// Wait for more slots only if the worker runs ordinary batches, because streams' keepers never free their
+	// slots.
+	case k.needs.CPUs > 1 && w.Free() < k.needs.Slots(w.Slots) && l.occupied(w):
 		return why.Reason{Kind: why.FewSlots}
 	}
 	return why.Reason{}
@@ -96,8 +100,8 @@ func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
 
 func allGPUs(w *workers.Worker) needs.Devices { return 1<<w.GPUs - 1 }
 
-// gpuUsage returns how much of its GPUs a worker's leases use. It also returns the GPUs of each stage whose leases
-// share a process. Those GPUs are counted once per stage.
+// gpuUsage returns how much of each GPU the worker's leases use. If a stage's leases share a process, their GPUs
+// are counted only once. The second result lists the GPUs of each such stage.
 func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Devices) {
 	shared = map[*work]needs.Devices{}
 	for _, x := range h.leases {
@@ -110,7 +114,7 @@ func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Device
 	return used, shared
 }
 
-// leasesAtOnce returns how many leases of a group's stages a worker can run.
+// leasesAtOnce returns how many leases with the group's requirements a worker can run at the same time.
 func (p *group) leasesAtOnce(w *workers.Worker) int {
 	n := w.Slots / p.needs.Slots(w.Slots)
 	if p.needs.GPUs > 0 {

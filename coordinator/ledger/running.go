@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Leases returns at most limit active leases of a job, the oldest first.
+// Leases returns a job's active leases, oldest first, up to the given limit.
 func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 	return l.viewLeases(l.leasesOf(l.jobs[id]), limit, at)
 }
@@ -24,7 +24,8 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 		x := leases[i]
 		t := x.task
 		usual := t.estimate(x.worker)
-		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0) // the link time that is still expected
+		// Estimate how much longer the lease will wait for a network link.
+		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0)
 		list[i] = why.Lease{
 			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
 			Age: max(at, l.now).Sub(x.granted), Usual: usual, Left: l.timeLeft(x) + onLink, Waits: x.waits(), Read: x.read,
@@ -58,7 +59,8 @@ func (k *work) activeLeases() []*lease {
 	return leases
 }
 
-// remaining returns bySpeed or the remaining time of the job's slowest lease, whichever is longer.
+// remaining estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall speed.
+// The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
 func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	if bySpeed < 0 {
 		return bySpeed
@@ -75,8 +77,8 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	return bySpeed
 }
 
-// Failing returns a lease without a fence for a failed batch of a live job, or nil if there is
-// none. It is meant for replay.
+// Failing describes a failed batch of a live job, so that the batch can be replayed. The result is a lease without
+// a fence, or nil if no batch has failed.
 func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 	j := l.jobs[id]
 	if j == nil {
@@ -94,7 +96,8 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 	return nil
 }
 
-// StreamLease returns the job and the kind of a lease, if the worker holds it as a stream's keeper or executor.
+// StreamLease looks up a lease by its fence, and returns the lease's job and kind. It succeeds only if the worker
+// holds the lease as a stream's keeper or executor.
 func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
 	x := l.leases[fence]
 	if x == nil || x.worker != l.fleet.Get(worker) || x.task.work.role != roleStream {

@@ -12,24 +12,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A run is one process of a program for one item: a file, a line or a value. A failed run is the item's
-// fault. So it is repeated only if the job sets its retries, its item is never halved, and the breaker
-// ignores it. The item is set aside, and the other runs go on.
+// A run is one process of a program for one item: a file, a line or a value. If a run fails, its item is blamed.
+// So the run is repeated only if the job sets a number of retries. The item is never halved, and the breaker
+// ignores the failure. The item is set aside, and the other runs continue.
 //
-// A job with a limit on bad records counts failed runs against that limit. Any other job may have any
-// number of them, but fails if its result would mislead: see runsFault.
+// If a job has a limit on bad records, failed runs count against that limit. Any other job may have any number of
+// failed runs, but fails if its result would be misleading: see runsFault.
 
-// firstRuns is how many runs at a stage's start must fail, without any success, to stop the job early.
+// firstRuns is the threshold for stopping a job early. The job stops if this many runs at the start of a stage
+// have all failed.
 const firstRuns = 20
 
-// failedAsRun reports whether an error is a failed run of the task's program.
+// failedAsRun reports whether an error means that a run of the task's program has failed.
 func (t *task) failedAsRun(e attemptError) bool {
-	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal // the other classes blame the worker
+	// Only these classes of failure come from the program. The other classes blame the worker.
+	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal
 	return t.work.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 
-// repeatsRun reports whether a batch whose run has just failed gets another attempt. With ClassFatal, the worker
-// has already made the retries.
+// repeatsRun reports whether a batch gets another attempt after its program's run has failed. It doesn't after
+// ClassFatal, which means that the worker has already made the retries.
 func (t *task) repeatsRun(class plan.Class) bool {
 	return class != plan.ClassFatal && t.spent+1 < t.work.maxAttempts()
 }
@@ -48,7 +50,7 @@ func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
 	l.requeue(t.work.job)
 }
 
-// giveUpRun sets the item of a failed run aside.
+// giveUpRun sets aside the item for which a program's run has failed.
 func (l *Ledger) giveUpRun(t *task) {
 	k := t.work
 	t.lastErr.failure = t.blameLoneHost(t.lastErr.failure)
@@ -65,20 +67,24 @@ func (t *task) excusesRun() bool {
 	return t.lastCall && t.failedAsRun(t.lastErr) && t.work.job.ExcusesRuns()
 }
 
-// maySkipRuns returns the value for Lease.may_skip_runs. A retry never repeats a record that a batch has skipped,
-// so a stage that needs all runs must not skip any.
+// maySkipRuns reports whether the worker may skip a failed run and continue with the batch (Lease.may_skip_runs).
+// A retry never repeats a skipped record, so a stage that needs every run must not skip any.
 func (t *task) maySkipRuns() bool {
 	k := t.work
 	mayLackRuns := t.kind == plan.KindSetAside || k.whyAllRuns() == ""
 	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && mayLackRuns
 }
 
-// whyAllRuns returns why the job needs every run of the stage, or "".
+// whyAllRuns returns the reason why every run of the stage must succeed, or "" if the job can tolerate failed
+// runs.
 func (k *work) whyAllRuns() string {
 	switch runs := k.plan.GetRuns(); {
-	case k.job.RedoesStage(k.stage): // a run that fails now may have succeeded before
+	// The retry reruns the whole stage. A run that fails now may have succeeded before, and its result would be
+	// lost.
+	case k.job.RedoesStage(k.stage):
 		return "the retry would replace the earlier result"
-	case k.job.Before != nil: // the earlier result already lacks these runs
+	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these runs.
+	case k.job.Before != nil:
 		return ""
 	case runs.GetCombined():
 		return "a later step combines the results"
@@ -88,8 +94,8 @@ func (k *work) whyAllRuns() string {
 	return ""
 }
 
-// runsFault is called for an outcome that may complete the stage. It returns a fault if the failed runs must fail
-// the job, and nil otherwise.
+// runsFault is called for an outcome that may complete the stage. It decides whether the stage's failed runs make
+// the whole job fail, and returns the fault or nil.
 func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 	if k.plan.GetRuns() == nil || !k.mayEndWith(plan.RangeOf(o.Range)) || !k.job.ExcusesRuns() {
 		return nil
@@ -102,7 +108,9 @@ func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 	}
 	switch reason := k.whyAllRuns(); {
 	case failed == 0:
-	case allFailed && (reason != "" || !k.job.Incremental()): // a bad new file must not block the later runs of its bookmark
+	// Fail the job if all runs failed. An incremental job is exempt, because a bad new file must not block all
+	// later runs of that job.
+	case allFailed && (reason != "" || !k.job.Incremental()):
 		return k.faultOfRuns(note.NoRunSucceeded.New())
 	case reason != "":
 		ofAllStages := strconv.FormatInt(k.job.badRecords()+o.Counters.GetRecordsSkipped(), 10)
@@ -125,7 +133,8 @@ func (k *work) stopsEarly() bool {
 	return k.allRunsFailed() && k.durable.Done.After(k.durable.Front) >= firstRuns
 }
 
-// faultOfRuns returns a fault that shows the stage's first failed run, if this leader has seen one.
+// faultOfRuns returns the fault for a job that fails because of failed runs. It includes the details of the
+// stage's first failed run, if this leader has seen that run.
 func (k *work) faultOfRuns(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: plan.ClassRetryable}
 	if k.failedRun != nil {

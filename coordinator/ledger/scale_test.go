@@ -32,10 +32,11 @@ type cluster struct {
 	workers []plan.WorkerID
 	granted []ledger.Grant
 	ended   int
-	batches int64 // of each job
+	batches int64 // the number of batches in each job
 }
 
-// newCluster attaches size workers. The first withGPU of them have the GPU label.
+// newCluster returns a cluster with the given number of attached workers. The argument withGPU says how many of
+// them have the GPU label.
 func newCluster(size, withGPU int) *cluster {
 	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0), batches: jobBatches}
 	for i := range size {
@@ -64,7 +65,7 @@ func (c *cluster) step(e ledger.Event) {
 	}
 }
 
-// submit adds jobs of ten users.
+// submit adds jobs, and spreads them over ten users.
 func (c *cluster) submit(jobs int, labels map[string]string) {
 	for i := range jobs {
 		c.step(ledger.JobSubmitted{Settings: &facts.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
@@ -99,8 +100,8 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkIdleHeartbeat measures the heartbeat of an idle worker while jobs are queued that only busy workers can
-// run.
+// BenchmarkIdleHeartbeat measures the cost of an idle worker's heartbeat while jobs are queued. Only the busy
+// workers can run those jobs.
 func BenchmarkIdleHeartbeat(b *testing.B) {
 	for _, jobs := range []int{1_000, 10_000} {
 		b.Run(fmt.Sprintf("jobs=%d", jobs), func(b *testing.B) {
@@ -153,8 +154,8 @@ func runJobs(b *testing.B, size, jobs int, mixed bool) {
 	}
 }
 
-// BenchmarkPoolReport measures a pool's report with many jobs, and with one job of many batches. In the case
-// "ending", no worker has time for another batch.
+// BenchmarkPoolReport measures the cost of handling a pool's report, both with many jobs and with one job of many
+// batches. In the case "ending", no worker has enough time left for another batch.
 func BenchmarkPoolReport(b *testing.B) {
 	for name, size := range map[string]struct {
 		workers, jobs int

@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestScripts runs the scripts in testdata. A line has a time and an event.
+// TestScripts runs the scripts in testdata. Each line of a script has a time and an event.
 func TestScripts(t *testing.T) {
 	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.Player { return newHarness(t).run })
 }
@@ -33,21 +33,23 @@ type harness struct {
 	t       *testing.T
 	cfg     ledger.Config
 	l       *ledger.Ledger
-	replica *state.State // reads the log
-	logged  []byte       // the log's state at a stall, or nil
-	durable uint64       // the number of facts in logged
+	replica *state.State // the state of a replica that applies all facts
+	logged  []byte       // a snapshot of the state when the log stalled, or nil
+	durable uint64       // the number of facts in that snapshot
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
-	leases  map[string]*workpb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
+	// leases is keyed by "job/batch#attempt". A batch's latest lease is also stored under "job/batch".
+	leases  map[string]*workpb.Lease
 	session map[plan.WorkerID]plan.SessionID
 	output  []string
-	wakes   bool // print the wake times
+	wakes   bool // whether to print the wake times
 }
 
 func newHarness(t *testing.T) *harness {
 	h := &harness{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
-	h.cfg.StandStill = 0 // scripts leave out ticks
+	// Turn off the detection of suspended leaders, because scripts skip ahead in time without ticks.
+	h.cfg.StandStill = 0
 	h.begin(state.New())
 	return h
 }
@@ -61,8 +63,8 @@ func (h *harness) begin(s *state.State) {
 	h.l = ledger.New(h.cfg, s, 1, h.term, h.at)
 }
 
-// step passes an event to the ledger, prints the response, and checks that a replica that reads
-// the log reaches the same state.
+// step passes an event to the ledger, and prints the response. It also applies the new facts to a replica, and
+// checks that the replica reaches the same state as the ledger.
 func (h *harness) step(e ledger.Event) {
 	h.seed++
 	d := h.l.Step(h.at, h.seed, e)
@@ -79,7 +81,8 @@ func (h *harness) step(e ledger.Event) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
 	for _, j := range h.l.State().Jobs {
-		h.l.Detail(j.ID, h.at) // it must work in every state, and change no decision
+		// Call Detail after every step, to check that it works in every state and doesn't affect any decision.
+		h.l.Detail(j.ID, h.at)
 	}
 	all := slices.Concat(d.Orders, d.Promises)
 	if d.Answer != nil {
@@ -95,7 +98,7 @@ func (h *harness) step(e ledger.Event) {
 	}
 }
 
-// args is a command with its positional and its name=value arguments.
+// args is a parsed command of a script, with its positional arguments and its name=value arguments.
 type args struct {
 	verb       string
 	positional []string
@@ -286,7 +289,8 @@ func (h *harness) configure(a args) {
 		}
 	}
 	h.term = 0
-	clear(h.leases) // the new ledger reuses their fences
+	// Forget the old leases, because the new ledger reuses their fences.
+	clear(h.leases)
 	h.begin(state.New())
 }
 
@@ -503,7 +507,8 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")), LinkWait: linkWaitOf(a),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
 	}
-	if other := a.named["fence"]; other != "" { // a faulty worker mixes up two leases
+	// Simulate a faulty worker that reports this outcome under another lease's fence.
+	if other := a.named["fence"]; other != "" {
 		o.Fence = h.lease(other).Fence
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
@@ -530,7 +535,8 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
-	if a.named["stop"] != "" { // if "why" is given too, the record at the stop has failed
+	// The batch has stopped early. If the script also gives "why", the record at the stop has failed.
+	if a.named["stop"] != "" {
 		o.Stop, o.Failure = &workpb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
 	}
 	o.Input = a.named["input"]

@@ -13,43 +13,45 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A free slot goes to the highest priority. Within a priority, it goes to the user who runs the fewest slots.
-// Among that user's jobs, it goes to the job that has had the least work so far, relative to its weight.
+// A free slot goes to the jobs with the highest priority. Within a priority, it goes to the user who runs the
+// fewest slots. Among that user's jobs, it goes to the job that has had the least work so far, relative to its
+// weight.
 
 // user is the owner of one or more live jobs.
 type user struct {
 	name     string
 	firstJob plan.JobID // breaks ties between users
-	quota    int        // limits slots; 0 is no limit
+	quota    int        // the maximum number of slots; 0 for no limit
 	slots    int        // the slots of all the user's leases
-	running  int        // slots of the leases that are not queued at their worker
+	running  int        // the slots of the user's leases, not counting queued leases
 	jobs     int
 	shares   map[int32]*share // by priority
 
-	load   float64 // the moving average of running
+	load   float64 // the moving average of the running slots
 	loadAt plan.Time
 }
 
-// share is a user's demand for slots at one priority.
+// share groups one user's jobs of one priority. Slots are divided fairly among shares.
 type share struct {
 	user     *user
 	priority int32
-	queues   []*queue // non-empty ones
+	queues   []*queue // the non-empty queues of the share's jobs
 	clock    float64  // the virtual time of the job served last
 
-	since     plan.Time // when its jobs began to wait
-	preemptAt plan.Time // when a slot may next be preempted for it
-	owed      bool      // a slot was preempted for it, and it has had no lease since
+	since     plan.Time // when the share's jobs began to wait
+	preemptAt plan.Time // the earliest time of the next preemption for this share
+	owed      bool      // a slot was preempted for this share, which has had no lease since
 }
 
-// queue holds the jobs of a share that have a batch for the same group, ordered by virtual time.
+// queue holds those jobs of a share that have a batch for one particular group of workers. The jobs are ordered by
+// virtual time.
 type queue struct {
 	heapOf[*job]
 	share *share
 	group *group
 }
 
-// shareFor returns the share of a new job, and creates it and its user if necessary.
+// shareFor returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
 func (l *Ledger) shareFor(j *job) *share {
 	name, priority := j.Settings.User, j.Settings.Priority
 	u := l.users[name]
@@ -67,7 +69,7 @@ func (l *Ledger) shareFor(j *job) *share {
 	return u.shares[priority]
 }
 
-// loadWindow is the time constant of a user's load.
+// loadWindow is the time constant for the moving average of a user's running slots.
 const loadWindow = 10 * time.Second
 
 // loadNow is the user's recent average of running slots.
@@ -111,8 +113,8 @@ func (l *Ledger) servedBefore(a, b *job) bool {
 	return cmp.Or(cmp.Compare(a.user.loadNow(l.now), b.user.loadNow(l.now)), cmp.Compare(a.user.firstJob, b.user.firstJob)) < 0
 }
 
-// turns yields the queued jobs that a worker can serve, in the order of servedBefore. The caller
-// must stop after it grants a lease.
+// turns yields the queued jobs that a worker can serve, in the order defined by servedBefore. The caller must stop
+// iterating after it grants a lease.
 func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
 		next := &l.candidates
@@ -134,7 +136,7 @@ func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 	}
 }
 
-// servable reports whether the share has a queued job whose group has a worker.
+// servable reports whether the share has a queued job for which a suitable worker exists.
 func (s *share) servable() bool {
 	return slices.ContainsFunc(s.queues, func(q *queue) bool { return len(q.group.members) > 0 })
 }
@@ -144,8 +146,9 @@ func (l *Ledger) hasDemand() bool {
 	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && s.servable() })
 }
 
-// clockFor returns the virtual time at which a job joins a queue. This is the virtual time of the job that was
-// served last. If queued jobs with the same labels are further behind, it is their virtual time instead.
+// clockFor returns the virtual time that a job gets when it joins a queue. Normally this is the virtual time of
+// the job that was served last. If a queued job with the same labels has a lower virtual time, that lower time is
+// used.
 func (s *share) clockFor(g *group) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
@@ -176,7 +179,8 @@ func (l *Ledger) enqueue(j *job, p *group) {
 	l.newWork = true
 }
 
-// startWait starts the waiting period after which another user's slot is preempted for the share.
+// startWait restarts the share's waiting period. If the share still has no slot when the period ends, another
+// user's slot is preempted for it.
 func (l *Ledger) startWait(s *share) {
 	s.since, s.preemptAt, s.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
 }
@@ -193,8 +197,9 @@ func (l *Ledger) dequeue(j *job) {
 	}
 }
 
-// charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream is not charged: its
-// virtual time follows the share's clock, which keeps it near the front of its queue. See fairTurns.
+// charge adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
+// Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
+// fairTurns.
 func (j *job) charge(cost int64) {
 	if j.oldest().role == roleStream {
 		j.virtualTime = j.share.clock

@@ -7,24 +7,25 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A job has one work value for each open stage. The oldest stage is served first, and the other stages get the
-// slots that it can't use. So a worker seldom returns to a stage whose tables it has unloaded.
+// A job has a value of type work for each open stage. The oldest stage is served first, and the other stages get
+// the slots that it can't use. So a worker seldom has to return to a stage after it has unloaded that stage's
+// tables.
 
-// oldest returns the job's oldest open stage. A stage that runs alone, such as a stream or a commit, is the only
+// oldest returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.
 func (j *job) oldest() *work { return j.works[0] }
 
-// workAt returns the work whose leases have ranges of a stage, or nil.
+// workAt returns the open stage whose leases have the given stage number in their ranges, or nil.
 func (j *job) workAt(stage int) *work {
 	return j.findWork(func(k *work) bool { return k.stage == stage })
 }
 
-// firstOffered returns the oldest work with a batch to lease, or nil.
+// firstOffered returns the oldest open stage that has a batch to lease, or nil.
 func (j *job) firstOffered() *work {
 	return j.findWork(func(k *work) bool { return k.offered })
 }
 
-// findWork returns the oldest work that matches, or nil.
+// findWork returns the oldest open stage for which match returns true, or nil.
 func (j *job) findWork(match func(*work) bool) *work {
 	if i := slices.IndexFunc(j.works, match); i >= 0 {
 		return j.works[i]
@@ -42,10 +43,11 @@ func (j *job) findReady(match func(*task) bool) *task {
 	return nil
 }
 
-// workOf returns the work for a range of a live job, or nil.
+// workOf returns the open stage that a range belongs to, or nil. The range's job must be live.
 func (l *Ledger) workOf(r plan.Range) *work { return l.jobs[r.Job].workAt(r.Stage) }
 
-// openStages ends the given works of a job, and begins a work for each open stage that has none.
+// openStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
+// newly opened.
 func (l *Ledger) openStages(j *job, ended ...*work) {
 	j.works = slices.DeleteFunc(slices.Clone(j.works), func(k *work) bool { return slices.Contains(ended, k) })
 	if len(j.works) == 0 {
@@ -56,7 +58,8 @@ func (l *Ledger) openStages(j *job, ended ...*work) {
 			l.beginWork(j, stage)
 		}
 	}
-	for _, k := range ended { // last, so that the new works can take over their groups
+	// Release the ended stages last, so that the new stages can reuse their worker groups.
+	for _, k := range ended {
 		l.keepFindings(k)
 		l.endWork(k)
 	}
@@ -69,7 +72,8 @@ func (l *Ledger) cancelAll(j *job, reason string) {
 	}
 }
 
-// chooseOf calls chooseWarm for a job's open stages, and returns the first batch that it finds for the worker.
+// chooseOf returns the job's next batch for a worker. It tries each open stage with chooseWarm, and returns the
+// first batch that it finds.
 func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
 	for _, k := range l.worksFor(j, w) {
 		if !k.offered {
@@ -100,7 +104,8 @@ func (l *Ledger) worksFor(j *job, w *workers.Worker) []*work {
 }
 
 // crampedOn reports whether a large batch would get only some of a worker's slots, because other stages of its job
-// hold the rest. The batch would be stuck with those few slots until it ends, so it waits for the other stages.
+// hold the remaining slots. The batch could not gain more slots later, so it is better to wait for the other
+// stages.
 func (l *Ledger) crampedOn(t *task, w *workers.Worker) bool {
 	k := t.work
 	if k.job.leases == k.leases || w.Leases == 0 || w.Slots == 1 {

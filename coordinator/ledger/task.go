@@ -9,74 +9,89 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// task is a batch that is cut and not done.
+// task is a batch that has been cut from its stage's input, and is not done yet.
 type task struct {
 	work     *work
 	kind     plan.Kind
 	from, to plan.Position
 	number   uint32
-	uncut    bool // it is a free range, and stands for the first batch in it
+	// uncut marks a placeholder task. It stands for the first batch of a free range, which has not been cut yet.
+	uncut bool
 
-	phase   taskPhase // only enter changes it
-	lease   *lease    // set only in taskLeased, and always there
-	retryAt plan.Time // set only in taskDelayed, and always there
+	phase   taskPhase // changed only by the method enter
+	lease   *lease    // set if and only if the phase is taskLeased
+	retryAt plan.Time // set if and only if the phase is taskDelayed
 
 	slots    slotRule
-	isolated bool // it may crash workers, so it runs alone
+	isolated bool // the batch may crash workers, so it runs alone
 	excluded exclusions
-	doubt    *doubt // about the host of its first failure; shared with its parts; may be nil
+	// doubt is the suspicion against the host on which the batch first failed, or nil. If the batch is split, its
+	// parts share the doubt.
+	doubt *doubt
 	history
 	bisection
 }
 
 // history is the record of a task's attempts.
 type history struct {
-	tries        uint32 // leases so far
-	spent        uint32 // attempts spent in the task's current kind
-	lost         uint32 // how often in a row the task was lost with its worker
+	tries        uint32 // the number of leases so far
+	spent        uint32 // the attempts spent since the task's kind last changed
+	lost         uint32 // how many times in a row the task has lost its worker
 	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
-	firstFailure plan.Time // of the task or its original batch; 0 if it has not failed
+	firstFailure plan.Time // when the task or its original batch first failed; 0 for never
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
 
-	noRoom    attemptError // the last failure, if it was a full disk; ignores workers that couldn't start it
-	fullSince plan.Time    // when it first waited for room; 0 if it never has
+	// noRoom is the task's last failure, if that failure was a full disk. A later failure clears it, unless the
+	// worker couldn't even start the task.
+	noRoom    attemptError
+	fullSince plan.Time // when the task first waited for disk space; 0 for never
 
-	firstRetry  uint32 // see Lease.first_retry
-	retryLogged uint64 // the number of facts up to and including the one that postponed this retry
+	firstRetry uint32 // the retry number that the next lease starts at; see Lease.first_retry
+	// retryLogged is the number of facts up to and including the fact that postponed this retry.
+	retryLogged uint64
 
-	takesAtLeast time.Duration // a lower bound, from attempts that were cut off when their workers left
+	// takesAtLeast is a lower bound on the batch's duration. It comes from attempts that were cut off when their
+	// workers left.
+	takesAtLeast time.Duration
 }
 
-// bisection is a task's place in the search for a bad record.
+// bisection is a task's state in the search for a bad record, which repeatedly halves a failed batch.
 type bisection struct {
 	partOf          uint32 // the number of the original batch; 0 if the task is not a part
 	inherited       uint32 // attempts spent before the task was split off
-	processFailures uint32 // attempts spent before its kind changed
-	indivisible     bool   // a worker found no place to cut it
+	processFailures uint32 // attempts spent on processing, before the search began
+	indivisible     bool   // a worker found no place at which to split the batch
 }
 
-// slotRule says how many slots a task's leases take. A task's rule only ever increases.
+// slotRule says how many slots a task's leases take. A task can only move to a higher slotRule, never back.
 type slotRule uint8
 
 const (
-	usualSlots slotRule = iota // one slot, or all free ones if the batch spreads
-	oneSlot                    // the batch was preempted, and no longer spreads
+	usualSlots slotRule = iota // one slot, or all free slots if the batch can use them (see spreads)
+	oneSlot                    // the batch was preempted, and now gets only one slot
 	allSlots                   // the batch needs all of a worker's memory
 )
 
-// taskPhase is where a task is in its life. The package comment has a picture.
+// taskPhase is the state of a task in its life cycle. The package comment has a diagram.
 type taskPhase uint8
 
 const (
-	taskUndecided taskPhase = iota // it is new, or its lease has ended; the same step moves it on
-	taskReady                      // it waits for a worker, in work.ready
-	taskLeased                     // a worker attempts it
-	taskDelayed                    // it waits for taskDue at retryAt
-	taskSuspect                    // it has no attempt left, and waits to see whether other batches succeed
-	taskParked                     // it would fail the job, and waits to see whether the job needs it
-	taskDropped                    // it has left work.tasks; timers and duplicate leases may still point to it
+	// The task is new, or its lease has just ended. It leaves this phase within the same step.
+	taskUndecided taskPhase = iota
+	// The task is in work.ready, and waits for a worker.
+	taskReady
+	// A worker is attempting the task.
+	taskLeased
+	// The task is backing off until retryAt, when taskDue runs.
+	taskDelayed
+	// The task has no attempt left. It waits to see whether other batches succeed, which would rule out an outage.
+	taskSuspect
+	// The task has failed for good. It fails the job only if the job's LIMIT turns out to need it.
+	taskParked
+	// The task has left work.tasks. Timers and duplicate leases may still point to it.
+	taskDropped
 )
 
 func (p taskPhase) String() string {
@@ -85,21 +100,23 @@ func (p taskPhase) String() string {
 
 // transitions lists the phases that may follow each phase.
 //
-// A waiting task becomes leased when a worker attaches with a lease for it (adopt). It is dropped when a late
-// attempt wins its range, or its stage ends. A task that has used its only attempt becomes delayed instead of
-// ready (makeReady).
+// Some transitions are unusual. A waiting task becomes leased when a worker attaches that already has a lease for
+// it (see adopt). A waiting task is dropped when a late attempt finishes its range, or when its stage ends. A task
+// that has used its only attempt becomes delayed instead of ready (see makeReady).
 var transitions = [...][]taskPhase{
 	taskUndecided: {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped},
-	taskReady:     {taskLeased, taskDelayed, taskParked, taskDropped}, // delayed or parked: checkExcluded
+	taskReady:     {taskLeased, taskDelayed, taskParked, taskDropped}, // checkExcluded may delay or park a ready task
 	taskLeased:    {taskUndecided},
-	taskDelayed:   {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped}, // suspect: abandon
-	taskSuspect:   {taskReady, taskLeased, taskDelayed, taskUndecided, taskDropped},           // undecided: settleSuspects
-	taskParked:    {taskReady, taskLeased, taskDelayed, taskDropped},
-	taskDropped:   {},
+	// The function abandon may turn a delayed task into a suspect.
+	taskDelayed: {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped},
+	// The function settleSuspects makes a suspect undecided.
+	taskSuspect: {taskReady, taskLeased, taskDelayed, taskUndecided, taskDropped},
+	taskParked:  {taskReady, taskLeased, taskDelayed, taskDropped},
+	taskDropped: {},
 }
 
-// enter is the only place where a task changes its phase. It updates the stage's lists, and clears the fields of
-// the old phase. The caller sets the lease or the retry time for the new phase.
+// enter changes a task's phase, and is the only function that does so. It updates the stage's lists, and clears
+// the fields of the old phase. The caller sets the lease or the retry time for the new phase.
 func (t *task) enter(next taskPhase) {
 	if !slices.Contains(transitions[t.phase], next) {
 		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", t.number, t.work.job.ID, t.phase, next))
@@ -133,11 +150,14 @@ func (t *task) pending() bool { return t.phase == taskReady || t.phase == taskDe
 // waitsForOthers reports whether the task waits for the outcomes of other batches.
 func (t *task) waitsForOthers() bool { return t.phase == taskSuspect || t.phase == taskParked }
 
-// addTask cuts a batch. The caller decides its phase.
+// addTask cuts a batch from the stage's free positions, and returns its task. The caller must then set the task's
+// phase.
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	k.job.batches++
 	t := &task{work: k, kind: k.kind(), from: from, to: to, number: k.job.batches}
-	for _, x := range k.duplicates { // continue the attempt numbers, which programs use in file names
+	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
+	// file names, so it must not repeat.
+	for _, x := range k.duplicates {
 		if x.task.from < to && from < x.task.to {
 			t.tries = max(t.tries, x.task.tries)
 		}
@@ -150,26 +170,28 @@ func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 // makeReady offers a task to the workers, unless it has had its only attempt.
 func (l *Ledger) makeReady(t *task) {
 	if t.usedUp() {
-		l.delay(t, 1) // abandon may end the job, so it runs in a later step
+		// Let taskDue call abandon in a later step, because abandon may end the job.
+		l.delay(t, 1)
 		return
 	}
 	t.enter(taskReady)
 	l.newWork = true
 }
 
-// delay makes a task wait for taskDue.
+// delay makes a task wait for the given duration, after which taskDue handles it.
 func (l *Ledger) delay(t *task, d time.Duration) {
 	t.enter(taskDelayed)
 	t.retryAt = l.now.Add(d)
 	l.schedule(t.retryAt, func() { l.taskDue(t) })
 }
 
-// taskDue handles the end of a task's delay, or of one of its exclusions.
+// taskDue runs when a task's delay ends, or when a worker's exclusion from the task ends.
 func (l *Ledger) taskDue(t *task) {
 	switch {
 	case !t.pending() || t.retryAt > l.now:
 		return
-	case t.phase == taskReady: // a worker is no longer excluded
+	// A worker's exclusion has ended, so that worker may now take the task.
+	case t.phase == taskReady:
 		l.newWork = true
 	case t.usedUp():
 		l.abandon(t)

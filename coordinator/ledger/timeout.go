@@ -11,13 +11,16 @@ import (
 )
 
 // timeout returns the time limit for an attempt at a batch, or 0 for none. The operator's limit doesn't apply to
-// commits, or to streams, which wait for their input.
+// commits. Nor does it apply to streams, which wait for their input.
 func (l *Ledger) timeout(t *task) time.Duration {
-	if t.work.role == roleSend { // no limit: the time grows with the result, and the sink limits each epoch
+	// Sending has no time limit, because its duration grows with the result. The sink has its own limit for each
+	// epoch.
+	if t.work.role == roleSend {
 		return 0
 	}
 	limit := t.work.limits.GetTimeout().AsDuration()
-	if t.work.calls().GetTimed() || t.work.job.Settings.Stream { // the limit is for each call
+	// Here the job's timeout applies to each call, so the batch as a whole has no limit.
+	if t.work.calls().GetTimed() || t.work.job.Settings.Stream {
 		limit = 0
 	}
 	if t.work.endless() || t.work.commits() {
@@ -32,8 +35,8 @@ func (l *Ledger) timeout(t *task) time.Duration {
 	return limit
 }
 
-// endOverdue ends the leases that a worker should have stopped itself. The ledger knows only roughly when an
-// attempt began, so it allows twice the time limit plus one lease time.
+// endOverdue ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
+// ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease time.
 func (l *Ledger) endOverdue(w *workers.Worker) {
 	if l.catchingUp() {
 		return

@@ -12,7 +12,7 @@ import (
 type timer struct {
 	at  plan.Time
 	seq uint64     // orders timers with the same time
-	job plan.JobID // the job that must be live, or 0
+	job plan.JobID // if not 0, the timer fires only while this job is live
 	do  func()
 }
 
@@ -22,7 +22,7 @@ func (a timer) before(b timer) bool { return a.at < b.at || a.at == b.at && a.se
 type timers struct {
 	heapOf[timer]
 	seq   uint64
-	ended int // jobs that have ended since the last sweep
+	ended int // the number of jobs that have ended since the last sweep
 }
 
 // next returns the time of the earliest timer.
@@ -53,11 +53,12 @@ func (l *Ledger) fireTimers() {
 // orphaned reports whether a timer's job has ended.
 func (l *Ledger) orphaned(x timer) bool { return x.job != 0 && l.jobs[x.job] == nil }
 
-// schedule arranges for do to be called in the first step at or after when, before that step's event is handled.
+// schedule sets a timer. The callback runs in the first step at or after the given time, before that step's event
+// is handled.
 func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
 
-// scheduleJob is schedule for a job. If the job has ended by then, do is not called. The timer
-// keeps only the job's ID.
+// scheduleJob is like schedule, but the callback gets the job, and is skipped if the job has ended by then. The
+// timer holds only the job's ID, so it doesn't keep the job in memory.
 func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
 	id := j.ID
 	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})
@@ -66,10 +67,11 @@ func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
 // tickAt requests a step at the given time.
 func (l *Ledger) tickAt(when plan.Time) { l.schedule(when, func() {}) }
 
-// sweepTimers is called when a job ends. Now and then it removes the timers of ended jobs,
-// whose deadlines may be years ahead.
+// sweepTimers is called when a job ends. Occasionally it removes all timers of ended jobs, because such timers may
+// not be due for years.
 func (l *Ledger) sweepTimers() {
-	const timersPerJob = 8 // a sweep costs at most this many timers per ended job
+	// A sweep visits every timer, so wait until its cost is at most this many timers per ended job.
+	const timersPerJob = 8
 	t := &l.timers
 	if t.ended++; t.ended*timersPerJob < len(t.list) {
 		return

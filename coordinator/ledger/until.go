@@ -8,18 +8,19 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A worker whose allocation has an end time gets only batches that are expected to finish before then. However, an
-// estimate from a batch's size can be far too high, and no worker has more time left than a fresh worker. So a
-// fresh worker also tries batches that only might finish.
+// If a worker's allocation has an end time, the worker gets only batches that are expected to finish before then.
+// But the estimate for a batch can be far too high, so that no worker would ever get the batch. Therefore a newly
+// started ("fresh") worker, which has the most time left, also tries batches that only might finish.
 
 const (
 	// A batch is expected to finish if the worker's time left is at least endMargin times the batch's estimate,
 	// plus endSlack.
 	endMargin = 1.25
 	endSlack  = time.Second
-	// freshDivisor makes a worker fresh for the first tenth of its life.
+	// freshDivisor defines a fresh worker: a worker is fresh during the first tenth of its lifetime.
 	freshDivisor = 10
-	// longerDivisor raises a batch's minimum duration by a twentieth each time that the batch is cut off.
+	// longerDivisor raises the lower bound on a batch's duration by a twentieth, each time that the batch is cut
+	// off by the end of its worker.
 	longerDivisor = 20
 )
 
@@ -37,26 +38,31 @@ func (l *Ledger) canFinish(t *task, w *workers.Worker) why.Reason {
 	return why.Reason{Kind: why.Ending, For: t.leastTime(w)}
 }
 
-// endsInTime reports whether n batches like t, one after another, should finish on a worker.
+// endsInTime reports whether n batches like t, run one after another, are expected to finish before the worker's
+// allocation ends.
 func (l *Ledger) endsInTime(t *task, w *workers.Worker, n int) bool {
 	if w.Until == 0 {
 		return true
 	}
 	takes := max(t.usualTime(w), t.leastTime(w))
-	if t.work.plan.GetCut().GetWholeFiles() { // a program's time may not depend on its file's size
+	// Assume at least the mean batch time, because a program's running time may not depend on the size of its
+	// file.
+	if t.work.plan.GetCut().GetWholeFiles() {
 		takes = max(takes, t.work.meanBatchTime())
 	}
 	return float64(n)*endMargin*float64(takes) < float64(w.Until.Sub(l.now)-endSlack)
 }
 
-// mayEndInTime reports whether a worker is fresh, and a batch is not known to be too long for it.
+// mayEndInTime reports whether a batch is worth trying on a worker despite a high estimate. The worker must be
+// fresh, and the batch must not be known to take too long for it.
 func (l *Ledger) mayEndInTime(t *task, w *workers.Worker) bool {
 	left := w.Until.Sub(l.now)
 	fresh := w.Life > 0 && left >= w.Life-w.Life/freshDivisor
 	return fresh && t.leastTime(w) < left
 }
 
-// usualTime is estimate without its cap of an hour. It is 0 for a stream, which can stop at any time.
+// usualTime returns a batch's expected duration on a worker. Unlike estimate, it is not capped at an hour. It
+// returns 0 for a stream, which can stop at any time.
 func (t *task) usualTime(w *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
 	speed := t.work.pace.withLink(w)
@@ -83,7 +89,8 @@ func (l *Ledger) noteCutOff(x *lease, how ending) {
 		return
 	}
 	ran := max(x.age(w.Heard), 0)
-	if how == stopped { // the other endings count as failures
+	// Count the wasted time only for this ending. The other endings are failures, whose time is counted elsewhere.
+	if how == stopped {
 		k.job.time.Retried += x.slotTime(ran)
 	}
 	k.job.cutOff = why.CutOff{Attempts: k.job.cutOff.Attempts + 1, Longest: max(k.job.cutOff.Longest, ran)}

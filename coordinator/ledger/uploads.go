@@ -6,8 +6,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// A job is created before its client uploads the first file, so every object in the store belongs to a job and is
-// deleted with it. The job waits as long as uploads keep arriving. A new leader restarts the timeout.
+// A job is created before its client uploads the first file. So every object in the store belongs to a job, and is
+// deleted with that job. The job waits as long as uploads keep arriving. After a failover, the timeout for the
+// uploads starts over.
 
 func (l *Ledger) fileArriving(e FileArriving) {
 	if j := l.jobs[e.Job]; j != nil {
@@ -24,7 +25,7 @@ func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
 		l.requeue(j)
 		l.notifyJob(e.Job)
 	}
-	return AnswerOK // also for a repeated request
+	return AnswerOK // a repeated request succeeds too
 }
 
 // uploadDue fails a job whose client has uploaded nothing for UploadGone.

@@ -9,21 +9,23 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// This file says how many leases a job wants at once. placement.go turns them into workers.
+// This file computes how many leases a job wants at once. placement.go converts that number into a number of
+// workers.
 
 const (
-	// worthASlot is the least work for which a slot is wanted.
+	// worthASlot is the minimum amount of work that justifies asking for another slot.
 	worthASlot = 5 * time.Second
-	// reserveDivisor reserves a tenth of the time until FinishBy for failures and for the last batches.
+	// reserveDivisor keeps a tenth of the time until a job's FinishBy deadline in reserve, for failures and for
+	// the last batches.
 	reserveDivisor = 10
 )
 
-// activity describes the batches of a stage that are cut. A batch counts once, even if a speculative
-// attempt repeats it.
+// activity summarizes a stage's unfinished batches. A batch counts once, even if it also has a speculative
+// attempt.
 type activity struct {
-	running   []*lease      // each has a slot
+	running   []*lease      // the leases that have a slot
 	long      int           // running batches that are older than worthASlot
-	costly    int           // long batches that are still long without the time on a shared link
+	costly    int           // running batches older than worthASlot, not counting shared-link time
 	waiting   int           // batches that wait at the coordinator, or at a busy worker
 	age       time.Duration // total age of the running batches, without the time on a shared link
 	positions plan.Position // total positions of the running batches
@@ -34,7 +36,8 @@ func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
 	for _, span := range k.tasks.List {
 		switch t, x := span.Value, span.Value.lease; {
 		case t.waitsForOthers(), x != nil && x.guest():
-		case x == nil && t.from > last: // no worker would get it
+		// Don't count a batch that may not be leased yet.
+		case x == nil && t.from > last:
 		case x == nil || x.waits():
 			a.waiting++
 		default:
@@ -53,7 +56,7 @@ func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
 	return a
 }
 
-// age is the time for which a lease has run.
+// age returns how long a lease has been running.
 func (x *lease) age(at plan.Time) time.Duration { return at.Sub(cmp.Or(x.began, x.granted)) }
 
 // want is how many leases a stage should have at once.
@@ -63,8 +66,9 @@ type want struct {
 	running []*lease
 }
 
-// wantsOf divides up to most leases among a job's open stages, oldest first. A stage that waits behind short
-// batches wants no leases, because it will soon get their slots.
+// wantsOf returns how many leases each of a job's open stages wants. The argument most limits the total, and older
+// stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
+// their slots.
 func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	long, given := 0, 0
 	for i, k := range j.works {
@@ -74,7 +78,9 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 		}
 		n := a.long
 		limit := cmp.Or(k.concurrency(), most)
-		if len(k.steps) == 0 { // see countedLeases
+		// Stages without a program or function share the job's concurrency limit, so subtract what earlier stages
+		// got.
+		if len(k.steps) == 0 {
 			limit -= given
 		}
 		if room := min(most-given, limit); room > 0 {
@@ -85,8 +91,8 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	return wants
 }
 
-// leasesWanted returns how many batches of a stage should run at once. The result is capped by the argument most,
-// but always covers the long batches that are running now.
+// leasesWanted returns how many batches of a stage should run at once. The result is limited by the argument most,
+// but is never less than the number of long batches that are already running.
 func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 	j := k.job
 	switch {
@@ -103,7 +109,7 @@ func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 	return max(min(batches+l.countUncut(k, most-batches), most), a.long)
 }
 
-// countUncut counts the batches that could be cut and leased now, up to most.
+// countUncut returns how many new batches could be cut and leased now. It stops counting at the given maximum.
 func (l *Ledger) countUncut(k *work, most int) (n int) {
 	ask, last := l.askFor(k, k.pace.mean), l.readable(k)
 	for _, free := range k.free.List {
@@ -117,9 +123,9 @@ func (l *Ledger) countUncut(k *work, most int) (n int) {
 	return n
 }
 
-// leasesForWork returns a job's remaining work divided by the time that each slot should work. Before any batch of
-// the stage has finished, there is no estimate. One long-running batch is then taken as evidence that every batch
-// is worth a slot.
+// leasesForWork returns how many slots a job's remaining work justifies: that work divided by the time that each
+// slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
+// long-running batch is taken as evidence that every batch is worth a slot.
 func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	switch {
 	case k.runsSteps() && k.durable.Done.Size > 0:
@@ -132,14 +138,15 @@ func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	return math.Inf(1)
 }
 
-// secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. The stage must have
-// finished a batch. The estimate uses rates that exclude idle time, which converge in few steps (V. Kalavri et
-// al., Three steps is all you need, OSDI 2018).
+// secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. At least one batch
+// of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
+// slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
 func (k *work) secondsLeft(a activity) float64 {
 	g := k.durable
 	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
 	perPosition *= 1 - float64(k.onSharedLink)/float64(max(k.worked, 1))
-	if a.costly > 0 { // the finished batches may have been the quick ones
+	// Also consider the running batches, because the finished batches may have been the quick ones.
+	if a.costly > 0 {
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
 	left := k.job.ExpectedWidth(k.stage) - float64(g.Done.Size)
@@ -147,15 +154,16 @@ func (k *work) secondsLeft(a activity) float64 {
 		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
 	}
 	for _, later := range k.job.Stages[k.stage+1:] {
-		if k == k.job.oldest() && later.Done.Size == 0 { // each stage counts once
+		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
+		if k == k.job.oldest() && later.Done.Size == 0 {
 			left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
 		}
 	}
 	return perPosition * left
 }
 
-// timePerSlot returns how much of a job's work each slot should get. With FinishBy, that is as many whole batches
-// as can finish before the deadline.
+// timePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
+// duration of as many whole batches as can finish before that deadline.
 func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
 	by, began := plan.Time(k.job.Settings.FinishBy), k.job.Began()
 	if by == 0 {
@@ -166,7 +174,7 @@ func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
 	return max(left.Truncate(k.meanBatchTime()), worthASlot)
 }
 
-// meanBatchTime is the mean over the stage's finished batches; 0 without any.
+// meanBatchTime returns the mean duration of the stage's finished batches, or 0 if no batch has finished.
 func (k *work) meanBatchTime() time.Duration {
 	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
 }

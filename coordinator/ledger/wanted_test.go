@@ -18,14 +18,16 @@ import (
 // The simulated pool's start delay and idle timeout, in seconds.
 const startDelay, idleExit = 2, 5
 
-// loopCase is a job that runs on one pool, which starts and ends with no workers. Times are in seconds.
+// loopCase is a test case in which one job runs on one pool. The pool starts and ends with no workers. Times are
+// in seconds.
 type loopCase struct {
 	name         string
-	submit, plan string // arguments as in a script
+	submit, plan string // the arguments of the script commands submit and plan
 	stages       []int  // the slot time of each stage
 	max, life    int    // the pool's maximum size, and each worker's lifetime; 0 for no limit
 
-	most, mostBy int // the peak of wanted workers, and the deadline for reaching it
+	// These fields are the expected peak number of wanted workers, and the time by which it must be reached.
+	most, mostBy int
 	endsBy       int
 }
 
@@ -40,11 +42,11 @@ type loop struct {
 type loopWorker struct {
 	name     string
 	attaches int
-	lease    *workpb.Lease // nil while it is idle
-	since    int           // when it got its lease, or became idle
+	lease    *workpb.Lease // nil while the worker is idle
+	since    int           // when the worker got its lease, or became idle
 }
 
-// do passes a line of a script to the ledger, and hands out the grants.
+// do passes a line of a script to the ledger, and gives the resulting grants to the simulated workers.
 func (p *loop) do(format string, values ...any) {
 	p.step(p.h.event(parse(strings.Fields(fmt.Sprintf(format, values...)))))
 }

@@ -9,26 +9,26 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// A worker ends an idle process when another job's process needs its slot or GPU. If two jobs alternated after
-// each batch, they would reload their models for every batch. So a new process gets a time slice, during which its
-// stage takes precedence over the stages that would displace it.
+// A worker ends an idle process when another job's process needs its slot or GPU. If two jobs took turns after
+// each batch, they would reload their models for every batch. So a new process gets a time slice. During that
+// slice, the process's stage takes precedence over any stage that would displace the process.
 
-// A time slice is slicePerLoad times the process's loading time, within these bounds.
+// A process's time slice is slicePerLoad times its loading time, within these bounds.
 const (
 	slicePerLoad = 10
 	minSlice     = 5 * time.Second
 	maxSlice     = 5 * time.Minute
 )
 
-// idleProcess is a process that a worker has probably kept from a finished lease. If the guess is wrong, the only
-// cost is loading the function again.
+// idleProcess is a process that the ledger believes a worker has kept running after a lease finished. If that
+// belief is wrong, the only cost is loading the function again.
 type idleProcess struct {
 	work     *work
 	gpus     needs.Devices
 	sliceEnd plan.Time
 }
 
-// keepProcess notes the process of a lease that has succeeded. The lease may be nil.
+// keepProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
 func (l *Ledger) keepProcess(x *lease, loading time.Duration) {
 	if x == nil || x.task.work.needs.Warm == 0 || x.guest() {
 		return
@@ -42,7 +42,7 @@ func (l *Ledger) keepProcess(x *lease, loading time.Duration) {
 	h.idle = slices.Delete(h.idle, 0, max(len(h.idle)-x.worker.Slots, 0))
 }
 
-// takeProcess gives a new lease an idle process of its stage, if there is one.
+// takeProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
 func (l *Ledger) takeProcess(x *lease) {
 	if x.guest() {
 		return
@@ -61,7 +61,8 @@ func (l *Ledger) endProcesses(k *work) {
 	if k.needs.Warm == 0 {
 		return
 	}
-	if !k.job.Phase.Over() { // at the job's end, JobEnded has the same effect
+	// If the whole job has ended, no order is needed, because JobEnded stops the processes too.
+	if !k.job.Phase.Over() {
 		l.order(StageEnded{k.job.ID, k.stage})
 	}
 	for _, w := range k.group.members {
@@ -70,10 +71,11 @@ func (l *Ledger) endProcesses(k *work) {
 	}
 }
 
-// displaces reports whether a lease of the stage may end the idle process of another.
+// displaces reports whether starting a lease of this stage may end another stage's idle process.
 func (k *work) displaces() bool { return k.needs.Warm > 0 || k.needs.GPUs > 0 }
 
-// chooseWarm is choose, except that a stage within its time slice goes first.
+// chooseWarm is like choose, but first serves a stage whose idle process on the worker is still within its time
+// slice.
 func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
 	if !k.displaces() || k.role == roleStream {
 		return l.choose(k, w)
@@ -81,7 +83,8 @@ func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
 	h := l.loads[w]
 	other := func(x *lease) bool { return x.task.work != k && x.task.work.needs.Warm > 0 }
 	if w.Demand() == workers.Ahead && slices.ContainsFunc(h.leases, other) {
-		return nil, true // don't queue a lease: it would take whichever slot becomes free
+		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
+		return nil, true
 	}
 	for _, p := range h.idle {
 		displaced := p.work.job != k.job || p.work == k // stages of the same job don't displace each other

@@ -55,17 +55,19 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.newWork = true
 }
 
-// unheldEnding returns the ending for the leases that a worker no longer reports when it attaches. The argument
-// before is the worker's earlier state, or nil if that is unknown.
+// unheldEnding explains why a reattaching worker no longer has some of its leases, and returns the matching
+// ending. The first argument is the worker's earlier state, or nil if that is unknown.
 func unheldEnding(before *workers.Worker, h workers.Hello) ending {
 	switch {
 	case before == nil:
 		return lost
-	case before.Incarnation == h.Incarnation: // same process, so the grants never arrived
+	// The worker is still the same process, so the grants must never have arrived.
+	case before.Incarnation == h.Incarnation:
 		return returned
 	case !before.ReplacedBy(h):
 		return lost
-	case h.Crash.Deliberate: // another lease was the cause
+	// The worker restarted on purpose because of another lease, so these leases are not to blame.
+	case h.Crash.Deliberate:
 		return stopped
 	}
 	return crashed
@@ -80,8 +82,8 @@ func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
 	return h
 }
 
-// adopt takes over a lease that a worker reports, and returns whether it continues. It does if its
-// range is still needed and no other lease overlaps it.
+// adopt takes over a lease that a worker reports when it attaches, and reports whether the lease may continue. The
+// lease continues if its range is still needed and no other lease overlaps that range.
 func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	fence := plan.FenceOf(h.Fence)
 	if x := l.leases[fence]; x != nil {
@@ -102,13 +104,16 @@ func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	x.ranUnseen = h.Started
-	if h.ReleasedFrom > 0 && t.runsOnce() { // log the shorter range; the log may still have the original
+	// The worker has given back part of the range. Log the start again, because the log may still have the
+	// original range.
+	if h.ReleasedFrom > 0 && t.runsOnce() {
 		l.logStart(x)
 	}
 	return true
 }
 
-// taskToAdopt returns the task for a lease that the ledger doesn't have, or nil if the lease must end.
+// taskToAdopt returns the task for a lease that a worker reports but the ledger doesn't know. It returns nil if
+// the lease must end.
 func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
 	if h.Kind == plan.KindExecute {
@@ -121,7 +126,8 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	l.shrinkWaiting(k, h)
 	var t *task
 	switch known := k.tasks.Get(r.From, r.To); {
-	case k.dropsMerged(): // another merge may have deleted some of the lease's inputs
+	// Don't adopt this merge, because another merge may have deleted some of its inputs.
+	case k.dropsMerged():
 		return nil
 	case known != nil && known.Value.phase != taskLeased:
 		t = known.Value
@@ -132,20 +138,22 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	}
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
-		if plan.SearchesBadRecord(h.Kind) { // a search gets its own attempts, as in changeKind
+		// The search for a bad record starts with a fresh count of attempts, as in changeKind.
+		if plan.SearchesBadRecord(h.Kind) {
 			t.spent = 0
 		}
 	}
-	// Infer the slot rule from the lease, because the log doesn't say which batches need all of the memory.
+	// If the lease has more slots than usual, assume that the batch needs all of a worker's memory. The log
+	// doesn't record that need.
 	if int(h.Slots) > k.needs.Slots(w.Slots) && !l.spreads(t) && !t.isolated {
 		t.slots = allSlots
 	}
 	return t
 }
 
-// withhold keeps back the positions of an inherited job that the previous leader may have leased, until that
-// leader's workers have reported. Other jobs can start at once: a new or still uploading job has no old leases,
-// and a retry voids a job's old leases.
+// withhold blocks those positions of an inherited job that the previous leader may have leased. They stay blocked
+// until that leader's workers have reported their leases. Some jobs need no such wait: a new or still uploading
+// job has no old leases, and a retry makes a job's old leases void.
 func (l *Ledger) withhold(j *job) {
 	if len(l.awaited) == 0 || j.Uploading {
 		return
@@ -159,7 +167,8 @@ func (l *Ledger) withhold(j *job) {
 	l.requeue(j)
 }
 
-// stopAwaiting notes that a worker of the previous leader has attached, or never will.
+// stopAwaiting stops waiting for one of the previous leader's workers, because the worker has attached or never
+// will.
 func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	if !l.awaited[id] {
 		return
@@ -169,8 +178,8 @@ func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	}
 }
 
-// endGrace releases the withheld ranges. By now, all workers of the previous leader have reported their leases, or
-// have had enough time to do so.
+// endGrace ends the grace period after a failover, and unblocks the ranges that the previous leader may have
+// leased. By now, all of that leader's workers have reported their leases, or have had enough time to do so.
 func (l *Ledger) endGrace() {
 	clear(l.awaited)
 	l.interruptUnreported()
@@ -207,7 +216,7 @@ func (l *Ledger) gossiped(e Gossiped) {
 	if w != nil {
 		l.checkLiveness(w)
 		l.wake(w)
-	} else if l.cfg.Planner != "" { // a batch may have waited for a host that has failed to start
+	} else if l.cfg.Planner != "" { // recheck batches that waited for this host to start
 		l.checkAllExcluded()
 	}
 }
@@ -218,8 +227,10 @@ func (l *Ledger) checkLiveness(w *workers.Worker) {
 	l.notifyWorker(w)
 	if w.Dead(l.now) {
 		l.endAll(w, func(*lease) bool { return true }, func(x *lease) {
-			l.fleet.Silence(w)                                              // no new leases until it is heard from, even if gossip changes its mind
-			l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
+			// Grant no new leases until the worker is heard from again, even if gossip reports it alive.
+			l.fleet.Silence(w)
+			// Send a revocation too, because the worker may only be suspended.
+			l.revoke(x, "the worker is silent, and gossip reports it dead")
 			l.end(x, lost, "")
 		})
 		l.stopAwaiting(w.Worker)
@@ -233,7 +244,8 @@ func (l *Ledger) checkLiveness(w *workers.Worker) {
 
 func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if w.Leases > 0 {
-		return // its leases must expire first
+		// Keep the worker until its leases have expired.
+		return
 	}
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); known {
 		l.record(&facts.WorkerForgotten{Worker: string(w.Worker)})
@@ -254,7 +266,8 @@ func (l *Ledger) deadline(x *lease) plan.Time {
 	return max(x.granted, x.worker.Renewed, l.resumedAt).Add(l.cfg.Fleet.Lease)
 }
 
-// goneAt returns when an absent worker is no longer expected back; Never for other workers.
+// goneAt returns the time after which an absent worker is no longer expected to return. It returns Never for a
+// worker that is not absent.
 func (l *Ledger) goneAt(w *workers.Worker) plan.Time {
 	if w.Attached || !w.Expected {
 		return plan.Never
@@ -262,17 +275,20 @@ func (l *Ledger) goneAt(w *workers.Worker) plan.Time {
 	return w.AwaySince.Add(l.cfg.Fleet.Gone)
 }
 
-// scheduleCheck sets a worker's timer to the next time at which its state can change by itself.
+// scheduleCheck sets a worker's timer to the next time at which the worker's state can change without any event,
+// for example because a lease expires.
 func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	next := w.TrialAt()
-	if recheck := w.RecheckAt(); recheck > l.now { // otherwise checkLiveness has already run
+	// Ignore a time that has passed, because checkLiveness has already handled it.
+	if recheck := w.RecheckAt(); recheck > l.now {
 		next = min(next, recheck)
 	}
 	h := l.loadOf(w)
 	if len(h.leases) > 0 {
-		next = min(next, l.deadline(h.leases[0])) // the oldest expires first
+		next = min(next, l.deadline(h.leases[0])) // the oldest lease expires first
 	}
-	if gone := l.goneAt(w); gone > l.now || w.Leases == 0 { // otherwise the end of a lease triggers the next check
+	// If that time has passed but the worker still has leases, the end of a lease triggers the next check.
+	if gone := l.goneAt(w); gone > l.now || w.Leases == 0 {
 		next = min(next, gone)
 	}
 	if next < h.due {
@@ -281,7 +297,8 @@ func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	}
 }
 
-// workerDue handles a worker's expired leases, the end of its quarantine, and its long absence.
+// workerDue runs when a worker's timer fires. It expires overdue leases, ends the worker's quarantine if that is
+// due, and handles a worker that has been absent for too long.
 func (l *Ledger) workerDue(w *workers.Worker) {
 	h := l.loads[w]
 	if h == nil {
@@ -306,7 +323,7 @@ func (l *Ledger) workerDue(w *workers.Worker) {
 	l.scheduleCheck(w)
 }
 
-// wake marks a worker, so that match offers it leases at the end of the step.
+// wake marks a worker as needing work, so that match offers it leases at the end of the step.
 func (l *Ledger) wake(w *workers.Worker) { l.woken = append(l.woken, w) }
 
 func (l *Ledger) notifyWorker(w *workers.Worker) { l.order(WorkerChanged{w.Worker}) }
@@ -323,7 +340,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
 			l.showPrograms(x, p.Programs)
-			if x.executes() { // the keeper reports for the whole stream
+			// Ignore an executor's progress, because the keeper reports the progress of the whole stream.
+			if x.executes() {
 				x.started = true
 				continue
 			}
@@ -331,7 +349,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 			l.noteLink(x, p.LinkWait, x.age(l.now))
 			l.noteStream(x.task.work, p.Stream)
 			l.meterWait(x.task.work.job)
-			l.meterSlots(x.task.work) // workers come and go during a long batch
+			// Recount the stage's slots, because workers may come and go during a long batch.
+			l.meterSlots(x.task.work)
 			l.showProgress(x, p)
 			l.progress(x, p)
 			l.chronicleProgress(x, p)

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// synced is a memory store with the latency of a local folder. Create also writes, syncs and links
-// a temporary file, and syncs the folder.
+// synced is a memory store with the latency of a local folder. To get that latency, its Create method also does
+// real disk I/O: it writes, syncs and links a temporary file, and then syncs the folder.
 type synced struct {
 	*store.Memory
 	folder string
@@ -108,7 +108,7 @@ func BenchmarkAppend(b *testing.B) {
 	})
 }
 
-// BenchmarkPromise waits for each fact.
+// BenchmarkPromise appends single facts, and waits until each fact is durable.
 func BenchmarkPromise(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
 		l, fact := lead(b, s), make([]byte, 100)

@@ -34,12 +34,13 @@ func (f Finding) String() string { return f.Object + ": " + f.Problem }
 
 var errChanged = errors.New("the log was shortened while it was checked; check it again")
 
-// Check reads a whole log and its snapshots, and changes nothing. Coordinators may keep running. It
-// calls emit with the Restored and Facts news that a coordinator would get. An error means that the
-// store could not be read.
+// Check verifies a whole log and its snapshots. It changes nothing, so coordinators may keep running. It passes to
+// emit the same Restored and Facts events that a coordinator would get from the log. An error means that the store
+// could not be read.
 func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Report, error) {
 	var a audit
-	for range 3 { // sweeps are rare, so a retry usually succeeds
+	// Start over if a coordinator deletes objects during the check. That is rare, so a retry usually succeeds.
+	for range 3 {
 		a = audit{objects: objects{store: s}, emit: emit}
 		err := a.run(ctx)
 		if err == nil {
@@ -52,15 +53,15 @@ func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Repor
 	return Report{}, fmt.Errorf("check the log: %w", errChanged)
 }
 
-// audit is one pass over a log.
+// audit holds the state of one pass of Check over a log.
 type audit struct {
 	objects
 	report    Report
 	emit      func(consensus.News)
-	snapshots []*consensus.Snapshot // the undamaged ones
-	newest    consensus.Number      // the last entry in a snapshot's name
+	snapshots []*consensus.Snapshot // the snapshots that are not damaged
+	newest    consensus.Number      // the highest entry number in the name of any snapshot
 	place     consensus.Place
-	broken    bool // the entries after place can't be reached
+	broken    bool // damage keeps the audit from reading past its current place
 }
 
 func (a *audit) run(ctx context.Context) error {
@@ -143,8 +144,8 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 	return nil
 }
 
-// reach advances to entry n, across entries that the listing doesn't contain. Each such entry was either written
-// during the listing, is covered by a snapshot, or is missing.
+// reach advances the audit to entry n, across any entries that were not in the store's listing. Each such entry
+// was written during the listing, or is covered by a snapshot, or is missing.
 func (a *audit) reach(ctx context.Context, n consensus.Number) error {
 	for a.place.Number < n && !a.broken {
 		next := a.place.Number + 1
@@ -183,7 +184,8 @@ func (a *audit) entry(n consensus.Number, data []byte) {
 	}
 }
 
-// resume continues from the first snapshot at or after entry n, unless n is already reached.
+// resume skips ahead to the first snapshot at or after entry n. It does nothing if the audit has already reached
+// entry n.
 func (a *audit) resume(n consensus.Number) {
 	if n <= a.place.Number {
 		return
@@ -199,7 +201,7 @@ func (a *audit) begin(s *consensus.Snapshot) {
 	a.emit(consensus.Restored{State: s.State})
 }
 
-// compare checks a snapshot at the current place against the entries' checksum.
+// compare checks that any snapshot of the current entry has the same checksum as the entries read so far.
 func (a *audit) compare() {
 	for _, s := range a.snapshots {
 		if s.Number == a.place.Number && s.Sum != a.place.Sum {

@@ -24,7 +24,7 @@ type testLog struct {
 	facts     []string
 	snapshots []string
 	last      consensus.Number
-	unlisted  string // an object that was created during the listing
+	unlisted  string // List omits this object, as if it were created during the listing
 }
 
 func (l *testLog) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
@@ -78,8 +78,8 @@ func (l *testLog) flip(name string) {
 	l.replace(name, data)
 }
 
-// Check finds and names each kind of damage. A coordinator that opens the log agrees: it leads
-// with all facts, or not at all.
+// Check must find and name each kind of damage. A coordinator that opens the same log must agree with Check: it
+// either leads with all facts, or doesn't lead at all.
 func TestCheck(t *testing.T) {
 	for _, c := range []struct {
 		name, finding string
@@ -150,7 +150,8 @@ func (l *testLog) checkOpen(readable bool) {
 	}
 }
 
-// A coordinator that has stopped at a damaged entry reports when the entry is repaired and it can continue.
+// A coordinator stops at a damaged entry. Once the entry is repaired, the coordinator reports that it can
+// continue.
 func TestARepairedEntryResumesTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestLog(t)
@@ -183,7 +184,8 @@ func TestTheLastSnapshotIsDamaged(t *testing.T) {
 	}
 }
 
-// A sweep must not count on a damaged snapshot.
+// When old log objects are deleted, a damaged snapshot must not count as a replacement for an older, intact
+// snapshot.
 func TestASweepKeepsTheLastIntactSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestLog(t)
@@ -191,7 +193,9 @@ func TestASweepKeepsTheLastIntactSnapshot(t *testing.T) {
 		b := openNode(t, l, "b")
 		b.lead()
 		b.Snapshot(func() []byte { return nil })
-		for _, fact := range []string{"1", "2"} { // the snapshot follows the first fact, and the sweep the second
+		// Commit two facts. The snapshot is written after the first fact, and old objects are deleted after the
+		// second.
+		for _, fact := range []string{"1", "2"} {
 			b.commit(fact)
 			synctest.Wait()
 		}
@@ -209,7 +213,7 @@ func TestRenameWithADamagedSnapshot(t *testing.T) {
 	})
 }
 
-// vanishing is a store in which a listed entry is missing for a number of reads.
+// vanishing is a store in which entry 2 is listed, but is reported as missing on the first few reads.
 type vanishing struct {
 	store.Store
 	times int

@@ -56,11 +56,11 @@ import (
 type Options struct {
 	Writer        string // the coordinator's address; at most 255 bytes
 	SnapshotBytes int    // the minimum bytes of entries between two snapshots; 0 means 1 MiB
-	Secured       bool   // mark the log before writing to it; see [Secured]
+	Secured       bool   // record in the store that the cluster uses certificates; see [Secured]
 	Logger        *slog.Logger
 }
 
-// Log is one coordinator's part in the log. Its methods belong to one goroutine.
+// Log is one coordinator's handle on the shared log. Its methods must all be called from the same goroutine.
 type Log struct {
 	machine *consensus.Machine
 	objects objects
@@ -122,8 +122,9 @@ func (l *Log) signal() {
 	}
 }
 
-// Turn starts writing the appended facts, unless a write is running. It returns the log's events (news) in order.
-// The result is valid until the next call.
+// Turn drives the log. It starts writing the appended facts, unless a write is already running. It returns the
+// events (consensus.News) that have occurred since the last call, in order. The result is valid until the next
+// call.
 func (l *Log) Turn() []consensus.News {
 	l.news = l.news[:0]
 	for {
@@ -165,23 +166,23 @@ func (l *Log) do(o consensus.Order) {
 	}
 }
 
-// Lead asks to become the leader once the log is read to its end. It asks for the given term, or for the next term
-// if term is 0. The answer is Leading, or Deposed if another coordinator is writing or has already begun that
-// term.
+// Lead asks to become the leader once the log has been read to its end. It asks for the given term, or for the
+// next term if term is 0. A later Turn returns Leading on success. It returns Deposed if another coordinator is
+// writing, or has already begun that term.
 func (l *Log) Lead(term consensus.Term) {
 	l.machine.Lead(term)
 	l.signal()
 }
 
-// Append copies facts that the ledger has applied. They share one entry if they total less than
-// MaxFact bytes. A log that doesn't lead drops them.
+// Append adds facts to the log, after the ledger has applied them. It copies the facts, and puts them into the
+// same entry if they total less than MaxFact bytes. If this coordinator is not the leader, Append drops the facts.
 func (l *Log) Append(facts ...[]byte) {
 	l.machine.Append(facts...)
 	l.signal()
 }
 
-// Promise returns a mark. Once the mark is durable, all facts appended before the call are durable too, and this
-// coordinator is known to have still been the leader after the call.
+// Promise returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// all facts appended before the call are durable, and this coordinator was still the leader after the call.
 func (l *Log) Promise() consensus.Number {
 	defer l.signal()
 	return l.machine.Promise()
@@ -193,15 +194,15 @@ func (l *Log) Position() (consensus.Name, consensus.Number) { return l.machine.P
 // WantsSnapshot reports whether to call Snapshot.
 func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 
-// Snapshot takes a function that encodes the state after all appended facts. Another goroutine calls the function
-// when those facts are durable. Older entries are deleted later.
+// Snapshot requests a snapshot. The argument must encode the state that results from all facts appended so far.
+// Another goroutine calls it once these facts are durable. The entries before the snapshot are deleted later.
 func (l *Log) Snapshot(state func() []byte) {
 	l.machine.Snapshot(state)
 	l.signal()
 }
 
-// Wake signals that another coordinator may have written, as when gossip reports a later term. A
-// leader checks whether it is deposed, and a standby reads at once.
+// Wake signals that another coordinator may have written to the log, for example because gossip reports a later
+// term. A leader then checks whether it was deposed, and a standby reads new entries at once.
 func (l *Log) Wake() {
 	l.machine.Wake()
 	l.signal()

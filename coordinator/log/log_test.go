@@ -35,7 +35,7 @@ func openNode(t *testing.T, s store.Store, name string) *node {
 	return &node{Log: l, t: t}
 }
 
-// until turns the log until done returns true. Under synctest, this takes no real time.
+// until calls the log's Turn method until done returns true. Under synctest, this takes no real time.
 func (n *node) until(done func() bool) {
 	n.t.Helper()
 	timeout := time.After(time.Hour)
@@ -194,7 +194,7 @@ func TestSnapshotsShortenTheLog(t *testing.T) {
 		a.lead()
 		for range 300 {
 			a.commit("fact")
-			synctest.Wait() // for snapshots and sweeps
+			synctest.Wait() // let snapshots and deletions finish
 		}
 		if snapshots, entries := count(t, s, "log/snapshot-"), count(t, s, "log/"); snapshots != 2 || entries > 100 {
 			t.Errorf("%d snapshots and %d entries are left of 300", snapshots, entries)
@@ -212,7 +212,7 @@ func TestSnapshotsShortenTheLog(t *testing.T) {
 	})
 }
 
-// failing is a store whose creates fail, before or after the object is written.
+// failing is a store whose Create calls fail, either before or after the object is written.
 type failing struct {
 	store.Store
 	fault atomic.Pointer[fault]
@@ -269,7 +269,7 @@ func TestFailingStoreStallsAndResumes(t *testing.T) {
 	}
 }
 
-// A leader recognizes its own entry although the create returned an error.
+// A leader recognizes an entry as its own, even if the Create call that wrote it returned an error.
 func TestLostReplies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFailing(fault{after: errors.New("connection reset")})
@@ -284,7 +284,7 @@ func TestLostReplies(t *testing.T) {
 	})
 }
 
-// Large facts are spread over entries that each fit into one request to a bucket.
+// Large facts are spread over several entries, so that each entry fits into a single request to a bucket.
 func TestLargeFacts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()

@@ -15,19 +15,20 @@ import (
 
 const (
 	entryTimeout    = 30 * time.Second
-	snapshotTimeout = 10 * time.Minute // also for a sweep
+	snapshotTimeout = 10 * time.Minute // also applies to deleting obsolete objects
 	requestsAtOnce  = 16
-	// lowSpace is the threshold for a nearly full store, in bytes of free space beyond the reserve. Below it, the
-	// log is kept short. It equals the size of the largest submission.
+	// lowSpace is the threshold for a nearly full store, in bytes of free space beyond the store's reserve. If the
+	// store has less space than this, the leader keeps the log short. The value equals the size of the largest job
+	// submission.
 	lowSpace = 64 << 20
 )
 
-// objects carries out the machine's orders in a store.
+// objects carries out the orders of a consensus.Machine in a store.
 type objects struct {
 	store  store.Store
 	logger *slog.Logger
-	// needsMark means that securedMark must be created before the next entry. Only create
-	// uses it, and entries are created one at a time.
+	// needsMark means that securedMark must be created before the next entry. It needs no lock: only the method
+	// create uses it, and entries are created one at a time.
 	needsMark bool
 }
 
@@ -57,7 +58,7 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 		return snapshot.Saved(s.save(ctx, snapshot))
 	case consensus.Sweep:
 		err := store.DeleteIf(ctx, s.store, consensus.Prefix, func(object store.Object) bool { return o.Needless(object.Name) })
-		s.warn(ctx, "can't delete obsolete log objects after a snapshot", err) // the next sweep retries
+		s.warn(ctx, "can't delete obsolete log objects after a snapshot", err) // the next sweep tries again
 		return nil
 	}
 	panic(fmt.Sprintf("log: unknown order %T", o))
@@ -106,7 +107,8 @@ func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []erro
 	return entries, errs
 }
 
-// look lists entries first and snapshots second, so every deleted entry has a listed snapshot.
+// look lists the first entry after o.After, and then the snapshots. This order ensures that, if an entry was
+// deleted, the snapshot that replaces it is in the result.
 func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Number, snapshots []consensus.Ref, err error) {
 	for object, err := range s.store.List(ctx, consensus.Prefix, o.After.Object()) {
 		if err != nil {
@@ -117,7 +119,9 @@ func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Nu
 			break
 		}
 	}
-	if first := o.After + 1; next > first { // a listing can miss an entry that is created while it runs
+	// The listing shows a gap. Read the first entry directly, because a listing can miss an entry that is created
+	// while it runs.
+	if first := o.After + 1; next > first {
 		_, err := store.ReadAll(ctx, s.store, first.Object(), 0, 0)
 		if err == nil {
 			next = first
@@ -136,7 +140,8 @@ func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Nu
 	return next, snapshots, nil
 }
 
-// save writes a snapshot. An existing one is identical, because the name has a checksum.
+// save writes a snapshot. It succeeds if the snapshot already exists: the name contains a checksum, so the
+// existing snapshot is identical.
 func (s *objects) save(ctx context.Context, snapshot *consensus.Snapshot) error {
 	err := s.store.Create(ctx, snapshot.Ref().Object(), snapshot.Content())
 	if errors.Is(err, store.ErrExists) {

@@ -9,9 +9,10 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Rename gives a log a new random name. A restored backup needs this before a coordinator uses it:
-// the name is part of every lease, and workers may hold leases from after the backup that new
-// leases could collide with. No coordinator may use the store meanwhile.
+// Rename gives a log a new random name. Call it after restoring a backup, before any coordinator uses the store.
+// Workers may still hold leases that were granted after the backup was made. The log's name is part of every
+// lease, so a new name keeps new leases from colliding with these old leases. No coordinator may use the store
+// while Rename runs.
 func Rename(ctx context.Context, s store.Store) (consensus.Name, error) {
 	next, snapshots, err := (&objects{store: s}).look(ctx, consensus.Look{})
 	if err == nil && next == 0 && len(snapshots) == 0 {
@@ -39,7 +40,8 @@ func Rename(ctx context.Context, s store.Store) (consensus.Name, error) {
 	}
 }
 
-// renamed returns the new name if the news has it, or an error if the rename has failed.
+// renamed interprets an event during a rename. It returns the log's new name if the rename has succeeded, and an
+// error if it has failed. For other events, it returns the zero name.
 func renamed(n consensus.News) (consensus.Name, error) {
 	switch n := n.(type) {
 	case consensus.Leading:

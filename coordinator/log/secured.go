@@ -10,9 +10,10 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// securedMark is an empty object that marks the log of a cluster with certificates. It is stored among the
-// entries, so every backup includes it, and even a full store has room for it. It is not a fact, because a
-// coordinator must check it before it starts listening, even if the log is damaged.
+// securedMark is the name of an empty object that marks a log as belonging to a cluster with certificates. The
+// object is stored next to the entries, so every backup includes it, and even a full store has room for it. The
+// mark can't be a fact in the log, because a coordinator must check it before listening, even if the log is
+// damaged.
 const securedMark = consensus.Prefix + "secured"
 
 // Secured reports whether a coordinator with certificates has written to the log in a store.
@@ -26,7 +27,7 @@ func Secured(ctx context.Context, s store.Store) (bool, error) {
 	return false, nil
 }
 
-// mark creates securedMark if that is still to be done.
+// mark creates the object securedMark, if this log still needs it.
 func (s *objects) mark(ctx context.Context) error {
 	if !s.needsMark {
 		return nil

@@ -1,5 +1,5 @@
-// Package raw handles encoded protobuf messages. It finds a field without decoding the rest, and
-// lets gRPC carry encoded messages unchanged. It doesn't know what they mean.
+// Package raw handles encoded protobuf messages. It finds a field without decoding the rest, and lets gRPC carry
+// encoded messages unchanged. It doesn't know what the messages mean.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package raw
@@ -11,7 +11,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Field returns the first length-delimited field with a number. The value points into the message.
+// Field returns the value of the first length-delimited field that has the given field number. The value points
+// into the message.
 func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 	for len(message) > 0 {
 		n, kind, size := protowire.ConsumeTag(message)
@@ -42,8 +43,8 @@ type Message []byte
 // pooledBytes is the smallest buffer that gRPC returns to its pool.
 const pooledBytes = 1<<10 + 1
 
-// Tracked is an encoded message that calls Written when gRPC has written or dropped it. If the connection breaks,
-// Written may never be called. Several messages may share their Data.
+// Tracked is an encoded message with a callback, Written, which is called when gRPC has written or dropped the
+// message. If the connection breaks, Written may never be called. Several messages may share the same Data.
 type Tracked struct {
 	Data    []byte
 	Written func()
@@ -52,11 +53,11 @@ type Tracked struct {
 // Get implements mem.BufferPool. It is never called.
 func (*Tracked) Get(length int) *[]byte { b := make([]byte, length); return &b }
 
-// Put implements mem.BufferPool. gRPC calls it after the last byte.
+// Put implements mem.BufferPool. gRPC calls it when it has finished with the message's buffer.
 func (t *Tracked) Put(*[]byte) { t.Written() }
 
-// Codec returns a codec that passes a *Message and a *Tracked as they are, and treats other
-// messages as protobuf.
+// Codec returns a gRPC codec that passes the bytes of a *Message or a *Tracked through unchanged. It treats all
+// other messages as protobuf.
 func Codec() encoding.CodecV2 { return codec{encoding.GetCodecV2(proto.Name)} }
 
 type codec struct{ encoding.CodecV2 }
@@ -68,7 +69,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	}
 	if m, ok := v.(*Tracked); ok {
 		data := m.Data
-		if mem.IsBelowBufferPoolingThreshold(cap(data)) { // gRPC would not call Put for so small a buffer
+		// gRPC doesn't call Put for small buffers, so copy the data into a larger buffer.
+		if mem.IsBelowBufferPoolingThreshold(cap(data)) {
 			data = append(make([]byte, 0, pooledBytes), data...)
 		}
 		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil

@@ -20,7 +20,7 @@ func TestField(t *testing.T) {
 			t.Errorf("field %d: got %q (found: %v), want %q", field, got, found, want)
 		}
 	}
-	for cut := range m { // a truncated message causes no panic or endless loop
+	for cut := range m { // a truncated message must not cause a panic or an endless loop
 		Field(m[:cut], 99)
 	}
 	if got, _ := Field(Append(m, 99, []byte("more")), 99); string(got) != "more" {

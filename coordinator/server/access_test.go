@@ -24,7 +24,8 @@ func catJob() *pb.JobSpec {
 	return &pb.JobSpec{Source: &pb.Source{Range: &pb.IntegerRange{To: 1}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}}}
 }
 
-// dialAs connects once for each name, with a new certificate for the name's role.
+// dialAs returns one connection for each name in roles. Each connection uses a new certificate with that name and
+// its role.
 func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.Role) map[string]*grpc.ClientConn {
 	t.Helper()
 	conns := make(map[string]*grpc.ClientConn)
@@ -42,7 +43,7 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 	return conns
 }
 
-// startSecured starts a coordinator with TLS, and returns it with the folder of its CA.
+// startSecured starts a coordinator with TLS. It returns the coordinator and the folder of its CA.
 func startSecured(t *testing.T, change func(*Config)) (*Server, string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -70,7 +71,8 @@ func recvError[T any](stream interface{ Recv() (T, error) }, err error) error {
 // rights are what a user may do with a job, and with workers.
 type rights struct{ read, change, operate bool }
 
-// checkInspect compares a page's view of a catJob with the user's rights.
+// checkInspect calls Inspect for a catJob, as the web page does, and checks that the answer reflects the user's
+// rights.
 func checkInspect(t *testing.T, client *api.Client, id string, want rights) {
 	t.Helper()
 	answer, err := client.Inspect(testContext(t), &pb.InspectRequest{Jobs: []string{id}, JobLists: []*pb.ListJobsRequest{{Search: id}}})
@@ -244,8 +246,8 @@ func TestFloodBlocksNoOtherClient(t *testing.T) {
 	flood.Wait()
 }
 
-// A coordinator's certificate permits DescribeCoordinator, because a leader asks its standby how far it has read
-// the log.
+// A coordinator's certificate must be allowed to call DescribeCoordinator. A leader uses that call to ask how much
+// of the log its standby has read.
 func TestACoordinatorMayDescribeAnother(t *testing.T) {
 	s, dir := startSecured(t, func(*Config) {})
 	peer := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"peer": identity.Coordinator})["peer"])

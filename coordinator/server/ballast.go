@@ -2,13 +2,13 @@ package server
 
 import "os"
 
-// The ballast is allocated in many pieces. If any part of an allocation reuses freed memory, the runtime zeroes
-// the whole allocation, which would make it resident.
+// The ballast is allocated in many small pieces. If any part of an allocation reuses freed memory, the runtime
+// zeroes the whole allocation. With one large allocation, that would make the whole ballast resident in RAM.
 const ballastPieces, pieceBytes = 64, 1 << 20
 
-// ballast returns memory that is never touched, and so uses no RAM. It raises the garbage
-// collector's goal: a coordinator has a small heap and allocates fast, and would otherwise collect
-// many times a second. It returns nil if GOGC is set.
+// ballast allocates memory that is never touched, and so uses no RAM. Its purpose is to make garbage collections
+// less frequent. A coordinator has a small heap and allocates fast, so it would otherwise collect many times a
+// second. The function returns nil if GOGC is set.
 func ballast() (pieces [][]byte) {
 	if os.Getenv("GOGC") != "" {
 		return nil

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// checkSecured rejects the store of a cluster with certificates if TLS is off. Otherwise a forgotten
-// flag would show all jobs to everyone.
+// checkSecured returns an error if TLS is off, but the store belongs to a cluster that uses certificates. Without
+// this check, a forgotten flag would show all jobs to everyone.
 func (s *Server) checkSecured(ctx context.Context) error {
 	if s.config.TLS.Set() || s.config.Insecure {
 		return nil
@@ -29,12 +29,12 @@ func (s *Server) checkSecured(ctx context.Context) error {
 // process listens, so any answer comes from another process.
 func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
 	if s.config.Advertise == "" {
-		return nil // no conflict is possible: it advertises the port that it binds
+		return nil // this process advertises the address that it binds, so no other process can have it
 	}
 	ctx := context.Background()
 	addresses, err := gossip.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen)
 	if err != nil {
-		return nil // reported later, when the port is known
+		return nil // the same error is reported later, once the port is known
 	}
 	return coordinator.CheckAddressFree(ctx, addresses[0], peers)
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// fullStore has room only for the log.
+// fullStore simulates a full store, which has room only for the log.
 type fullStore struct{ store.Store }
 
 func (f fullStore) Create(ctx context.Context, name string, content io.Reader) error {

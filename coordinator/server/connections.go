@@ -14,13 +14,14 @@ import (
 )
 
 const (
-	// maxHandshakes bounds the connections whose peer is not known yet.
+	// maxHandshakes limits the number of connections that are still in their handshake, so that their peer is not
+	// known yet.
 	maxHandshakes = 2_048
 	// workerConnections is how many connections are allowed for each worker: one for its session, one for the
 	// store, and a spare for reconnecting.
 	workerConnections = 3
-	// connectionBytes scales the connection limit with --max-memory: a caller may have one connection for every
-	// connectionBytes.
+	// connectionBytes scales the connection limit with --max-memory. A caller may have --max-memory divided by
+	// connectionBytes connections.
 	connectionBytes = 512 << 10
 )
 
@@ -35,14 +36,15 @@ func (s *Server) limitConnections() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections})}
 }
 
-// connections reports to the listener when gRPC has finished a handshake or closed a connection.
+// connections is a gRPC stats handler. It tells the listener when gRPC has finished a handshake or closed a
+// connection.
 type connections struct {
 	listener *connlimit.Listener
 	perName  int
 	perFleet int
 }
 
-// HandleConn counts a connection for its caller.
+// HandleConn updates the caller's connection count when a connection begins or ends.
 func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
 	from, _ := peer.FromContext(ctx)
 	switch event.(type) {
@@ -53,8 +55,9 @@ func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
 	}
 }
 
-// limit returns how many connections a caller may have. The limit is higher for a caller that may stand for all
-// workers of a cluster: a host without TLS, or a certificate that is not bound to one worker's name.
+// limit returns how many connections a caller may have. The limit is higher if all workers of a cluster may appear
+// as this one caller. Without TLS, that applies to any host. With TLS, it applies to a worker certificate that is
+// not bound to one worker's name.
 func (c connections) limit(ctx context.Context) int {
 	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
 		return c.perName + c.perFleet

@@ -26,7 +26,8 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 	log := logFilter{"too many open handshakes", make(chan string, 100)}
 	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
 	ann := dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]
-	for range 300 { // both ends are in this process, so this could take 600 file descriptors
+	// Both ends of each connection are in this process, so the loop could use 600 file descriptors.
+	for range 300 {
 		idle, err := net.Dial("tcp", s.Addr())
 		if err != nil {
 			t.Fatal(err)
@@ -57,7 +58,7 @@ func TestOneCertificateHasLimitedConnections(t *testing.T) {
 	works := func(conn *grpc.ClientConn) bool {
 		_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
 		if err != nil {
-			conn.Close() // otherwise it would reconnect
+			conn.Close() // close the client, so that it doesn't reconnect
 		}
 		return err == nil
 	}

@@ -14,20 +14,21 @@ import (
 )
 
 const (
-	// maxAddresses is how many coordinators a token or a login names.
+	// maxAddresses limits how many coordinator addresses are included in a token or a login.
 	maxAddresses = 8
 	// renewEvery is how often a coordinator checks whether to renew its own certificate.
 	renewEvery = 10 * time.Minute
 )
 
-// errNoCAKey has the code Unavailable because another coordinator may have the key.
+// errNoCAKey is returned by a coordinator that lacks the CA's key. Its code is Unavailable, because another
+// coordinator may have the key.
 var errNoCAKey = rpc.Errorf(api.Unavailable, "this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
 
 // identityService signs certificates and tokens with the CA's key.
 type identityService struct {
 	pb.UnimplementedIdentityServiceServer
 	server *Server
-	signer *identity.Signer // nil without the key
+	signer *identity.Signer // nil if this coordinator lacks the CA's key
 }
 
 // RenewCertificate signs a new certificate with the same permissions as the caller's certificate.

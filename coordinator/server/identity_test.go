@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// signingConfig returns the config of a coordinator that has the CA's key, and the CA's folder.
+// signingConfig returns the config for a coordinator that has the CA's key. It also returns the CA's folder.
 func signingConfig(t *testing.T) (c Config, dir string) {
 	t.Helper()
 	dir = t.TempDir()
@@ -32,7 +32,7 @@ func signingConfig(t *testing.T) (c Config, dir string) {
 	return c, dir
 }
 
-// newcomer holds a token for a role, and a coordinator's address.
+// newcomer is a caller that has no certificate yet. It has only a token for a role, and a coordinator's address.
 type newcomer struct {
 	*identity.Own
 	*testing.T
@@ -68,8 +68,8 @@ func (n newcomer) refresh(name string) error {
 	return n.Refresh(testContext(n.T), name, slog.New(slog.DiscardHandler), n.dial)
 }
 
-// A token alone permits nothing. The certificate that it is exchanged for has the token's role, and a worker may
-// attach only under that certificate's name.
+// A token alone permits nothing; it must be exchanged for a certificate. That certificate has the token's role. A
+// worker may attach only under the name in its certificate.
 func TestTokenIsExchangedForACertificate(t *testing.T) {
 	c, dir := signingConfig(t)
 	s, _ := start(t, c)

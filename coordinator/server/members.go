@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// members queues gossip's changes for the coordinator, which may be slower. It keeps only the
-// latest change of each process.
+// members queues the membership changes from gossip, because the coordinator may handle them more slowly than they
+// arrive. It keeps only the latest change for each process.
 type members struct {
 	self    string // this coordinator's name
 	observe func(gossip.Member)
@@ -17,10 +17,10 @@ type members struct {
 	waiting map[process]gossip.Member
 	order   []process
 
-	signal chan struct{} // holds a token when changes wait
+	signal chan struct{} // holds a value while changes are queued
 }
 
-// process identifies one run of a member.
+// process identifies one process of a gossip member. A member that restarts becomes a new process.
 type process struct {
 	name        string
 	incarnation uint64
@@ -54,7 +54,7 @@ func (m *members) run(ctx context.Context) error {
 			return nil
 		}
 		for _, member := range m.take() {
-			if member.Name != m.self { // skip earlier runs of this coordinator
+			if member.Name != m.self { // ignore gossip about this coordinator, such as its earlier processes
 				m.observe(member)
 			}
 		}

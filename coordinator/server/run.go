@@ -14,14 +14,14 @@ import (
 	"github.com/millrace/millrace/coordinator"
 )
 
-// errStopping is the cause when Run stops its parts.
+// errStopping is the cancellation cause with which Run stops the server's components.
 var errStopping = errors.New("the coordinator is stopping")
 
-// errDrained is the cause when an operator has drained this coordinator.
+// errDrained is the cancellation cause when an operator has drained this coordinator.
 var errDrained = errors.New("an operator drains this coordinator")
 
-// Run serves until the context ends, and returns when all its goroutines have ended. Open streams
-// get UNAVAILABLE, and the process leaves the gossip. Call it once.
+// Run serves until the context ends, and returns once all of its goroutines have ended. At shutdown, open streams
+// get the status UNAVAILABLE, and the process leaves the gossip cluster. Run may be called only once.
 func (s *Server) Run(ctx context.Context) error {
 	defer runtime.KeepAlive(ballast())
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -56,8 +56,9 @@ func (s *Server) Run(ctx context.Context) error {
 	s.config.warnExposed()
 	s.config.Logger.Info("coordinator serves", "listen", s.addr, "gossip", s.GossipAddr(), "store", s.config.Store, "tls", s.config.TLS.Set(), "version", s.config.Version)
 	<-ctx.Done()
-	stopLeading() // ends the streams, so that the other parts can stop
-	<-led         // a standby must not take over before all facts are durable
+	stopLeading() // this ends the open streams, so that the other components can stop
+	// Wait until all facts are durable. Leaving gossip earlier would let a standby take over too soon.
+	<-led
 	leaveErr := s.gossip.Leave(leaveWithin)
 	stopServing()
 	s.stopGRPC()
@@ -66,14 +67,14 @@ func (s *Server) Run(ctx context.Context) error {
 	return errors.Join(leaveErr, err, s.close())
 }
 
-// stopGRPC gives running calls stopWithin to finish.
+// stopGRPC stops the gRPC server. It waits up to stopWithin for running calls to finish.
 func (s *Server) stopGRPC() {
 	hard := time.AfterFunc(stopWithin, s.grpc.Stop)
 	defer hard.Stop()
 	s.grpc.GracefulStop()
 }
 
-// unlessStopped returns an error, unless it only reports a requested stop.
+// unlessStopped returns nil if err only means that a stop was requested. Otherwise it returns err.
 func unlessStopped(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped) {
 		return nil

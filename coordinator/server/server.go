@@ -39,38 +39,39 @@ type Config struct {
 	Gossip string
 	// Join lists the gossip addresses of other members. Workers join by themselves.
 	Join []string
-	// Store is the address of the store, for OpenStore. Coordinators that share a store elect a
-	// leader. The default is a folder named after Listen's port, or a temporary folder for port 0.
+	// Store is the address of the store, which is passed to OpenStore. Coordinators that share a store elect a
+	// leader. The default is a folder named after the port in Listen, or a temporary folder if that port is 0.
 	Store string
-	// OpenStore opens a store by its address. Nil opens only folders.
+	// OpenStore opens a store by its address. If it is nil, the store must be a local folder.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Advertise is the HOST or HOST:PORT that others use. The port defaults to Listen's, and the
-	// host is detected.
+	// Advertise is the HOST or HOST:PORT at which other processes reach this coordinator. By default, the port is
+	// the one in Listen, and the host is detected automatically.
 	Advertise string
 	// TLS names the certificate, the key and the CA. Without TLS, callers have no roles.
 	TLS identity.Files
-	// CAKey is the key file of a CA in TLS.CA. With it, the coordinator signs certificates for
-	// callers that have a certificate or a token.
+	// CAKey is the file with the private key of one of the CAs in TLS.CA. If it is set, the coordinator signs new
+	// certificates for callers that present a certificate or a token.
 	CAKey string
 	// CertValid is how long the certificates that the coordinator signs are valid. The default is 7 days.
 	CertValid time.Duration
 	// GossipKeyFile holds the keys that encrypt gossip. Without it, gossip is not encrypted.
 	GossipKeyFile string
-	// LeaseKeyFile holds the keys that seal leases. The default is lease.key in the folder of TLS.Key. It is not
-	// used without TLS.
+	// LeaseKeyFile holds the keys with which the coordinator signs leases. The default is lease.key in the folder
+	// of TLS.Key. The file is not used without TLS.
 	LeaseKeyFile string
 	// ShareStore lets workers open the store directly, even with TLS.
 	ShareStore bool
 	// GossipProfile is lan, wan or local. If it is empty, it is chosen from the address.
 	GossipProfile string
-	// Insecure allows access by other users, and addresses beyond loopback, without TLS or a gossip key.
+	// Insecure turns off the safety checks for a coordinator without TLS or a gossip key. Other users may then
+	// access the coordinator, and it may listen on addresses other than loopback.
 	Insecure bool
 	// Watch has the addresses for metrics and profiles.
 	Watch telemetry.Addresses
 	// Version is the program's version.
 	Version string
-	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the fields of this
-	// Config. The server fills in its fields for the store and for peers.
+	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the Logger and Version
+	// of this Config. The server itself sets the fields that concern the store and other coordinators.
 	Coordinator coordinator.Config
 	// Logger gets a line for each state change. Nil means slog's default.
 	Logger *slog.Logger
@@ -96,11 +97,11 @@ type Server struct {
 	leaseKeys *gossip.KeyFile // nil without TLS
 }
 
-// DefaultCertValid is how long signed certificates are valid. It outlasts a weekend without a
-// coordinator.
+// DefaultCertValid is how long signed certificates are valid by default. It is long enough that certificates don't
+// expire if the coordinator is down for a weekend.
 const DefaultCertValid = 7 * 24 * time.Hour
 
-// Starting and stopping.
+// Timeouts for starting and stopping.
 const (
 	// stopWithin is how long running calls may take at shutdown. Streams end at once.
 	stopWithin = 2 * time.Second
@@ -163,7 +164,7 @@ func (s *Server) open() error {
 	return s.join(addresses)
 }
 
-// close releases what open has acquired.
+// close releases the resources that the open method has acquired.
 func (s *Server) close() error {
 	var faults []error
 	if s.listener != nil {
@@ -213,7 +214,7 @@ func (c Config) check() error {
 		c.Watch.Check(c.TLS.Set(), c.Insecure))
 }
 
-// warnExposed logs the unprotected addresses that Insecure allows.
+// warnExposed logs a warning about unprotected addresses, which are allowed only because Insecure is set.
 func (c Config) warnExposed() {
 	if open := identity.Exposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Listen, c.Gossip); open != "" {
 		c.Logger.Warn(open + ", as --insecure says")
@@ -256,7 +257,8 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 			return nil, nil, nil, err
 		}
 	}
-	// TLS buffers its input, so a second buffer would only cost 32 KiB for each connection.
+	// Turn off gRPC's read buffer. TLS already buffers its input, so a second buffer would only waste 32 KiB per
+	// connection.
 	return []grpc.ServerOption{grpc.Creds(keeper.ServerCredentials()), grpc.ReadBufferSize(0)},
 		[]grpc.DialOption{grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator))}, signer, nil
 }
@@ -267,7 +269,7 @@ func (s *Server) openStore() (err error) {
 	case where == "":
 		err = s.ownFolder()
 	case !location.IsURL(where):
-		s.config.Store, err = filepath.Abs(where) // absolute, because workers may open the store too
+		s.config.Store, err = filepath.Abs(where) // make the path absolute, since workers may open it too
 	}
 	if err != nil {
 		return err
@@ -290,7 +292,8 @@ func (s *Server) openStore() (err error) {
 		return err
 	}
 	if err = store.Check(ctx, s.store); err != nil && !errors.Is(err, store.ErrUnfit) {
-		s.config.Logger.Warn("the store could not be tested", "error", err) // the error may be temporary
+		// The error may be temporary, so only log it and start anyway.
+		s.config.Logger.Warn("the store could not be tested", "error", err)
 		return nil
 	}
 	return err
@@ -299,7 +302,8 @@ func (s *Server) openStore() (err error) {
 // ownFolder creates the default folder for the store.
 func (s *Server) ownFolder() error {
 	_, port, err := net.SplitHostPort(s.config.Listen)
-	if err == nil && port == "0" { // the port differs at each start
+	// The port differs at each start, so a folder can't be named after it. Use a temporary folder.
+	if err == nil && port == "0" {
 		s.scratch, err = os.MkdirTemp("", "millrace-coordinator-")
 		s.config.Store = s.scratch
 		return err

@@ -30,8 +30,8 @@ import (
 // testTimeout limits every wait in a test.
 const testTimeout = 30 * time.Second
 
-// loopback returns a config that listens only on this machine. It uses the lan gossip profile,
-// because the local one declares members dead on a busy machine.
+// loopback returns a config that listens only on the loopback interface. It uses the gossip profile "lan", because
+// the profile "local" wrongly declares members dead on a busy machine.
 func loopback() Config {
 	return Config{Listen: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
 }
@@ -134,7 +134,7 @@ func TestServesHealthSessionsAndClients(t *testing.T) {
 	}
 }
 
-// A worker finds its coordinator by gossip, and is seen before it attaches.
+// A worker finds its coordinator by gossip, and the coordinator lists the worker even before it attaches.
 func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
 	s, stop := start(t, loopback())
 	ctx := testContext(t)
@@ -161,7 +161,8 @@ func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
 			t.Fatal(err)
 		}
 		if len(workers) == 0 {
-			continue // gossip has not arrived yet; the round trip paces the loop
+			// Gossip has not arrived yet. The loop needs no sleep, because each call takes a round trip.
+			continue
 		}
 		w := workers[0]
 		if w.GetName() != "w1" || w.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || w.GetIncarnation() != 7 || w.GetSlots() != 3 ||
@@ -240,7 +241,7 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	c, slow := loopback(), loopback()
 	c.Store, slow.Store = folder, folder
 	entries := make(chan string, 1)
-	entries <- "" // while the channel is full, the store is fast
+	entries <- "" // the store delays no writes while this channel is full
 	slow.OpenStore = func(_ context.Context, folder string) (store.Store, error) {
 		opened, err := store.OpenFolder(folder)
 		return slowLog{opened, entries}, err
@@ -253,11 +254,12 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	c.Join = []string{first.GossipAddr()}
 	second, _ := start(t, c)
 	successor := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
-	if _, err := successor.List(ctx, 0); err == nil || api.AsError(err).Leader != first.Addr() { // a call waits until the leader is known
+	// The call needs no retry, because the standby holds it until the leader is known.
+	if _, err := successor.List(ctx, 0); err == nil || api.AsError(err).Leader != first.Addr() {
 		t.Fatalf("the standby: got %v, want NotLeader with the leader's address", err)
 	}
 	<-entries
-	go client.Submit(ctx, catJob(), "key") // the answer may be lost, but the job must not be
+	go client.Submit(ctx, catJob(), "key") // the client may get no answer, but the job must survive
 	<-entries
 	stop()
 	for {
@@ -302,7 +304,8 @@ func TestCoordinatorIsDrained(t *testing.T) {
 	first.gossip.Watch(func(m gossip.Member) { found <- m })
 	second, _ := start(t, c)
 	awaitMember(t, found, func(m gossip.Member) bool { return slices.Contains(m.Addresses, second.Addr()) })
-	for { // the leader may still have gossip's news in its queue
+	// Retry, because the leader may not have processed the gossip about the second coordinator yet.
+	for {
 		_, next, err := both.DrainCoordinator(ctx)
 		if err == nil && next != second.Addr() {
 			t.Errorf("got successor %s, want %s", next, second.Addr())
@@ -464,7 +467,7 @@ func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
 		if err == nil {
 			_, err = object.Recv()
 		}
-		if status.Code(err) == codes.NotFound { // the read was permitted
+		if status.Code(err) == codes.NotFound { // NotFound means that the permission check has passed
 			err = nil
 		}
 		checkPermission(t, role, "read an output without a lease", err, may.submit)

@@ -28,7 +28,7 @@ func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 // Watched returns the server for metrics and profiles.
 func (s *Server) Watched() *telemetry.Server { return s.watched }
 
-// timed is a store that measures the writes of log entries.
+// timed wraps a store, and measures how long it takes to write log entries.
 type timed struct {
 	store.Store
 	took prometheus.Observer
@@ -51,5 +51,5 @@ func (t timed) Create(ctx context.Context, name string, content io.Reader) error
 	return t.Store.Create(ctx, name, content)
 }
 
-// Spare passes on the store's free space.
+// Spare returns the free space of the wrapped store.
 func (t timed) Spare() int64 { return store.Spare(t.Store) }

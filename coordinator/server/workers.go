@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 )
 
-// restrictWorkers turns on sealed leases and the private store. Both need TLS, which
-// identifies workers.
+// restrictWorkers limits what workers may do: it turns on signed leases, and makes the store private to the
+// coordinators. Both features need TLS, because they rely on knowing each worker's identity.
 func (s *Server) restrictWorkers() (err error) {
 	c := &s.config
 	if !c.TLS.Set() {

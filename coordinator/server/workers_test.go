@@ -47,7 +47,7 @@ func TestTLSNeedsALeaseKey(t *testing.T) {
 	}
 }
 
-// longLeases makes leases outlast a test without heartbeats.
+// longLeases makes leases so long that they don't expire during a test, even without heartbeats.
 func longLeases(c *Config) {
 	c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*testTimeout, testTimeout
 }
@@ -64,7 +64,8 @@ func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
 		t.Helper()
 		conn := as(thief, identity.Worker)
 		_, _, err := attach(ctx, conn, "w1")
-		for err != nil && api.CodeOf(err) == api.NotLeader { // the health check passes a moment before calls do
+		// Retry on NotLeader, because the health check passes a moment before the coordinator accepts calls.
+		for err != nil && api.CodeOf(err) == api.NotLeader {
 			_, _, err = attach(ctx, conn, "w1")
 		}
 		if err == nil || !strings.Contains(err.Error(), "the certificate of honest") {
@@ -74,7 +75,8 @@ func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
 	_, _, err := attach(ctx, as("honest", identity.Worker), "w1")
 	noError(t, err)
 	refused("thief")
-	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, catJob(), "") // makes all earlier facts durable
+	// Submit a job only to make all earlier facts durable.
+	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, catJob(), "")
 	noError(t, err)
 	stop()
 	s, _ = start(t, c)
@@ -107,7 +109,7 @@ func doneWith(l *workpb.LeaseProof, plan *workpb.Plan, out *workpb.Output) *work
 	return &workpb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: plan, Output: out}
 }
 
-// callStore does an operation through the coordinator.
+// callStore performs a store operation through the coordinator.
 func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remote.Op, name string) error {
 	objects := remote.New(t.TempDir())
 	objects.Use(conn)
@@ -170,14 +172,15 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	try("honest", false, "jobs/1/log/page", remote.Delete)
 
 	nextLease(t, session, doneWith(lease, nil, &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
-	try("honest", false, own, remote.Delete) // it is part of the result now
+	try("honest", false, own, remote.Delete) // the worker may no longer delete it: it is part of the result
 	_, err = anna.Cancel(ctx, job.GetId(), "")
 	noError(t, err)
 	try("honest", false, own, remote.Read, remote.Create)
 	try("honest", true, "jobs/1/log/page", remote.Create)
 }
 
-// The checkpoint that an updated stream starts from is an object of the replaced job.
+// An updated stream starts from the checkpoint of the job that it replaces, so its worker must be allowed to read
+// that job's objects.
 func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
 	s, dir := startSecured(t, longLeases)
 	ctx := testContext(t)

@@ -22,7 +22,8 @@ func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
 		m.Plan, m.StepLimits = shown(v.Plan), v.StepLimits()
-		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() { // a stream's only fragment is a placeholder for its checkpoints
+		// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
+		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
 			inputs := streamInputs(Spec(v.Spec).GetSource())
 			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
 		}
@@ -38,8 +39,8 @@ func Waiting(waits []why.Reason) (sentences []string) {
 	return sentences
 }
 
-// streamInputs lists a stream's patterns and topics, as fragments that have only a name. The list is
-// empty if the spec was shortened, because such a spec has no source.
+// streamInputs returns one fragment for each file pattern and topic that a stream reads. Only the Name of each
+// fragment is set. The list is empty if Shorten has removed the source from the spec.
 func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
@@ -53,7 +54,8 @@ func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 	return inputs
 }
 
-// Running describes a job's leased batches. It leaves out the names of files in a file list.
+// Running describes a job's leased batches. If the plan keeps its files in a file list, the descriptions have no
+// file names.
 func Running(p *workpb.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
@@ -87,14 +89,15 @@ func sentence(clause string) string {
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
-// Shared returns a plan without its fragments, and with the given stages.
+// Shared returns a copy of a plan in which the fragments are removed, and the stages are replaced by the given
+// stages.
 func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = plan.Copy(p)
 	p.Fragments, p.FileList, p.Stages, p.Original, p.EmptyResult = nil, nil, stages, nil, nil
 	return p
 }
 
-// shown returns a plan with its first MaxShown inline fragments.
+// shown returns a copy of a plan for display, with at most MaxShown inline fragments.
 func shown(p *workpb.Plan) *workpb.Plan {
 	m := Shared(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {

@@ -9,7 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// FileList returns a plan's file list without its layout. It is nil if there is no plan or no list.
+// FileList returns a copy of a plan's FileList message without the large Layout field. It returns nil if the plan
+// is nil or has no file list.
 func FileList(p *workpb.Plan) *workpb.FileList {
 	list := p.GetFileList()
 	if list == nil {
@@ -26,7 +27,8 @@ func ListedInput(v *facts.Fault) []*workpb.Split {
 	return nil
 }
 
-// numbered describes a batch by the numbers of its files, from 1.
+// numbered describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered from
+// 1.
 func numbered(ends []*workpb.Split) string {
 	first, last := ends[0].GetFragment()+1, ends[len(ends)-1].GetFragment()+1
 	if first == last {
@@ -35,7 +37,8 @@ func numbered(ends []*workpb.Split) string {
 	return fmt.Sprintf("files %d to %d of the job", first, last)
 }
 
-// NamedFailure returns why a job failed, with the names of the batch's first splits.
+// NamedFailure describes why a job failed. It uses the given splits, which include file names, to describe the
+// input of the failed batch.
 func NamedFailure(v *facts.Fault, splits []*workpb.Split) *pb.Failure {
 	v = plan.Copy(v)
 	v.Inputs = splits

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// randomPlans returns a random plan with inline fragments, and the same with a file list.
+// randomPlans returns two forms of the same random plan: one with inline fragments, and one with a file list.
 func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	m := &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}

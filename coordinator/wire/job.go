@@ -43,14 +43,17 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	}
 }
 
-// retainedUnordered is the size up to which an unordered result is kept for a retry after it has been read.
+// retainedUnordered limits how many bytes of an unordered result are kept after the client has read them. They are
+// kept so that the job can be retried.
 const retainedUnordered = 256 << 20
 
-// InlineSpecBytes is the largest spec, with its list of uploads, that the ledger holds.
+// InlineSpecBytes is the maximum size of a spec, including its list of uploads, that the ledger keeps in its own
+// state. See Shorten for larger specs.
 const InlineSpecBytes = 64 << 10
 
-// Shorten removes the large fields from the event of a large request. It returns them as an encoded JobContext, or
-// nil for a small request. The coordinator needs none of these fields, except for the uploads.
+// Shorten removes the large fields from a submission event if its spec is too large for the ledger. It returns
+// these fields as an encoded JobContext, or nil if the spec is small enough. The coordinator itself needs none of
+// these fields, except for the uploads.
 func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= InlineSpecBytes {
 		return nil
@@ -67,8 +70,8 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	return encoded
 }
 
-// Revision converts a job's changed spec and uploads for the ledger. The result large holds the large fields, like
-// the result of Shorten.
+// Revision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
+// for the ledger, the second result holds the fields that Shorten has removed.
 func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, large []byte) {
 	s, now := plan.Copy(old), Settings(spec)
 	s.Priority, s.Weight, s.Delay, s.Labels = now.Priority, now.Weight, now.Delay, now.Labels
@@ -93,7 +96,7 @@ func Uploads(b []byte) []*pb.Upload { return unmarshal[workpb.JobContext](b).Get
 // Spec decodes the spec that Submission encoded.
 func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
 
-// unmarshal decodes what plan.Marshal encoded.
+// unmarshal decodes a message that plan.Marshal has encoded.
 func unmarshal[M any, P interface {
 	*M
 	proto.Message
@@ -105,8 +108,8 @@ func unmarshal[M any, P interface {
 	return m
 }
 
-// Fields that are read without decoding the spec, because views are frequent and specs may be
-// large.
+// The numbers of the protobuf fields that are read directly from an encoded spec. Decoding the whole spec would be
+// too slow, because jobs are viewed often and specs may be large.
 const (
 	nameField         = 1 // JobSpec.name
 	sinkField         = 4 // JobSpec.sink
@@ -146,7 +149,9 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
-	if spec.GetFollow() != nil { // a stream delays each record, and by default has no limit on retries or bad records
+	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
+	// has no limit on retries or bad records.
+	if spec.GetFollow() != nil {
 		s.Stream, s.Delay = true, nil
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.Records = math.MaxInt64
@@ -155,8 +160,9 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	return s
 }
 
-// planRequires returns the processors that a worker needs to plan a job. Planning binds queries and asks functions
-// for their columns. It must also look at the files from a worker that can run the job's programs.
+// planRequires returns the processors that a worker must have to plan a job. The planner needs SQL to bind
+// queries, and needs the job's functions to ask for their columns. It also requires the job's programs, so that it
+// sees the files as the workers that run these programs do.
 func planRequires(spec *pb.JobSpec) []string {
 	var requires []string
 	for _, s := range jobspec.Stages(spec) {
@@ -175,8 +181,8 @@ func planRequires(spec *pb.JobSpec) []string {
 	return slices.Compact(requires)
 }
 
-// program returns the program that a command stage runs. Validation has rejected commands that
-// can't be split.
+// program returns the name of the program that a command stage runs. Validation has already rejected any command
+// line that can't be split into words.
 func program(s *pb.Stage) string {
 	argv, err := jobspec.CommandArgv(s.GetCommand(), s.GetCommandOptions())
 	if err != nil {

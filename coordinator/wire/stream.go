@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// The limits of a worker's measurements.
+// Upper limits for the measurements that a worker reports.
 const (
 	maxStreamPartitions = 20
 	maxStreamWindows    = 10
@@ -19,7 +19,8 @@ const (
 	maxStepTime         = 365 * 24 * time.Hour
 )
 
-// clipStream returns a copy of a stream's status that is within the limits. Nil stays nil.
+// clipStream returns a copy of a stream's status in which all lists, strings and numbers are cut down to their
+// limits. It returns nil for nil.
 func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 	if s == nil {
 		return nil
@@ -43,7 +44,8 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 	return clipped
 }
 
-// validTime returns a copy of a time, or nil if JSON can't express it. Event times come from the user's data.
+// validTime returns a copy of a timestamp, or nil if JSON can't express it. The check is needed because event
+// times come from the user's data.
 func validTime(t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	if !t.IsValid() {
 		return nil

@@ -30,8 +30,8 @@ func Title(j *state.Job) string {
 	return protocol.Clip(string(name), maxTitle)
 }
 
-// Summary returns the beginning of a job's stages as one line, without secrets. A job with a name needs no
-// summary.
+// Summary returns a one-line summary of a job: the text of its stages, shortened and with secrets masked. It
+// returns "" for a job with a name, which needs no summary.
 func Summary(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""

@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// maxUnable is how many workers a job's notes list as unable to run it.
+// maxUnable limits how many workers are listed in a job's notes as unable to run the job.
 const maxUnable = 5
 
 // maxSkipped is how many skipped records a job shows.
@@ -57,11 +57,13 @@ func Job(v why.Job, id string) *pb.Job {
 		DeadLettersDropped: v.LettersDropped(),
 		HasEarlierResult:   v.HasEarlierResult(),
 	}
-	if len(j.Stats.Counters.GetNotes()) > 0 { // these notes are already in j.Notes
+	// Remove the notes from the counters, because j.Notes already has them.
+	if len(j.Stats.Counters.GetNotes()) > 0 {
 		j.Stats.Counters = plan.Copy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
-	if len(j.Stats.Stream.GetNotes()) > 0 { // these notes are in j.Notes too
+	// Remove the notes from the stream's status, because j.Notes already has them.
+	if len(j.Stats.Stream.GetNotes()) > 0 {
 		j.Stats.Stream = plan.Copy(j.Stats.Stream)
 		j.Stats.Stream.Notes = nil
 	}
@@ -92,7 +94,8 @@ func bookmarkOf(j *state.Job) *pb.JobBookmark {
 	if d == nil {
 		return nil
 	}
-	if n, unfinished := j.Current(); unfinished != nil && n == 0 { // a retry has yet to plan its own commit
+	// The job is being planned again for a retry, so the commit in its old plan no longer applies.
+	if n, unfinished := j.Current(); unfinished != nil && n == 0 {
 		return nil
 	}
 	return &pb.JobBookmark{
@@ -102,7 +105,8 @@ func bookmarkOf(j *state.Job) *pb.JobBookmark {
 	}
 }
 
-// outcomeClass returns a class for clients. An expired lease counts as retryable.
+// outcomeClass converts an outcome class to the class that clients see. An expired lease is shown as a retryable
+// failure.
 func outcomeClass(c plan.Class) pb.OutcomeClass {
 	if c == plan.ClassExpired {
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
@@ -110,8 +114,8 @@ func outcomeClass(c plan.Class) pb.OutcomeClass {
 	return c
 }
 
-// failure returns why a job failed: the ledger's reason, then the worker's message. The reason
-// FailedForGood adds nothing, and is left out.
+// failure describes why a job failed. The message is the ledger's reason, followed by the worker's error. If the
+// ledger's reason is FailedForGood, it is left out, because it adds no information.
 func failure(v *facts.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if v.Detail != nil {
@@ -129,7 +133,8 @@ func failure(v *facts.Fault) *pb.Failure {
 	if f.Notes = slices.Concat(v.Causes, f.Notes); len(f.Notes) == 0 {
 		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
 	}
-	if v.Detail == nil && len(v.Inputs) > 0 && !note.NoEligibleWorker.Caused(f) { // a worker's error already names the input
+	// Name the input only if no worker has reported an error, because a worker's error already names it.
+	if v.Detail == nil && len(v.Inputs) > 0 && !note.NoEligibleWorker.Caused(f) {
 		protocol.SetInput(f, ranges(v))
 	}
 	return f
@@ -154,13 +159,16 @@ func ranges(v *facts.Fault) string {
 	return strings.Join(parts, "; ")
 }
 
-// notes returns the reason for a restart, the notes of the planner and the attempts, the workers that can't run the job,
-// the attempts that were cut off, and the reason for a cancellation.
+// notes returns all notes to show for a job. They include the notes from the planner and from attempts. They also
+// explain a restart, workers that can't run the job, attempts that were lost with their workers, and a
+// cancellation.
 func notes(v why.Job) []*pb.Note {
 	parts := note.Add(slices.Clip(v.Plan.GetNotes()), v.Stats.Counters.GetNotes()...)
 	parts = note.Add(parts, v.Stats.Stream.GetNotes()...)
 	if v.RestartedBy != nil {
-		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
+		// Put the note about the restart first, because the planner's notes may report that it has widened the
+		// types further.
+		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...)
 	}
 	if v.LostHolder != "" {
 		parts = append(parts, note.LostHolder.New("worker", v.LostHolder))
@@ -185,7 +193,8 @@ func notes(v why.Job) []*pb.Note {
 	return parts
 }
 
-// retryNotes returns a warning if retrying an ended job would do anything other than run just the missing work.
+// retryNotes returns a warning about retrying an ended job. It returns nil if a retry would simply run the missing
+// work.
 func retryNotes(j *state.Job) []*pb.Note {
 	switch {
 	case j.NeedsRebuild():
@@ -199,7 +208,9 @@ func retryNotes(j *state.Job) []*pb.Note {
 	if stage == 0 && j.RetryAppends() {
 		return []*pb.Note{note.RetryAppends.New()}
 	}
-	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil { // named files are kept, so no call is repeated
+	// No warning is needed if no call is repeated. That includes a done job in which each program run writes its
+	// own output file, because a retry keeps these files.
+	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil {
 		return nil
 	}
 	return []*pb.Note{note.RetryRepeats.New()}
@@ -256,7 +267,7 @@ func skipped(skips []*pb.Failure) []*pb.BadRecord {
 	return bad[:min(len(bad), maxSkipped)]
 }
 
-// Timestamp converts a time.
+// Timestamp converts a plan.Time to a protobuf timestamp.
 func Timestamp(t plan.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
 }

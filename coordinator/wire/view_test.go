@@ -32,7 +32,7 @@ func TestFailureJoinsReasonAndDetail(t *testing.T) {
 	}
 }
 
-// The input is added only if no worker has reported the failure.
+// The coordinator adds the batch's input to a failure's message only if the failure wasn't reported by a worker.
 func TestFailureNamesItsInput(t *testing.T) {
 	inputs := []*workpb.Split{
 		{Source: &workpb.Fragment{Path: "/data/a.csv", Unit: workpb.Unit_UNIT_BYTES}, From: 10, To: 20},

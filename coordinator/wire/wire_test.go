@@ -216,7 +216,8 @@ func TestOutcomesAreClipped(t *testing.T) {
 	}
 }
 
-// The ledger logs and keeps parts of an outcome, so a worker must not be able to pad them.
+// The ledger logs and keeps parts of an outcome, so a worker must not be able to inflate these parts with unknown
+// fields.
 func TestUnknownFieldsAreNotKept(t *testing.T) {
 	o := &workpb.Outcome{
 		Class: plan.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
@@ -248,7 +249,7 @@ func FuzzSessionRequest(f *testing.F) {
 		Events("w", 1, r)
 		for _, o := range r.Outcomes {
 			if o.Plan != nil {
-				_ = shown(o.Plan) // an accepted plan causes no panic
+				_ = shown(o.Plan) // showing an accepted plan must not panic
 			}
 		}
 	})

@@ -1,6 +1,7 @@
-// Package wire converts between the protocol's messages and the ledger. It turns requests into events, and
-// enforces the limits on a worker's messages, because the ledger keeps them. It also builds the messages that show
-// jobs and workers to clients. The ledger decides what the events lead to.
+// Package wire converts between the protocol's messages and the ledger. It turns requests into ledger events. It
+// limits the size of the messages from workers, because the ledger keeps these messages in memory. It also builds
+// the
+// messages that show jobs and workers to clients. The ledger decides what the events lead to.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package wire
@@ -55,18 +56,20 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 	}}
 }
 
-// maxTimeLeft keeps the end of an allocation within the range of times.
+// maxTimeLeft caps the remaining time that a worker reports for its allocation, so that the end time can't
+// overflow.
 const maxTimeLeft = 10 * 365 * 24 * time.Hour
 
-// maxCrashBytes limits the reason for a crash.
+// maxCrashBytes limits the length of the text that explains a worker's crash.
 const maxCrashBytes = 500
 
-// maxCredit limits the credit in one message. One step grants all of it, and no worker can hold
-// more leases.
+// maxCredit limits how many leases a worker can ask for in one message. The limit is needed because the ledger
+// grants all of these leases in a single step. No worker can hold more leases than this anyway.
 const maxCredit = 100_000
 
-// Events converts a worker's message into ledger events, and may modify the message. The heartbeat comes first, to
-// renew the leases. A drain comes before the outcomes, so that the work they free goes to other workers.
+// Events converts a worker's message into ledger events, and may modify the message. The order of the events
+// matters. The heartbeat comes first, so that it renews the leases. A drain comes before the outcomes, so that the
+// draining worker gets no new work in their place.
 func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
@@ -106,15 +109,17 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 	return events
 }
 
-// maxNameBytes is how much of a wrong object name an error quotes.
+// maxNameBytes limits how much of an invalid object name is quoted in an error message.
 const maxNameBytes = 500
 
-// checkOutcome clips an outcome to the limits. It drops unknown fields from the parts that the ledger keeps,
-// except from a plan. An invalid plan or output turns a success into a failure.
+// checkOutcome sanitizes an outcome from a worker, in place. It cuts all values down to their limits. It drops
+// unknown protobuf fields from the parts that the ledger keeps, but not from a plan. If the outcome's plan or
+// output is invalid, checkOutcome turns the outcome into a failure.
 func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
-	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed: // unknown class, or one that only the ledger may assign
+	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
+	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed:
 		o.Class = plan.ClassRetryable
 	}
 	if r := o.Range; r != nil {
@@ -167,7 +172,8 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	}
 }
 
-// clipDuration limits a part of an attempt's time to the attempt's whole time. It returns nil for nil.
+// clipDuration clamps a reported duration to the range from 0 to whole, which is usually the attempt's total time.
+// It returns nil for nil.
 func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Duration {
 	if part == nil {
 		return nil
@@ -175,7 +181,7 @@ func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Du
 	return durationpb.New(min(max(part.AsDuration(), 0), whole))
 }
 
-// clipLinkWait keeps the time on a link within an attempt's time. Nil stays nil.
+// clipLinkWait clamps the reported wait for a network link to the attempt's total time. It returns nil for nil.
 func clipLinkWait(wait *workpb.LinkWait, whole time.Duration) *workpb.LinkWait {
 	if wait == nil {
 		return nil
@@ -186,7 +192,8 @@ func clipLinkWait(wait *workpb.LinkWait, whole time.Duration) *workpb.LinkWait {
 // maxPause limits the pause before a postponed retry.
 const maxPause = time.Minute
 
-// checkStop rejects a stop that lies outside its batch, or that makes no progress.
+// checkStop validates the position at which a batch has stopped early. It returns an error if that position lies
+// outside the batch, or if the batch has made no progress.
 func checkStop(o *workpb.Outcome) error {
 	s, from, to := o.Stop, o.Range.GetFrom(), plan.Kept(o.Range, o.ReleasedFrom).GetTo()
 	if p := s.Postponed; p != nil {
@@ -203,21 +210,23 @@ func checkStop(o *workpb.Outcome) error {
 	return nil
 }
 
-// fail turns an outcome into a failure that the coordinator found.
+// fail turns an outcome into a failure, after the coordinator has found the outcome to be invalid.
 func fail(o *workpb.Outcome, class plan.Class, why error) {
 	o.Class, o.Output, o.Plan = class, nil, nil
 	o.Failure = protocol.ClipFailure(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 }
 
-// maxInline is the most inline data in an outcome, in bytes: 64 KiB and the frames' headers.
+// maxInline is the maximum size of the inline data in an outcome: 64 KiB, plus room for the frames' headers.
 const maxInline = 64<<10 + 1<<10
 
-// checkedOutput returns an attempt's output, or nil if it is empty. Inline data must be complete
-// outputs, and an object must have the attempt's own name.
+// checkedOutput validates an attempt's output and returns it, or returns nil if it is empty. Inline data must
+// consist of complete outputs. An output in the store must have the object name that belongs to the attempt's
+// lease.
 func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
 	object, data := m.GetObject(), m.GetData()
 	var points []*workpb.SeekPoint
-	count := int64(1) // readers allocate by this count, so don't trust the worker's value
+	// Compute the count here instead of trusting the worker, because readers allocate memory based on it.
+	count := int64(1)
 	switch {
 	case object != "":
 		if own := output.Name(r, f); object != own {
@@ -243,7 +252,8 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 	return m, nil
 }
 
-// checkedHolder returns the holder of an output that a worker reports.
+// checkedHolder validates the address at which a worker says that it holds an output. It returns a Holder with
+// that address and the worker's name.
 func checkedHolder(m *workpb.Holder, worker plan.WorkerID) (*workpb.Holder, error) {
 	address, err := netip.ParseAddrPort(protocol.Clip(m.GetAddress(), maxNameBytes))
 	if err != nil {
@@ -252,8 +262,8 @@ func checkedHolder(m *workpb.Holder, worker plan.WorkerID) (*workpb.Holder, erro
 	return &workpb.Holder{Worker: string(worker), Address: address.String()}, nil
 }
 
-// checkPlan rejects a plan with another lease's file list, or with an enum value that this version
-// doesn't know. The ledger checks the rest.
+// checkPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version
+// doesn't know. The ledger checks the rest of the plan.
 func checkPlan(o *workpb.Outcome) error {
 	list, own := o.Plan.FileList, output.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != own {
@@ -276,7 +286,8 @@ func checkPlan(o *workpb.Outcome) error {
 	return nil
 }
 
-// known returns an enum value if this version knows it, and otherwise the unspecified one.
+// known returns e if this version of Millrace knows that enum value. Otherwise it returns 0, the unspecified
+// value.
 func known[E interface {
 	~int32
 	protoreflect.Enum

@@ -1,8 +1,8 @@
 // Command gradient trains a small model in rounds, by iterative parameter mixing
 // (McDonald et al., NAACL 2010). In each round, every batch improves the model by
 // stochastic gradient descent over its own points. The next stage averages the
-// batches' models, weighted by their points. The job file repeats both until the
-// model stops changing.
+// batches' models, weighted by their numbers of points. The job file repeats both
+// stages until the model stops changing.
 //
 //	go run ./examples/gradient run examples/gradient/job.yaml
 package main
@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// point is one observation, with the model of the previous round.
+// point is one observation. It also carries the model from the previous round.
 type point struct {
 	X         float64 `json:"x"`
 	Y         float64 `json:"y"`

@@ -26,8 +26,7 @@ func main() {
 	}
 }
 
-// run counts the words of each file on the cluster whose coordinator is at
-// server.
+// run connects to the coordinator at the address server, and runs a job that counts the words in each file.
 func run(ctx context.Context, server string, files []string, to io.Writer) error {
 	client, err := api.Dial(server)
 	if err != nil {
@@ -53,14 +52,14 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 	if err != nil {
 		return err
 	}
-	for job, err = range client.Watch(ctx, job.GetId()) { // until the job has ended
+	for job, err = range client.Watch(ctx, job.GetId()) { // the loop ends when the job has ended
 		if err != nil {
 			return err
 		}
 	}
 	result, err := client.Result(ctx, job.GetId())
 	if err != nil {
-		return err // the job's error, if it failed
+		return err // if the job failed, this is the job's error
 	}
 	defer result.Close()
 	if _, err := io.Copy(to, result); err != nil {

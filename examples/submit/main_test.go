@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 )
 
-// client returns a client of a coordinator and a worker that run in this process.
+// client starts a coordinator and a worker in this process, and returns a client for them.
 func client(t *testing.T) *api.Client {
 	t.Helper()
 	cluster, err := embedded.Start(embedded.Config{Slots: 2, MemoryBytes: 256 << 20, Folder: t.TempDir()})

@@ -1,5 +1,5 @@
-// Command wordcount counts words with a Go function: it is the whole program.
-// It has the same commands as millrace itself:
+// Command wordcount counts words with a Go function. This file is the whole program,
+// and it has the same commands as millrace itself:
 //
 //	go run ./examples/wordcount run --function words 'books/**/*.txt'
 package main

@@ -16,7 +16,8 @@ import (
 var (
 	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
-	// ownBraces matches a {} that is probably meant for the program itself.
+	// ownBraces matches a {} that probably belongs to the command's own syntax, as in `xargs -I {}`, and is not
+	// meant as a Millrace placeholder.
 	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
 	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
 	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
@@ -52,7 +53,8 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// runsHint describes a likely mistake about placeholders, or about how often a command runs.
+// runsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
+// often the command runs. It returns nil if it finds no mistake.
 func runsHint(line string, runs jobspec.Runs) *pb.Note {
 	switch {
 	case runs == jobspec.RunsPerBatch && readsOneLine.MatchString(line):
@@ -96,7 +98,9 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 		return note.AllBad.New()
 	case spec.GetLimits().GetMaxBad() != nil && note.NoBatchSucceeded.Caused(f):
 		return note.FirstBad.New()
-	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f): // a stream has no limit by default
+	// Don't suggest --max-bad. Either the user has already set it, or the job is a stream, which has no limit by
+	// default, or the error is BadRecord, which ForLimit handles.
+	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f):
 	case len(f.GetBadRecords()) > 0:
 		if !note.NoBatchSucceeded.Caused(f) {
 			return note.SetAside.New()
@@ -108,8 +112,8 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 }
 
 // ForStatus suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
-// the job has several steps, the hint names the failed step, because the job-wide flag would also hide the
-// failures of the other steps.
+// the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
+// would also hide the failures of the other steps.
 func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
 		return nil
@@ -125,7 +129,8 @@ func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 // format: as plain lines instead of columns, or the reverse. Otherwise it returns nil. The spec may be nil.
 func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	switch gotLines := strings.Contains(f.GetMessage(), `Candidate bindings: "line"`); {
-	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "": // no query reads the input
+	// The first stage is a program, so no query reads the input, and --format wouldn't help.
+	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "":
 		if gotLines && !strings.Contains(f.GetMessage(), "--columns") {
 			return note.PrintedNoTable.New()
 		}
@@ -138,7 +143,7 @@ func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// missingFile matches the errors of programs and Python libraries that don't find a file.
+// missingFile matches the errors that programs and Python libraries print when they can't find a file.
 var missingFile = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE`)
 
 // ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
@@ -158,7 +163,8 @@ func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForHosts returns a hint if a job failed because a host of --ssh lacks a file. Otherwise it returns nil.
+// ForHosts returns a hint if a job run with --ssh has failed because a remote host lacks a file. Otherwise it
+// returns nil.
 func ForHosts(f *pb.Failure) *pb.Note {
 	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.HostLacksFile.New()
@@ -182,7 +188,7 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 		return RaiseTimeout(job.GetId(), spec)
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
 		return raise("max-bad", "N")
-	case f == nil: // the job didn't fail, but may have set aside runs that timed out
+	case f == nil: // the job didn't fail, but its notes may suggest a retry for program runs that timed out
 		return note.RetryWithLimit.In(job.GetNotes())
 	}
 	return nil
@@ -193,9 +199,9 @@ func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
 	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
 }
 
-// timedStep returns the value of --step for a retry that changes the timeout. If exactly one step has a timeout,
-// the value is that step's number. If several do, it is the placeholder "N". It is empty if no step sets its own
-// timeout.
+// timedStep returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step sets
+// its own timeout. If exactly one step has a timeout, it returns that step's number. If several steps have one, it
+// returns the placeholder "N".
 func timedStep(spec *pb.JobSpec) string {
 	first := jobspec.StepWithOwn(spec, "limits.batch_timeout")
 	if first == 0 {

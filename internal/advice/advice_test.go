@@ -22,7 +22,7 @@ func TestCommandHint(t *testing.T) {
 	}
 }
 
-// The advice depends on the kind of a cause, and not on its wording.
+// The advice for a failure depends on the kind of its cause, not on the wording of its message.
 func TestForFailure(t *testing.T) {
 	for _, c := range []struct {
 		command string

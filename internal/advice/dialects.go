@@ -10,15 +10,15 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// unknownSyntax matches DuckDB's errors for the stream syntax of other engines.
+// unknownSyntax matches the errors that DuckDB reports for a query that uses another engine's streaming syntax.
 const unknownSyntax = `syntax error at or near|Function with name (tumble|hop|session|window|proctime)\w* does not exist`
 
-// needsWholeInput is a special value for a row of dialectHints. The row then matches failures of the kind
-// note.NeedsWholeInput, instead of the text of a DuckDB error.
+// needsWholeInput is a special value for the failure field of a row in dialectHints. Such a row applies to
+// failures of the kind note.NeedsWholeInput, whatever their error text is.
 const needsWholeInput = ""
 
-// dialectHints has hints for queries that use the syntax of Flink, Spark or ksqlDB. The first row that matches
-// both the error and a query applies.
+// dialectHints has hints for queries that use the syntax of Flink, Spark or ksqlDB. Each row has one pattern for
+// the error and one for the query. The first row in which both patterns match is used.
 var dialectHints = []struct{ failure, query, hint string }{
 	{unknownSyntax, `\b(hop|hopping)\s*\(|\bwindow\s*\([^,()]+,[^,()]+,`,
 		"for hopping windows, write GROUP BY time_buckets(INTERVAL '1 minute', INTERVAL '10 s', ts): the size, the hop and the time"},
@@ -48,10 +48,12 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{needsWholeInput, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
 }
 
-// missingEnvelope matches the error for a column that other engines fill from a Kafka message.
+// missingEnvelope matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as the key
+// or the offset. Other engines provide such columns under different names.
 const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
 
-// patterns caches the compiled patterns. Compiling them all would slow down each command's start.
+// patterns caches the regular expressions, which are compiled on first use. Compiling them all at startup would
+// slow down every command.
 var patterns sync.Map
 
 func matches(pattern, text string) bool {
@@ -63,8 +65,8 @@ func matches(pattern, text string) bool {
 	return compiled.(*regexp.Regexp).MatchString(text)
 }
 
-// dialectHint shows how to write a failed query that is in another engine's SQL. It returns nil for
-// other failures.
+// dialectHint returns a hint if a query has failed because it uses another engine's SQL dialect. The hint shows
+// how to write the query for Millrace. For other failures, it returns nil.
 func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	message := f.GetMessage()
 	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {

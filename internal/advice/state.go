@@ -10,12 +10,13 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// ForContinued returns a note for each function of a job that continues earlier work. The note says that the
-// function's variables are lost, because checkpoints don't include them.
+// ForContinued returns the notes for a job that continues earlier work. There is one note for each of the job's
+// functions. It says that the function's variables were lost, because checkpoints don't include them.
 //
-// Only the function's author knows whether that matters, so --quiet normally hides the note. It stays visible if
-// the function probably keeps state: if it is a class, or runs with -j 1. An incremental job, which cron may start
-// every minute, gets the note only if both conditions hold.
+// Only the function's author knows whether that matters, so --quiet normally hides the note. The note stays
+// visible
+// if the function probably keeps state, because it is a class or runs with -j 1. Cron may start an incremental job
+// every minute, so such a job gets the note only if the function is a class and also runs with -j 1.
 func ForContinued(spec *pb.JobSpec) (notes []*pb.Note) {
 	for _, s := range jobspec.Stages(spec) {
 		function := cmp.Or(s.GetPython(), s.GetFunction())
@@ -32,7 +33,7 @@ func ForContinued(spec *pb.JobSpec) (notes []*pb.Note) {
 	return notes
 }
 
-// isClass reports whether a Python stage's module defines its function as a class, or as the method of one.
+// isClass reports whether a Python stage's function is a class, or a method of a class.
 func isClass(s *pb.Stage) bool {
 	_, function, _ := jobspec.SplitPython(s.GetPython())
 	name, _, _ := strings.Cut(function, ".")

@@ -20,7 +20,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// drafted returns a draft whose commit replaces a part with the given word.
+// drafted returns a draft that replaces the content of a bookmark part with the given word.
 func drafted(t *testing.T, s store.Store, word string) *Draft {
 	state, err := Load(t.Context(), s, testID)
 	must(t, err)
@@ -35,7 +35,7 @@ func (d *Draft) confirm(t *testing.T, r Result) error {
 	return Confirm(t.Context(), d.store, d.BookmarkDraft, r)
 }
 
-// freezing is a store that calls a function before its next Create.
+// freezing is a store that simulates a frozen worker: its next Create call first runs the function meanwhile.
 type freezing struct {
 	store.Store
 	meanwhile func()

@@ -13,24 +13,27 @@ import (
 )
 
 const (
-	// maxKeptJobs is the maximum number of jobs that a bookmark remembers so that their set-aside records can be
-	// retried.
+	// maxKeptJobs limits how many jobs a bookmark remembers. A bookmark remembers a job so that the job's
+	// set-aside records can be retried.
 	maxKeptJobs = 1000
-	// maxTags limits State.done_tags and State.void_tags.
+	// maxTags limits the length of the lists State.done_tags and State.void_tags.
 	maxTags = 32
 )
 
-// Result is the part of a commit that is known only when its job has run.
+// Result is the part of a commit that is known only after the job has run.
 type Result struct {
-	// Changes are the outputs of BookmarkDraft.change_stages.
+	// Changes are the changes to the bookmark that the job has produced. They are the outputs of the stages listed
+	// in BookmarkDraft.change_stages.
 	Changes []*workpb.BookmarkChange
-	// Retriable means that the job has set records aside, which a retry may run.
+	// Retriable means that the job has set records aside, and that a retry may process them.
 	Retriable bool
-	// FailedValues has the same meaning as the field of that name in workpb.JobContext.
+	// FailedValues holds the start and the end of each range that the job's first stage has set aside. It is set
+	// only if the job identifies its records by their values; see workpb.JobContext.
 	FailedValues []int64
 	// Receipt is the client's description of its output file.
 	Receipt []byte
-	// JobRetry and Unsent have the same meaning as the fields of those names in bookmarkpb.Commit.
+	// JobRetry is the job's retry number. Unsent is the whole result, if it must still be sent to a topic or a
+	// webhook. Both are copied into the bookmarkpb.Commit.
 	JobRetry uint32
 	Unsent   *bookmarkpb.Unsent
 }
@@ -61,7 +64,8 @@ func Void(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error {
 	})
 }
 
-// Confirm commits a draft in one step, once the client has received the job's whole result.
+// Confirm commits a draft in one step, without a pending phase. It is called once the client has received the
+// job's whole result.
 func Confirm(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r Result) error {
 	if d.GetCommitted() {
 		return nil
@@ -74,8 +78,9 @@ func Confirm(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, r Resu
 	})
 }
 
-// Amend modifies the commit that a draft has already made: it replaces one part, and the definition. That commit
-// must still be the bookmark's latest. The marker in the output doesn't change.
+// Amend modifies a commit that is already done. The argument d is the draft from which the commit was made. Amend
+// replaces the commit's definition, and the one part that the change names. The commit must still be the
+// bookmark's latest. The marker in the output doesn't change.
 func Amend(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *workpb.BookmarkChange) error {
 	var replaced []string
 	v, err := update(ctx, s, d.GetMarker().GetId(), func(v version) error {
@@ -114,8 +119,8 @@ func (v version) isDone(m *workpb.BookmarkMarker) bool {
 	return slices.Contains(v.DoneTags, m.GetTag())
 }
 
-// has reports whether the objects that the changes refer to exist. They are gone if the bookmark was removed in
-// the meantime.
+// has reports whether all objects that the changes refer to still exist. They are missing if the bookmark was
+// removed in the meantime.
 func (v version) has(changes ...*workpb.BookmarkChange) bool {
 	for _, c := range changes {
 		for _, o := range c.GetObjects() {
@@ -167,7 +172,7 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	}
 	if d.GetRetry() {
 		c.KeptJobs = slices.DeleteFunc(c.KeptJobs, func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == c.JobId })
-	} else if HasValues(d) { // earlier failed values count as new again, so retrying them could process them twice
+	} else if HasValues(d) { // this job has rerun the values that failed in earlier jobs, so those jobs must not be retried
 		c.KeptJobs = slices.DeleteFunc(c.KeptJobs, hasFailedValues)
 	}
 	if r.Retriable || len(r.FailedValues) > 0 {
@@ -180,8 +185,8 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	return c
 }
 
-// apply applies changes to a commit's parts. Several changes, from different batches, may together replace one
-// part.
+// apply applies changes to a commit's parts. If several changes replace the same part, as changes from different
+// batches may do, the part gets the objects of all of them.
 func apply(c *bookmarkpb.Commit, changes ...*workpb.BookmarkChange) {
 	if c.Parts == nil {
 		c.Parts = map[string]*bookmarkpb.Part{}

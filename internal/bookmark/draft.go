@@ -15,18 +15,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// StreamVersion is a key that only a stream's definition has. Its value is the tag of the last draft that changed
-// the stream's query, or of the first draft.
+// StreamVersion is a key in a bookmark's definition, and is present only for streams. Its value is the tag of the
+// last draft that changed the stream's query. If the query has never changed, it is the tag of the first draft.
 const StreamVersion = "stream"
 
 // Draft is a commit that is still being planned. It reads from the previous commit, and keeps its own changes in
 // memory until Save.
 type Draft struct {
 	*workpb.BookmarkDraft
-	// Head is the commit that the draft adds to. It is nil if the bookmark starts from nothing.
+	// Head is the previous commit, on which the draft builds. It is nil if the bookmark is new or starts over.
 	Head *bookmarkpb.Commit
-	// Abandoned is the ID of an earlier bookmark that had the same output location, but whose output is gone. It
-	// is empty if there is no such bookmark.
+	// Abandoned is the ID of an earlier bookmark for the same output location, if that bookmark's output no longer
+	// exists. Otherwise it is empty.
 	Abandoned string
 
 	store   store.Store
@@ -35,15 +35,15 @@ type Draft struct {
 	keeps   map[string]proto.Message
 }
 
-// edit is a change whose object is not stored yet.
+// edit is a change to a part that is still in memory. Save writes its content to the store.
 type edit struct {
 	part     string
 	content  proto.Message // may be nil
 	replaces bool
 }
 
-// NewDraft starts a draft of the bookmark's next commit after the given state. The argument d describes the job
-// and its output, and NewDraft fills in its remaining fields.
+// NewDraft starts a draft of the next commit of a bookmark that has the given state. The caller sets the fields of
+// d that describe the job and its output. NewDraft fills in the remaining fields.
 func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
 	head := state.GetDone()
 	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
@@ -78,8 +78,8 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
 }
 
-// RetryOf turns the draft into a retry of the records that an earlier commit of the same job has set aside. It
-// returns false if the bookmark no longer tracks those records.
+// RetryOf turns the draft into a retry of set-aside records. The argument is the draft of the same job's earlier
+// commit, which has set these records aside. RetryOf returns false if the bookmark no longer tracks the records.
 func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
 	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
@@ -89,7 +89,7 @@ func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 // Repeats reports whether the job was planned before, and must read the same input again. See Keep.
 func (d *Draft) Repeats() bool { return d.repeats }
 
-// Objects returns the objects that a part has in Head, oldest first.
+// Objects returns the objects that make up the named part in the Head commit, oldest first.
 func (d *Draft) Objects(part string) []*workpb.BookmarkObject {
 	return d.Head.GetParts()[part].GetObjects()
 }
@@ -129,12 +129,12 @@ func (d *Draft) Replace(part string, m proto.Message) {
 // HasEdits reports whether Add or Replace was called since Save.
 func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
 
-// Keep stores a message for later plans of the same job. The message is kept as long as the job runs or has
-// set-aside records.
+// Keep saves a message that the planner will need if it plans the same job again. The message stays as long as the
+// job runs or has set-aside records.
 func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
 
-// Kept reads the message that the job's first plan stored with Keep, and merges it into the given message. It does
-// nothing if the key has no message.
+// Kept reads a message that Keep has saved when the job was first planned. It merges that message into the last
+// argument. It does nothing if no message was saved under the key.
 func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error {
 	if o := d.GetKept()[key]; o != nil {
 		return d.ReadObject(ctx, o, into)

@@ -28,8 +28,8 @@ var (
 	})
 )
 
-// Prefix returns the ID prefix of the bookmarks with the given name, which may be empty. The prefix is the same
-// for all users. An output has at most one marker for each prefix.
+// Prefix returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is the
+// same for all users. An output has at most one marker for each prefix.
 func Prefix(name string) string {
 	if name == "" {
 		return unnamedPrefix
@@ -68,13 +68,15 @@ func IDOf(object string) string {
 
 func folderOf(id string) string { return Root + id + "/" }
 
-// newTag returns a tag for a new commit. Tags sort by time, because they appear in the names of output files.
+// newTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so they
+// are made to sort by time.
 func newTag() string {
 	now := time.Now().UTC()
 	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
 }
 
-// editionOf returns the name of a new edition whose first commit has the given marker.
+// editionOf returns the name for a new edition of the output, derived from the marker of the edition's first
+// commit. An edition is a series of commits that only add rows.
 func editionOf(m *workpb.BookmarkMarker) string {
 	return m.GetTag()[strings.LastIndexByte(m.GetTag(), '-')+1:]
 }
@@ -93,6 +95,6 @@ func ParseMarker(text string) *workpb.BookmarkMarker {
 	if parts == nil {
 		return nil
 	}
-	number, _ := strconv.ParseUint(parts[2], 10, 64) // the pattern limits its digits
+	number, _ := strconv.ParseUint(parts[2], 10, 64) // can't fail: the pattern allows at most 18 digits
 	return &workpb.BookmarkMarker{Id: parts[1], Number: number, Tag: parts[3], Edition: parts[4]}
 }

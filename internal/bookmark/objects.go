@@ -17,7 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Put stores an object under a new name. The bookmark's next commit deletes it, unless a change refers to it.
+// Put stores a data object under a new name in the bookmark's folder. The bookmark's next commit deletes the
+// object, unless one of the commit's changes refers to it.
 func Put(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io.Reader) (*workpb.BookmarkObject, error) {
 	number := d.GetMarker().GetNumber()
 	if d.GetCommitted() {
@@ -28,7 +29,8 @@ func Put(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io
 	return &workpb.BookmarkObject{Name: name, Bytes: counted.bytes, Checksum: counted.sum}, err
 }
 
-// Open reads an object. The reader fails at the end if the content has changed.
+// Open returns a reader for a bookmark's object. If the content doesn't match its checksum, the reader returns an
+// error at the end.
 func Open(ctx context.Context, s store.Store, id string, o *workpb.BookmarkObject) (io.ReadCloser, error) {
 	from, err := s.Read(ctx, folderOf(id)+o.GetName(), 0, -1)
 	if errors.Is(err, store.ErrMissing) {
@@ -80,7 +82,7 @@ func (r *checkingReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// WriteChange writes a change into the output of one of BookmarkDraft.change_stages.
+// WriteChange encodes a change to w, which is the output of a stage listed in BookmarkDraft.change_stages.
 func WriteChange(w io.Writer, c *workpb.BookmarkChange) error {
 	_, err := protodelim.MarshalTo(w, c)
 	return err

@@ -1,9 +1,12 @@
-// Package bookmark stores what incremental jobs and streams have done, and decides which of several commits is the
-// next one. It doesn't interpret a bookmark's parts: the planner does. Package sink compares a bookmark with the
-// marker in its output.
+// Package bookmark stores the progress of incremental jobs and streams. If several jobs try to commit at once, it
+// decides which commit comes next. It doesn't interpret a bookmark's parts: the planner does. Package sink
+// compares a
+// bookmark with the marker in its output.
 //
-// A bookmark's folder has numbered versions of its state, and the data objects to which the state refers. Creating
-// the next version is a compare-and-swap.
+// A bookmark's folder holds its state and the data objects that the state refers to. Each change writes the state
+// to
+// a new object with the next version number. Only one writer can create that object, so this is a
+// compare-and-swap.
 package bookmark
 
 import (
@@ -25,8 +28,8 @@ import (
 
 const (
 	stateName = "state-%012d"
-	// dataName is the name of a data object. It holds the number of the first commit that may refer to the object,
-	// and a random string.
+	// dataName is the format for the name of a data object. The name has two parts: the number of the first commit
+	// that may refer to the object, and a random string.
 	dataName      = "data-%012d-%s"
 	maxStateBytes = 64 << 20
 	// maxTries limits the attempts to read or change a state while other jobs keep changing it.
@@ -36,11 +39,11 @@ const (
 // ErrMovedOn means that a bookmark or its output has changed since a draft was made.
 var ErrMovedOn = errors.New("another job has changed the bookmark")
 
-// version is a bookmark's newest state, with a listing of its folder.
+// version is the newest version of a bookmark's state, together with a listing of the bookmark's folder.
 type version struct {
 	*bookmarkpb.State
-	number uint64   // 0 if the bookmark doesn't exist
-	names  []string // sorted
+	number uint64   // the version number; 0 if the bookmark doesn't exist
+	names  []string // the names of the objects in the folder, sorted
 }
 
 // Load returns a bookmark's state. The state is empty if the store has no such bookmark.
@@ -51,7 +54,8 @@ func Load(ctx context.Context, s store.Store, id string) (*bookmarkpb.State, err
 
 func load(ctx context.Context, s store.Store, id string) (v version, err error) {
 	for range maxTries {
-		if v, err = loadOnce(ctx, s, id); !errors.Is(err, store.ErrMissing) { // a newer version has replaced the listed one
+		// ErrMissing means that a newer version has replaced the version in the listing, so try again.
+		if v, err = loadOnce(ctx, s, id); !errors.Is(err, store.ErrMissing) {
 			break
 		}
 	}
@@ -100,9 +104,10 @@ func damaged(id, problem string) error {
 		id, store.ErrDamaged, problem)
 }
 
-// update applies change to the newest version and stores the result, until change has no more effect. It returns
-// the final version. One successful Create would not prove that the change took effect: a worker that was frozen
-// may reuse the number of a version that was deleted long ago.
+// update calls change on the newest version of a bookmark's state, and stores the result as the next version. It
+// repeats this until change has no more effect, and returns the final version. A single successful Create would
+// not prove that the change took effect: after a long freeze, a worker may create a version whose number was used
+// and deleted long ago.
 func update(ctx context.Context, s store.Store, id string, change func(version) error) (version, error) {
 	for range maxTries {
 		v, err := load(ctx, s, id)
@@ -124,8 +129,8 @@ func update(ctx context.Context, s store.Store, id string, change func(version) 
 	return version{}, ErrMovedOn
 }
 
-// sweep deletes the older versions, and the objects to which no commit can refer any more. The next sweep
-// repeats any deletion that fails.
+// sweep deletes the older versions of the state, and the data objects that no commit can refer to any more. If a
+// deletion fails, the next sweep tries again.
 func (v version) sweep(ctx context.Context, s store.Store) {
 	used := slices.Concat(objectsOf(v.GetDone()), objectsOf(v.GetPending()))
 	for _, name := range v.names {
@@ -150,9 +155,9 @@ func objectsOf(c *bookmarkpb.Commit) (names []string) {
 	return names
 }
 
-// NewID returns an ID that has no commit yet, for an unnamed bookmark. Runs with the same output usually get the
-// same ID until one of them succeeds. That run then deletes the objects of the failed runs. The result earlier is
-// the ID of a previous bookmark for this output, or "".
+// NewID returns an ID for a new unnamed bookmark. The ID has no commit yet. Runs with the same output usually get
+// the same ID until one of them succeeds, so the successful run deletes the objects that the failed runs left
+// behind. The second result is the ID of a previous bookmark for this output, or "".
 func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlier string, _ error) {
 	for i := range maxTries {
 		id := unnamedID(owner, output, i)
@@ -166,7 +171,7 @@ func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlie
 	return unnamedID(rand.Text()), earlier, nil
 }
 
-// Summary describes a bookmark. If the bookmark is damaged, State has only its ID.
+// Summary describes a bookmark. If the bookmark is damaged, only the ID is set in State.
 type Summary struct {
 	*bookmarkpb.State
 	// Bytes is the total size of the bookmark's objects.
@@ -198,8 +203,8 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 	return all, nil
 }
 
-// Remove deletes a bookmark. It deletes the versions first, oldest first, so that an interruption leaves the
-// bookmark either whole or absent.
+// Remove deletes a bookmark. It deletes the versions of the state before the data objects, starting with the
+// oldest version. So an interruption leaves the bookmark either whole or absent.
 func Remove(ctx context.Context, s store.Store, id string) error {
 	v, err := load(ctx, s, id)
 	if err != nil && !errors.Is(err, store.ErrDamaged) {

@@ -9,11 +9,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Values is the name of the part that holds the KnownValues. It is also the key under which a job keeps its
-// NewValues.
+// Values is the name of the bookmark part that holds the bookmarkpb.KnownValues message. It is also the key under
+// which Draft.Keep saves a job's bookmarkpb.NewValues message.
 const Values = "values"
 
-// HasValues reports whether a job's first stage reads NewValues. The draft may be nil.
+// HasValues reports whether a job identifies its records by their values. The first stage of such a job reads a
+// NewValues message. The draft may be nil.
 func HasValues(d *workpb.BookmarkDraft) bool { return d.GetKept()[Values] != nil }
 
 // ReadValues returns the NewValues that a job's first stage reads.
@@ -25,8 +26,9 @@ func ReadValues(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*b
 	return all, nil
 }
 
-// FailedValues returns the KeptJob.failed_values of Head, which refer to Head's KnownValues. At most one kept job
-// has failed values.
+// FailedValues returns the ranges of values whose runs have failed, as recorded in the Head commit
+// (KeptJob.failed_values). The ranges are positions in that commit's KnownValues. At most one kept job has failed
+// values.
 func (d *Draft) FailedValues() []int64 {
 	jobs := d.Head.GetKeptJobs()
 	if i := slices.IndexFunc(jobs, hasFailedValues); i >= 0 {

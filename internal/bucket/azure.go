@@ -71,7 +71,8 @@ func openAzure(name string, s Settings, t transport) (connector, error) {
 	return func(ctx context.Context) (client, error) { return azureLogin(ctx, address, options) }, nil
 }
 
-// accountEnv returns an environment variable, unless the environment describes another account.
+// accountEnv returns the value of an environment variable. It returns "" if AZURE_STORAGE_ACCOUNT names a
+// different account, because the variable is then meant for that account.
 func accountEnv(account, name string) string {
 	if cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT"), account) != account {
 		return ""
@@ -83,8 +84,9 @@ func signedAzure(c *container.Client) connector {
 	return func(context.Context) (client, error) { return azure{c, true}, nil }
 }
 
-// azureLogin uses a service principal, the machine's identity or `az login`. Without these, or without TLS,
-// requests are unsigned.
+// azureLogin returns a client that authenticates with a service principal, the machine's identity or the
+// credentials from `az login`. If none of these is available, or the address is not https, the client sends
+// unsigned requests.
 func azureLogin(ctx context.Context, address *url.URL, options *container.ClientOptions) (client, error) {
 	if address.Scheme == "https" {
 		identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
@@ -105,7 +107,7 @@ func azureLogin(ctx context.Context, address *url.URL, options *container.Client
 	return azure{c, false}, err
 }
 
-// azureFailure reduces the SDK's multi-line errors to their status and code.
+// azureFailure shortens a multi-line error of the Azure SDK to its HTTP status and error code.
 func azureFailure(err error) error {
 	if resp, ok := errors.AsType[*azcore.ResponseError](err); ok {
 		return responseFailure(resp.StatusCode, resp.ErrorCode, "")
@@ -122,7 +124,8 @@ func azureFailure(err error) error {
 // valueOf returns *p, or the zero value if p is nil. The SDK uses pointers for optional fields.
 func valueOf[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// optional returns nil for an empty parameter, which the SDK then omits.
+// optional converts an optional request parameter to a pointer. It returns nil for an empty string, so that the
+// SDK omits the parameter.
 func optional(s string) *string {
 	if s == "" {
 		return nil
@@ -141,7 +144,8 @@ func metadataValue(metadata map[string]*string, name string) string {
 	return ""
 }
 
-// isAzureFolder recognizes the folders of a hierarchical namespace, which look like empty objects.
+// isAzureFolder reports whether an object's metadata marks it as a folder. In an account with a hierarchical
+// namespace, folders otherwise look like empty objects.
 func isAzureFolder(metadata map[string]*string) bool {
 	return strings.EqualFold(metadataValue(metadata, "hdi_isfolder"), "true")
 }
@@ -211,8 +215,8 @@ func (a azure) put(ctx context.Context, u upload, data []byte) error {
 
 func (a azure) begin(context.Context, upload) (string, error) { return "", nil }
 
-// putPart stages a block. Concurrent uploads to one name share its staged blocks, so each block ID starts
-// with the writer ID.
+// putPart uploads one part as an uncommitted block. Azure keeps the uncommitted blocks of all uploads to the same
+// name together. To avoid collisions, each block ID starts with the upload's random writerID.
 func (a azure) putPart(ctx context.Context, u upload, n int, data []byte, _ bool) (string, error) {
 	block := base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s%06d", u.writerID, n))
 	_, err := a.NewBlockBlobClient(u.key).StageBlock(ctx, block, azureBody(data), nil)
@@ -230,7 +234,8 @@ func (a azure) finish(ctx context.Context, u upload, blocks []string) error {
 // abort does nothing: Azure drops uncommitted blocks after a week.
 func (a azure) abort(context.Context, upload) error { return nil }
 
-// copy starts a copy. If id is set, it polls the status of that copy instead.
+// copy starts to copy an object. If id is not empty, the copy has already started, and the method only polls its
+// status.
 func (a azure) copy(ctx context.Context, from, to, id string) (string, error) {
 	target := a.NewBlobClient(to)
 	if id == "" {

@@ -11,18 +11,21 @@ import (
 	"time"
 )
 
-// Requests is the number of concurrent requests that a busy caller should use, regardless of the number of cores.
+// Requests is the number of concurrent requests that a caller should use to read or write many objects. It doesn't
+// depend on the number of cores.
 const Requests = 64
 
 // Object describes an object.
 type Object struct {
-	// Key is the object's full name in the bucket, taken literally.
+	// Key is the object's full name in the bucket. Every character is literal: a key is not a pattern or a URL.
 	Key      string
 	Size     int64 // in bytes
 	Modified time.Time
-	// Version changes when the content does: an ETag without quotes, or Google's generation.
+	// Version changes whenever the content changes. It is the ETag without quotes or, in Google Cloud Storage, the
+	// object's generation number.
 	Version string
-	// Folder marks a common prefix in a listing of one level. Its Key ends with a slash.
+	// Folder is true if this entry is not an object, but a common key prefix that List returned with oneLevel. Its
+	// Key then ends with a slash.
 	Folder bool
 }
 
@@ -31,24 +34,25 @@ type Object struct {
 // Every method retries throttled, broken and stalled requests. An error is an *Error, the context's error, or the
 // error from reading the content that the caller passed in.
 type Bucket interface {
-	// List yields the objects whose keys begin with prefix and sort after `after`. It omits the markers that some
-	// tools write for folders. With oneLevel, keys that have a slash after the prefix are replaced by their
-	// folder. A folder is yielded only if its own key sorts after `after`.
+	// List yields the objects whose keys begin with prefix and sort after the key in the argument `after`. It
+	// omits the placeholder objects that some tools create for folders. If oneLevel is true, List doesn't descend
+	// into folders: it yields one entry for each folder, provided that the folder's key sorts after `after`.
 	//
-	// With Settings.Store, the keys come in byte order, or List fails. Other buckets may use any order, so a
-	// caller can't resume after the last key that it received.
+	// If Settings.Store is set, List yields the keys in byte order, and fails if the server uses another order.
+	// Otherwise the order is unspecified, so a caller can't resume a listing from the last key that it received.
 	List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[Object, error]
 	// Stat describes an object. If there is none, the error matches fs.ErrNotExist.
 	Stat(ctx context.Context, key string) (Object, error)
 	// Read reads length bytes from an offset. It reads to the end if length is negative or the object is too
-	// short. All bytes come from o.Version, or the error matches ErrChanged. If o.Version is empty, they come from
-	// the version that is current when Read is called. The reader returns io.EOF only after the last byte.
+	// short. If the object no longer has the version o.Version, the error matches ErrChanged. If o.Version is
+	// empty, Read uses the version that is current at the time of the call. The reader returns io.EOF only after
+	// the last byte.
 	Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error)
 	// Create writes an object, which appears whole or not at all. If the key is taken, the error matches
 	// fs.ErrExist.
 	Create(ctx context.Context, key string, content io.Reader) error
-	// Copy copies an object on the server, and replaces the target. It needs the source's key and size. If
-	// the source is gone, the error matches fs.ErrNotExist.
+	// Copy copies an object on the server, and replaces the target if it exists. The fields from.Key and from.Size
+	// must be set. If the source is gone, the error matches fs.ErrNotExist.
 	Copy(ctx context.Context, from Object, to string) error
 	// Delete removes any number of objects, in no particular order. A missing object is not an error.
 	Delete(ctx context.Context, keys ...string) error
@@ -68,12 +72,13 @@ var (
 	ErrRefused = errors.New("the server refuses the request")
 )
 
-// Error is a failed request. It says nothing about an object's content, and never matches io.EOF or
-// io.ErrUnexpectedEOF.
+// Error describes a failed request. It never matches io.EOF or io.ErrUnexpectedEOF, so that a caller can't mistake
+// a broken connection for the end of an object.
 type Error struct {
 	// Location is the URL of the object or prefix.
 	Location string
-	// Kind is one of the errors above, or the error that Settings.CheckRedirect returned.
+	// Kind is a sentinel error, such as ErrChanged or fs.ErrNotExist, or the error that Settings.CheckRedirect
+	// returned.
 	Kind error
 	// Text says what happened and what to do. It holds no secret.
 	Text string
@@ -85,15 +90,15 @@ func (e *Error) Error() string { return e.Location + ": " + e.Text }
 // Unwrap returns the kind.
 func (e *Error) Unwrap() error { return e.Kind }
 
-// Settings say how to reach a bucket. They come from an operator, never from a job. An empty setting is looked up
-// in the same places as in the cloud's own tools.
+// Settings say how to reach a bucket. They come from an operator, never from a job. If a setting is empty, this
+// package looks for its value where the cloud's command-line tools do, such as in environment variables.
 type Settings struct {
 	Endpoint string
 	Region   string // S3 only
 	Profile  string // S3 only
 	Account  string // Azure only
-	// Store says that the bucket is a cluster's store. Elections depend on the store, so its requests are never
-	// queued behind other requests, and are retried for only about a second.
+	// Store is true if the bucket is a cluster's store. Leader elections depend on the store, so requests to it
+	// are never queued behind other requests, and are retried for only about a second.
 	Store bool
 	// CheckRedirect is called when a web server redirects, and may refuse the new URL. It gets the URL without the
 	// query. If CheckRedirect is nil, all redirects are followed, except from https to http. Clients of cloud

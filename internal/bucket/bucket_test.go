@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// secret must appear in no error.
+// secret is a credential that must not appear in any error message.
 const secret = "hunter2"
 
 // isolate hides the credentials and settings of the user who runs the test.
@@ -138,7 +138,7 @@ func TestParseSettings(t *testing.T) {
 	}
 }
 
-// The emulators can't be made to return most of these errors.
+// This test uses a fake server, because the emulators can't be made to return most of these errors.
 func TestClassesOfResponses(t *testing.T) {
 	for _, c := range []struct {
 		status int

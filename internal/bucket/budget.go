@@ -6,26 +6,29 @@ import (
 	"sync"
 )
 
-// The bounds of a budget.
+// These are the upper and lower bounds on the number of concurrent requests that a budget allows.
 const (
 	maxRequests = 4 * Requests
 	minRequests = 4
 )
 
 // budget limits the number of requests that are waiting for a response from one bucket. It works like TCP's
-// congestion window: the limit halves when the server throttles, and grows by one after each full window of other
-// responses. Each bucket has its own budget, so an outage of one bucket doesn't delay the others.
+// congestion window. The limit halves when the server throttles a request. A limit of N grows by one after N
+// responses without throttling. Each bucket has its own budget, so an outage of one bucket doesn't delay the
+// others.
 type budget struct {
 	mu      sync.Mutex
 	limit   float64
 	running int
 	// round counts how often the limit was halved. A request that was sent before the last halving doesn't halve
 	// the limit again.
-	round   int
-	waiting []chan int // oldest first; each gets the round when its request may start
+	round int
+	// waiting has a channel for each queued request, oldest first. When a request may start, its channel receives
+	// the current value of round.
+	waiting []chan int
 }
 
-// acquire waits until a request may start. The caller passes the result to release.
+// acquire waits until the budget allows another request. The caller must later pass the returned round to release.
 func (b *budget) acquire(ctx context.Context) (round int, err error) {
 	turn := make(chan int, 1)
 	b.mu.Lock()

@@ -16,17 +16,19 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// client implements the protocol of one cloud. Its methods don't retry; the type cloud does that.
+// client implements the protocol of one cloud provider. Its methods don't retry. The cloud struct, which wraps a
+// client, adds the retries.
 type client interface {
-	// signs reports whether the client has found credentials.
+	// signs reports whether the client signs its requests, which it does if it has found credentials.
 	signs() bool
 	// list returns one page of a listing, and the token of the next page, if there is one.
 	list(ctx context.Context, q listing) (page []Object, next string, err error)
 	stat(ctx context.Context, key string) (o Object, writerID string, err error)
-	// get requests a range of o.Version, or of any version if that is empty. The length is not 0.
+	// get requests a byte range of an object in the version o.Version. If o.Version is empty, any version will do.
+	// The length must not be 0.
 	get(ctx context.Context, o Object, offset, length int64) (response, error)
 
-	// put creates an object in one request, unless it exists.
+	// put creates an object in one request. It fails if the object already exists.
 	put(ctx context.Context, u upload, data []byte) error
 	// begin starts a multipart upload, and returns its ID.
 	begin(ctx context.Context, u upload) (string, error)
@@ -43,12 +45,13 @@ type client interface {
 	remove(ctx context.Context, keys []string) error
 }
 
-// listing is the request for one page. A server may ignore `after`.
+// listing holds the parameters of a request for one page of objects. Some servers ignore the `after` parameter.
 type listing struct{ prefix, after, delimiter, token string }
 
 const (
-	// metadataTimeout is how long a client without other credentials waits for the machine's metadata service. It
-	// is short because the service never answers outside a cloud, and a public bucket needs no credentials.
+	// metadataTimeout is how long to wait for credentials from the machine's metadata service, if no other
+	// credentials were found. The timeout is short because the service never answers outside a cloud, and a public
+	// bucket can be read without credentials.
 	metadataTimeout = time.Second
 	// loginTimeout limits a request for a token.
 	loginTimeout = 30 * time.Second
@@ -65,8 +68,9 @@ type cloud struct {
 	checked    atomic.Bool // the bucket is known to exist, so a 404 means a missing object
 }
 
-// client returns the current client. It looks for credentials and creates a new client if there is none yet, or if
-// the current one is the rejected client.
+// client returns the current client. If there is no client yet, it looks up the credentials and creates one. If
+// the server has rejected a client's credentials, the caller passes that client as the last argument to have it
+// replaced.
 func (b *cloud) client(ctx context.Context, rejected *client) (*client, error) {
 	if c := b.current.Load(); c != rejected {
 		return c, nil
@@ -108,12 +112,13 @@ func (b *cloud) authorized(ctx context.Context, request func(client) error) (err
 	return err
 }
 
-// checkBucket returns a request's error unchanged, unless a "missing object" error turns out to mean that the
-// bucket is missing. A 404 response doesn't always say which of the two is missing.
+// checkBucket takes the error of a request. If the error says that an object is missing, checkBucket checks
+// whether the whole bucket is missing, and reports that instead. A 404 response doesn't always distinguish the two
+// cases. Any other error is returned unchanged.
 func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
 	if is(result, missing) && !b.checked.Load() {
-		// Any listing shows whether the bucket exists. This listing is short, and stays inside the location that
-		// was opened.
+		// Any list request shows whether the bucket exists. Use a prefix that is unlikely to match any object, and
+		// that is inside the opened location.
 		_, _, err := c.list(ctx, listing{prefix: path.Join(b.location.Key, "_none")})
 		if is(err, noBucket) || is(err, missing) {
 			return &failure{class: noBucket}
@@ -125,7 +130,8 @@ func (b *cloud) checkBucket(ctx context.Context, c client, result error) error {
 	return result
 }
 
-// do runs a request about a key, with credentials and retries.
+// do runs a request with credentials, and retries it if necessary. The key names the object that the request is
+// for.
 func (b *cloud) do(ctx context.Context, key string, request func(client) error) error {
 	return b.retry(ctx, key, func() error { return b.authorized(ctx, request) })
 }
@@ -161,7 +167,7 @@ func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) i
 	}
 }
 
-// page returns one page of a listing, without folder markers.
+// page returns one page of a listing. It leaves out the placeholder objects that stand for folders.
 func (b *cloud) page(ctx context.Context, q listing) (page []Object, next string, err error) {
 	err = b.do(ctx, q.prefix, func(c client) (err error) {
 		page, next, err = c.list(ctx, q)
@@ -173,8 +179,9 @@ func (b *cloud) page(ctx context.Context, q listing) (page []Object, next string
 		return err
 	})
 	page = slices.DeleteFunc(page, func(o Object) bool { return isMarker(o) || !strings.HasPrefix(o.Key, q.prefix) })
-	// Servers send folders and objects in separate lists, so sort them together. Don't sort for a store: it lists
-	// no folders, and its startup check must see the server's own order.
+	// Servers send folders and objects in separate lists, so sort the combined page. A cluster's store is an
+	// exception. Its listings have no folders, and a check at startup must see the order in which the server
+	// returns keys.
 	if !b.isStore {
 		slices.SortFunc(page, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
 	}
@@ -203,7 +210,8 @@ func (b *cloud) Stat(ctx context.Context, key string) (o Object, err error) {
 
 // Read implements Bucket.
 func (b *cloud) Read(ctx context.Context, o Object, offset, length int64) (io.ReadCloser, error) {
-	if isFolderKey(o.Key) { // without a key, the request would be for a listing
+	// A folder is not an object. With an empty key, the server would even take the request for a listing.
+	if isFolderKey(o.Key) {
 		return nil, b.report(o.Key, &failure{class: missing})
 	}
 	return b.read(ctx, b.get, o, offset, length)
@@ -212,8 +220,9 @@ func (b *cloud) Read(ctx context.Context, o Object, offset, length int64) (io.Re
 func (b *cloud) get(ctx context.Context, o Object, offset, length int64) (r response, err error) {
 	err = b.authorized(ctx, func(c client) (err error) {
 		r, err = c.get(ctx, o, offset, length)
-		// A server may check the range before the version. Google reports an old version as missing, and
-		// Azure reports a missing object as changed.
+		// These errors don't tell whether the object has changed, so look up its current version. For example, a
+		// server may check the range before the version. Google reports an old version as missing, and Azure
+		// reports a missing object as changed.
 		ambiguous := is(err, pastEnd) || is(err, missing) || is(err, changed)
 		if ambiguous && o.Version != "" {
 			if now, _, err := c.stat(ctx, o.Key); err != nil {
@@ -246,5 +255,6 @@ func (b *cloud) Delete(ctx context.Context, keys ...string) error {
 	return group.Wait()
 }
 
-// errNoKey refuses a write that the server would apply to the bucket itself.
+// errNoKey is the error for a write without an object name. The server would apply such a request to the bucket
+// itself.
 var errNoKey = &failure{class: refused, text: "the object's name is missing after the bucket's"}

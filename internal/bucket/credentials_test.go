@@ -42,7 +42,8 @@ func serveTLS(t *testing.T, handle http.HandlerFunc) *httptest.Server {
 	return s
 }
 
-// serveAllHosts answers the https requests of all buckets that the test opens.
+// serveAllHosts routes the https requests of every bucket in the test to the given handler, whatever their host
+// is.
 func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
 	s, old := serveTLS(t, handle), connections
 	t.Cleanup(func() { connections = old })
@@ -54,8 +55,8 @@ func serveAllHosts(t *testing.T, handle http.HandlerFunc) {
 	}
 }
 
-// whoAsks is a handler that returns the request's credentials as the object's content: the token, or the AWS key
-// and region.
+// whoAsks is a handler that reveals which credentials a request used. It returns them as the object's content:
+// either the token, or the AWS key and region.
 func whoAsks(w http.ResponseWriter, r *http.Request) {
 	who := regexp.MustCompile(`.*Credential=(\w+)/\d+/([\w-]+).*`).ReplaceAllString(r.Header.Get("Authorization"), "$1 in $2")
 	if strings.HasPrefix(who, "expired") {
@@ -161,7 +162,7 @@ func TestTheMachinesRoleIsOptional(t *testing.T) {
 	wantAnswers(t, b, "")
 	close(awake)
 	private.Store(true)
-	for range 10 { // a busy machine may miss metadataTimeout
+	for range 10 { // try several times, because a busy machine may exceed metadataTimeout
 		b.Stat(t.Context(), "a") //nolint:errcheck // the next request is checked
 	}
 	wantAnswers(t, b, "machine in us-east-1")

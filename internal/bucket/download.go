@@ -18,17 +18,19 @@ const (
 	// hashPrefix is the prefix of a downloaded file's version. The version is a hash of the content, so every
 	// worker computes the same value.
 	hashPrefix = "content-sha256:"
-	// defaultDownloadBytes is the limit without SetDownloads. It equals the default of --temp-bytes.
+	// defaultDownloadBytes limits the total size of downloads if SetDownloads was not called. It equals the
+	// default of --temp-bytes.
 	defaultDownloadBytes = 64 << 30
-	// A download without readers is dropped when there are more downloads than this number, or after this time.
+	// The cache drops a download that has no readers if it holds more than maxDownloads files, or after
+	// downloadTTL.
 	maxDownloads = 1024
 	downloadTTL  = 10 * time.Minute
 )
 
 var downloads = &downloadCache{maxBytes: defaultDownloadBytes}
 
-// SetDownloads sets the folder for this process's copies of web files, and their total size. Call it before
-// the first request.
+// SetDownloads sets the folder in which this process keeps copies of web files, and the limit on their total size.
+// Call it before the first request.
 func SetDownloads(folder string, maxBytes int64) {
 	downloads = &downloadCache{folder: folder, maxBytes: maxBytes}
 }
@@ -38,12 +40,13 @@ type downloadCache struct {
 	folder string // the system's temporary folder if empty
 
 	mu              sync.Mutex
-	bytes, maxBytes int64       // including downloads in progress
-	files           []*download // complete ones, oldest first
-	locks           sync.Map    // by URL: a channel that is closed when the lock is free
+	bytes, maxBytes int64       // the current and maximum total size; counts downloads in progress too
+	files           []*download // the finished downloads, oldest first
+	locks           sync.Map    // maps a URL to a channel that is closed when the URL's lock is released
 }
 
-// download is a temporary file without a name, so it disappears with the process.
+// download is the local copy of a web file. It is a temporary file without a name, so it disappears when the
+// process exits.
 type download struct {
 	cache        *downloadCache
 	url, version string
@@ -53,8 +56,9 @@ type download struct {
 	expiry       *time.Timer
 }
 
-// open returns the local copy of the given version. If there is none, it downloads the current version. Concurrent
-// callers share one download. The caller must release the result.
+// open returns the local copy of the given version of a web file. If the cache has no such copy, open downloads
+// the file's current version. Concurrent callers share one download. The caller must release the returned
+// download.
 func (c *downloadCache) open(ctx context.Context, url, version string, get func() (*http.Response, error)) (*download, error) {
 	unlock, err := c.lockURL(ctx, url)
 	if err != nil {
@@ -98,7 +102,7 @@ func (c *downloadCache) find(url, version string) *download {
 	return nil
 }
 
-// add saves and closes a response's body. The caller releases the result.
+// add saves a response's body in the cache, and closes the body. The caller must release the returned download.
 func (c *downloadCache) add(url string, resp *http.Response) (*download, error) {
 	defer resp.Body.Close()
 	if resp.ContentLength > c.maxBytes {
@@ -149,7 +153,8 @@ func (d *download) Write(p []byte) (int, error) {
 	return d.file.Write(p)
 }
 
-// grow adds bytes to a download's size, and drops other downloads to make room. It reports whether the bytes fit.
+// grow increases a download's size by the given number of bytes. It drops other downloads from the cache if it
+// needs room. It returns false if there is still not enough room.
 func (c *downloadCache) grow(d *download, bytes int64) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

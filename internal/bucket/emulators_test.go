@@ -46,7 +46,8 @@ func TestBucketsOfEmulators(t *testing.T) {
 				data := first.Server.NewBucket(t)
 				return emulated{t, open(t, data.Root("")).(*cloud), data}
 			}
-			t.Run("credentials", func(t *testing.T) { start(t).credentials() }) // it changes the environment
+			// This subtest runs on its own, because it changes the environment.
+			t.Run("credentials", func(t *testing.T) { start(t).credentials() })
 			for name, test := range map[string]func(emulated){
 				"literal keys":       emulated.literalKeys,
 				"listings":           emulated.listings,
@@ -93,7 +94,8 @@ func (e emulated) raw(request func(client) error) {
 	ok(e.T, e.do(e.Context(), "", request))
 }
 
-// needFull runs a large test only on request, and only on MinIO. The other emulators would take minutes.
+// needFull skips a large test unless the full tests were requested and the server is MinIO. On the other
+// emulators, such a test would take minutes.
 func (e emulated) needFull() {
 	if os.Getenv("BUCKET_TESTS") != "full" || e.location.Scheme != location.S3 {
 		e.Skip("only for S3, with BUCKET_TESTS=full")
@@ -234,7 +236,8 @@ func (e emulated) gzipStaysPacked() {
 	wantRanges(e.T, e, Object{Key: "a.gz"}, packed.String())
 }
 
-// The test hangs unless at least Requests requests run at once.
+// The server holds back its responses until the number of concurrent requests reaches Requests. So the test hangs
+// if the client sends fewer at once.
 func (e emulated) throttling() {
 	o := e.put("a", "content")
 	var arrived atomic.Int64
@@ -262,7 +265,8 @@ func (e emulated) lostResponses() {
 	var seen sync.Map
 	e.data.Hook(func(r storetest.Request) storetest.Fault {
 		_, again := seen.LoadOrStore(fmt.Sprint(r.HTTP.Method, r.HTTP.URL, r.Sent), true)
-		// Google's emulator appends a repeated part a second time.
+		// Don't lose the response to a part on Google's emulator, because it would append the retried part a
+		// second time.
 		appends := r.Op == storetest.Part && e.location.Scheme == location.Google
 		return storetest.Fault{Lose: !again && !appends}
 	})

@@ -24,7 +24,7 @@ const (
 	transient                // the request may have taken effect, and can be retried
 	unreachable              // no connection was made
 	missing                  // no object has the key
-	changed                  // a condition failed: the object has another version, or has appeared
+	changed                  // the object has another version than expected, or unexpectedly exists
 	pastEnd                  // the range starts after the object's end
 	badSetup                 // see ErrSetup
 	noBucket
@@ -34,7 +34,7 @@ const (
 	noCredentials  // an unsigned request was denied
 )
 
-// failure is a failed request, in the same terms for all clouds.
+// failure describes a failed request in a form that is the same for all cloud providers.
 type failure struct {
 	class class
 	text  string
@@ -43,7 +43,8 @@ type failure struct {
 
 func (f *failure) Error() string { return f.text }
 
-// codeClasses has the error codes that say more than their HTTP status.
+// codeClasses maps a server's error code to its class. It lists only the codes that are more specific than their
+// HTTP status.
 var codeClasses = map[string]class{
 	// S3
 	"NoSuchBucket":                       noBucket,
@@ -107,7 +108,7 @@ func responseFailure(status int, code, message string) *failure {
 	return &failure{class: c, text: text}
 }
 
-// classify interprets a client's error. An unknown error is taken for a broken connection.
+// classify converts a client's error to a failure. It treats an unknown error as a broken connection.
 func classify(err error) *failure {
 	if f, ok := errors.AsType[*failure](err); ok {
 		return f
@@ -121,7 +122,8 @@ func classify(err error) *failure {
 	if errors.Is(err, http.ErrSchemeMismatch) {
 		return &failure{class: badSetup, text: "the server doesn't use TLS: begin its address with http://"}
 	}
-	if strings.HasPrefix(err.Error(), "failed to parse Location header") { // net/http has no type for this
+	// Match the error's text, because net/http has no error type for this case.
+	if strings.HasPrefix(err.Error(), "failed to parse Location header") {
 		return &failure{class: refused, text: "the server redirects to an invalid URL"}
 	}
 	if op, ok := errors.AsType[*net.OpError](err); ok && (op.Op == "dial" || op.Op == "proxyconnect") {
@@ -130,7 +132,7 @@ func classify(err error) *failure {
 	return &failure{class: transient, text: err.Error()}
 }
 
-// is reports whether a client's error has the class.
+// is reports whether a client's error belongs to the class c.
 func is(err error, c class) bool { return err != nil && classify(err).class == c }
 
 // report turns a failure into the error that callers see, and adds advice on how to fix it.
@@ -156,11 +158,13 @@ func (s *server) report(key string, f *failure) error {
 	case noCredentials:
 		kind, text = fs.ErrPermission, "access is denied ("+text+"), and no credentials were found: "+advice.login
 	}
-	where := location.Clean(s.location.WithKey(key)) // remove the slash that a listing adds to the user's name
+	// Clean removes the trailing slash that a listing adds to the path that the user gave.
+	where := location.Clean(s.location.WithKey(key))
 	return &Error{Location: location.WithoutQuery(where), Kind: cmp.Or(f.kind, kind), Text: redact(text)}
 }
 
-// urlQuery matches a URL's last character before its query, and the query.
+// urlQuery matches the query string of a URL within a text. Its group captures the character before the question
+// mark.
 var urlQuery = regexp.MustCompile(`(\S)\?[^\s"]+`)
 
 // redact turns a message from a server or a library into one printable line. It removes the queries of URLs, which

@@ -55,11 +55,11 @@ func openGoogle(name string, s Settings, t transport) (connector, error) {
 	}, nil
 }
 
-// googleLogin finds a key file, gcloud's login or the machine's service account. It returns nil if there is
-// none.
+// googleLogin returns a source of access tokens. It uses a key file, the login of the gcloud tool, or the
+// machine's service account. It returns nil if it finds no credentials.
 func googleLogin() (oauth2.TokenSource, error) {
 	found := make(chan oauth2.TokenSource, 1)
-	go func() { // the search for a metadata service can't be cancelled
+	go func() { // search in a goroutine, because probing for the metadata service can't be cancelled
 		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, loginClient)
 		creds, _ := googleauth.FindDefaultCredentials(ctx, "https://www.googleapis.com/auth/devstorage.read_write") //nolint:errcheck // it may quote a key
 		found <- valueOf(creds).TokenSource
@@ -162,7 +162,8 @@ func (g google) decode(ctx context.Context, method, target string, q url.Values,
 	return nil
 }
 
-// describe returns a new object's description in JSON. A writer ID needs no escaping.
+// describe returns the JSON metadata of a new object, which holds the ID of the object's writer. That ID has no
+// characters that need escaping.
 func describe(writerID string) []byte {
 	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerKey, writerID)
 }
@@ -183,7 +184,7 @@ func (g google) put(ctx context.Context, u upload, data []byte) error {
 	return err
 }
 
-// begin returns the URL of a resumable upload.
+// begin starts a resumable upload, and returns the upload's URL.
 func (g google) begin(ctx context.Context, u upload) (string, error) {
 	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", u.key), http.Header{"Content-Type": {"application/json"}}, describe(u.writerID))
 	if err != nil {
@@ -192,8 +193,8 @@ func (g google) begin(ctx context.Context, u upload) (string, error) {
 	return resp.Header.Get("Location"), nil
 }
 
-// putPart sends a part at its offset. The server ignores bytes that it already has, which
-// Google's own clients also rely on. The last part creates the object.
+// putPart sends a part at its offset. Repeating the call is safe, because the server ignores bytes that it already
+// has. Google's own clients rely on this too. Sending the last part creates the object.
 func (g google) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
 	begin, total := n*partBytes, "*"
 	end := begin + len(data)
@@ -277,7 +278,7 @@ func (g google) list(ctx context.Context, l listing) (page []Object, next string
 	return page, resp.NextPageToken, err
 }
 
-// copy rewrites an object. A large one may take several calls.
+// copy copies an object with Google's rewrite request. A large object may need several calls.
 func (g google) copy(ctx context.Context, from, to, token string) (string, error) {
 	q := url.Values{"fields": {"done,rewriteToken"}}
 	if token != "" {

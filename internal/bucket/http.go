@@ -11,8 +11,8 @@ import (
 
 const connectTimeout = 10 * time.Second
 
-// connections is shared by all buckets. It uses HTTP/1.1 and any number of connections, so that small and
-// large requests don't block each other on one HTTP/2 connection.
+// connections is the HTTP transport that all buckets share. It uses HTTP/1.1 with any number of connections. On a
+// single HTTP/2 connection, small and large requests would block each other.
 var connections = &http.Transport{
 	Proxy:               http.ProxyFromEnvironment,
 	DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext, // setting this turns HTTP/2 off
@@ -22,13 +22,15 @@ var connections = &http.Transport{
 	DisableCompression:  true,
 }
 
-// loginClient requests access tokens. Its requests don't count against any budget.
+// loginClient is the HTTP client that fetches access tokens. Its requests don't count against any bucket's limit
+// on concurrent requests.
 var loginClient = &http.Client{Transport: connections, Timeout: loginTimeout}
 
 // CloseIdleConnections closes the connections that no request is using.
 func CloseIdleConnections() { connections.CloseIdleConnections() }
 
-// transport keeps requests within their server's budget, and cancels stalled requests.
+// transport is an http.RoundTripper that enforces a server's budget (its limit on concurrent requests). It also
+// cancels stalled requests.
 type transport struct {
 	server      *server
 	connections *http.Transport
@@ -60,7 +62,7 @@ var errStalled = errors.New("the connection has stalled")
 func (t transport) send(req *http.Request) (*http.Response, error) {
 	idle := t.server.idleTimeout
 	if req.Method != http.MethodGet && req.Method != http.MethodHead {
-		idle *= 2 // the server copies or stores data before it answers
+		idle *= 2 // allow more time, because the server copies or stores data before it answers
 	}
 	ctx, cancel := context.WithCancelCause(req.Context())
 	stalled := time.AfterFunc(idle, func() { cancel(errStalled) })
@@ -79,7 +81,8 @@ func (t transport) send(req *http.Request) (*http.Response, error) {
 	return resp, nil
 }
 
-// requestBody restarts a timer whenever the connection takes more bytes.
+// requestBody wraps the body of a request. It restarts the timer that detects stalls whenever the connection reads
+// more of the body.
 type requestBody struct {
 	io.ReadCloser
 	stalled *time.Timer

@@ -18,15 +18,15 @@ type connector func(context.Context) (client, error)
 // service describes a cloud.
 type service struct {
 	open       func(name string, s Settings, t transport) (connector, error)
-	parameters []string // the settings that an operator's URL may have
+	parameters []string // the query parameters that an operator may add to a bucket's URL
 
-	maxParts     int  // of one upload
+	maxParts     int  // the maximum number of parts in one upload
 	orderedParts bool // the server takes an upload's parts one after the other
-	maxDeletes   int  // keys in one request
+	maxDeletes   int  // the maximum number of keys in one delete request
 
 	// Advice for error messages: how to get credentials, and which permissions they need.
 	login, permissions string
-	endpointVariable   string // the environment variable that names another server
+	endpointVariable   string // the environment variable that overrides the server's URL
 }
 
 var services = map[string]service{
@@ -51,7 +51,8 @@ var services = map[string]service{
 }
 
 // Open returns the bucket or web server of a location. It sends no request, and the credentials are looked up on
-// first use. A process should open a bucket once, so that all its requests share one budget.
+// first use. A process should open each bucket only once, so that one limit on concurrent requests covers all of
+// them.
 func Open(l location.Location, s Settings) (Bucket, error) {
 	if err := checkBucket(l); err != nil {
 		return nil, err
@@ -71,7 +72,8 @@ func Open(l location.Location, s Settings) (Bucket, error) {
 // bucketName matches the bucket names that are safe to use unescaped in any part of a URL.
 var bucketName = regexp.MustCompile(`^[\w$][\w.-]*$`)
 
-// checkBucket checks a location's scheme and bucket. Its errors quote neither, since they may hold a secret.
+// checkBucket validates a location's scheme and bucket name. Its errors don't quote these values, because they may
+// contain a secret.
 func checkBucket(l location.Location) error {
 	_, isCloud := services[l.Scheme]
 	switch {
@@ -87,7 +89,8 @@ func checkBucket(l location.Location) error {
 	return nil
 }
 
-// ParseSettings splits an operator's URL, such as s3://logs/2026?region=eu-west-1. Its errors hold no secret.
+// ParseSettings splits an operator's URL, such as s3://logs/2026?region=eu-west-1, into a location and settings.
+// Its errors never quote a secret from the URL.
 func ParseSettings(text string) (location.Location, Settings, error) {
 	if !location.IsURL(text) {
 		return location.Of(text), Settings{}, nil

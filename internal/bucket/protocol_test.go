@@ -22,7 +22,7 @@ import (
 // These tests cover behaviour that the emulators can't produce. Each uses a fake server for one part of a cloud's
 // protocol.
 
-// fake opens a bucket with credentials, whose server is a handler behind a proxy.
+// fake opens a bucket with credentials. The bucket's requests go through a proxy to the given handler.
 func fake(t *testing.T, scheme string, handle http.HandlerFunc) (*cloud, *storetest.Proxy) {
 	longtest.Skip(t)
 	isolate(t)
@@ -44,7 +44,7 @@ func s3Error(w http.ResponseWriter, status int, code string) {
 func TestStalledConnectionsAreReplaced(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		b, proxy := fake(t, scheme, digits)
-		b.idleTimeout = 50 * time.Millisecond // a slow machine only retries more
+		b.idleTimeout = 50 * time.Millisecond // a short timeout is safe: a slow machine just retries more often
 		var n atomic.Int64
 		proxy.Hook(func(r storetest.Request) storetest.Fault {
 			try := n.Add(1)
@@ -175,8 +175,9 @@ func TestOnlyAStoreNeedsOrderedPages(t *testing.T) {
 	wantError(t, err, ErrRefused, "a comes after c")
 }
 
-// fakeUploads fakes S3's multipart uploads. A part's ETag is its size, or for a copy the range of its source. The
-// channel receives the ETags of each finished upload.
+// fakeUploads opens a bucket on a fake S3 server that supports multipart uploads. The server uses a part's size as
+// its ETag. For a copied part, it uses the source range instead. The returned channel receives the ETags of each
+// finished upload.
 func fakeUploads(t *testing.T) (*cloud, *storetest.Proxy, <-chan []string) {
 	finished := make(chan []string, 1)
 	b, proxy := fake(t, location.S3, func(w http.ResponseWriter, r *http.Request) {
@@ -213,7 +214,7 @@ func TestPartsAreEqualAndParallel(t *testing.T) {
 	}
 	proxy.Gather(3, storetest.Is(storetest.Part))
 	upload()
-	for spareParts.TryAcquire(1) { // other uploads hold all the memory
+	for spareParts.TryAcquire(1) { // take all spare buffers, as other uploads might
 		defer spareParts.Release(1)
 	}
 	upload()
@@ -239,7 +240,7 @@ func TestS3CopiesLargeObjectsInParts(t *testing.T) {
 	}
 }
 
-// Each server completes the copy with its third answer.
+// Each fake server reports the copy as complete only in its third response.
 func TestCopyWaitsUntilItIsComplete(t *testing.T) {
 	for scheme, answer := range map[string]func(w http.ResponseWriter, r *http.Request, n int){
 		"s3": func(w http.ResponseWriter, _ *http.Request, n int) {

@@ -14,17 +14,18 @@ import (
 type response struct {
 	body         io.ReadCloser
 	version      string
-	contentRange string // the header; it is empty if the body is the whole object
+	contentRange string // the Content-Range header; empty if the body is the whole object
 	length       int64  // the body's size; negative if unknown
 }
 
-// getter sends one GET, as client.get does.
+// getter is a function that sends one GET request. It works like client.get.
 type getter func(ctx context.Context, o Object, offset, length int64) (response, error)
 
 // unknownEnd is the end offset of a range that extends to the end of an object whose size is unknown.
 const unknownEnd = math.MaxInt64
 
-// span returns where the body starts in the object, and the object's size or unknownEnd.
+// span returns the offset in the object at which the body starts, and the size of the whole object. If the size is
+// unknown, it is returned as unknownEnd.
 func (r response) span() (start, size int64, err error) {
 	switch {
 	case r.contentRange != "":
@@ -51,23 +52,24 @@ func byteRange(offset, length int64) string {
 // unquote turns an ETag into a version. Some listings omit the quotes that headers have.
 func unquote(etag string) string { return strings.Trim(etag, `"`) }
 
-// reader reads a range of one version of an object. If the connection breaks, it asks for the rest.
+// reader reads a range of one version of an object. If the connection breaks, the reader requests the remaining
+// bytes again.
 type reader struct {
 	ctx    context.Context
 	server *server
 	get    getter
 	cancel context.CancelFunc
 
-	mu          sync.Mutex // Close may interrupt a Read
+	mu          sync.Mutex // needed because Close may be called during a Read
 	object      Object
 	offset, end int64         // the bytes still to read
 	body        io.ReadCloser // nil after the connection broke
-	err         error         // ends all reading
+	err         error         // once set, no more bytes can be read
 }
 
 func (s *server) read(ctx context.Context, get getter, o Object, offset, length int64) (io.ReadCloser, error) {
 	if o.Version == "" {
-		o.Size = 0 // the size may belong to another version
+		o.Size = 0 // forget the size, which may be that of an older version
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	r := &reader{ctx: ctx, cancel: cancel, server: s, get: get, object: o, offset: offset, end: unknownEnd}
@@ -81,9 +83,10 @@ func (s *server) read(ctx context.Context, get getter, o Object, offset, length 
 	return r, nil
 }
 
-// open requests the bytes still to read. It doesn't trust the server to honour the version or the range.
+// open requests the bytes that remain to be read. It checks the version and the range of the response, because a
+// server may ignore both.
 func (r *reader) open() error {
-	length := max(r.end-r.offset, 1) // an HTTP range can't be empty
+	length := max(r.end-r.offset, 1) // request at least one byte, because an HTTP range can't be empty
 	if r.end == unknownEnd {
 		length = -1
 	}

@@ -17,9 +17,9 @@ import (
 const (
 	firstBackoff = 100 * time.Millisecond
 	maxBackoff   = 5 * time.Second
-	// fewTries is the number of attempts for a request to a store, or to a server that has never answered. The
-	// pauses between these attempts add up to at most 1.5 s. Other requests are retried for retryTime, and are
-	// logged.
+	// fewTries is the number of attempts for a request to a cluster's store, or to a server that has never
+	// answered. The pauses between these attempts add up to at most 1.5 s. All other requests are retried until
+	// retryTime has passed, and their failures are logged.
 	fewTries    = 5
 	retryTime   = time.Minute
 	idleTimeout = 30 * time.Second
@@ -49,10 +49,12 @@ func newServer(l location.Location, isStore bool) *server {
 	}
 }
 
-// retry repeats a request after transient failures, with exponential backoff and jitter. It returns an
-// *Error about the key, or the context's error.
+// retry runs a request, and repeats it after transient failures, with exponential backoff and jitter. If it fails,
+// it returns either an *Error that names the key, or the context's error.
 func (s *server) retry(ctx context.Context, key string, request func() error) error {
-	if !s.isStore { // the worker has its own metrics for every kind of store
+	// Measure the time that is spent waiting for the bucket. Skip a cluster's store, because the worker measures
+	// requests to its store separately.
+	if !s.isStore {
 		defer linkwait.On(ctx, linkwait.Bucket)()
 	}
 	var firstFailure time.Time
@@ -93,7 +95,7 @@ func (s *server) warn(err error) {
 	}
 }
 
-// sleep returns early if the context ends.
+// sleep waits for the duration d, or until ctx ends.
 func sleep(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():

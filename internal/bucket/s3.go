@@ -44,7 +44,9 @@ func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
 	if !ok {
 		return err
 	}
-	if strings.HasPrefix(resp.Code, strconv.Itoa(resp.StatusCode)) { // the body was not S3's
+	// If the body was not an S3 error, minio-go uses the HTTP status as the code. Discard such a code and its
+	// message.
+	if strings.HasPrefix(resp.Code, strconv.Itoa(resp.StatusCode)) {
 		resp.Code, resp.Message = "", ""
 	}
 	f := responseFailure(resp.StatusCode, resp.Code, resp.Message)
@@ -78,8 +80,8 @@ func (s *s3) core(ctx context.Context, region string) (_ *minio.Core, err error)
 	if err != nil {
 		return nil, &failure{class: badSetup, text: err.Error()}
 	}
-	// By default, minio-go always uses the dual-stack hosts. Firewalls and private DNS that are set up for the AWS
-	// tools may not know those hosts.
+	// By default, minio-go always connects to S3's dual-stack (IPv4 and IPv6) host names. Use them only if the
+	// endpoint has one, because firewalls and private DNS that are set up for the AWS tools may not know them.
 	core.SetS3EnableDualstack(strings.Contains(s.endpoint.Host, ".dualstack."))
 	return core, nil
 }
@@ -94,7 +96,9 @@ type contextTransport struct {
 func (t contextTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	resp, err := t.transport.RoundTrip(req.WithContext(t.ctx))
 	if err == nil {
-		resp.Header.Del("Expires") // an object's writer may set any text, and minio-go fails unless it is a date
+		// Remove the Expires header. The object's writer can set it to any text, and minio-go fails if it is not a
+		// date.
+		resp.Header.Del("Expires")
 	}
 	return resp, err
 }
@@ -127,7 +131,8 @@ func (s *s3) stat(ctx context.Context, key string) (Object, string, error) {
 		o, err = c.StatObject(ctx, s.bucket, key, minio.StatObjectOptions{})
 		return err
 	})
-	if is(err, refused) || is(err, denied) { // the answer to a HEAD has no body that would say why
+	// The response to a HEAD request has no body, so send a GET to learn the reason for the error.
+	if is(err, refused) || is(err, denied) {
 		if resp, reason := s.get(ctx, Object{Key: key}, 0, 1); reason != nil {
 			err = reason
 		} else {
@@ -218,7 +223,8 @@ func (s *s3) copyPart(ctx context.Context, u upload, n int, from string, offset,
 	return etag, err
 }
 
-// checkCopy detects a copy that fails after S3 has sent status 200. minio-go takes it for a success.
+// checkCopy detects a copy that fails after S3 has already sent status 200. The minio-go library reports such a
+// copy as successful.
 func checkCopy(etag string, err error) error {
 	if err == nil && etag == "" {
 		return errIncompleteCopy
@@ -244,6 +250,6 @@ func (s *s3) remove(ctx context.Context, keys []string) error {
 				return result.Err
 			}
 		}
-		return ctx.Err() // the results channel closes without an error when ctx ends
+		return ctx.Err() // check ctx, because minio-go closes its result channel without an error when ctx ends
 	})
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 )
 
-// renewalMargin is how long before their expiry temporary credentials are renewed.
+// renewalMargin is how early temporary credentials are renewed before they expire.
 const renewalMargin = time.Minute
 
 // openS3 opens a bucket. It finds the credentials, region and endpoint in the same way as the AWS CLI.
@@ -64,7 +64,8 @@ func s3Endpoint(ctx context.Context, s Settings, cfg aws.Config) (*url.URL, erro
 	return endpoint, err
 }
 
-// withCABundle trusts the authorities of AWS_CA_BUNDLE, or of the profile's ca_bundle.
+// withCABundle returns a transport that trusts the certificate authorities in AWS_CA_BUNDLE, or in the ca_bundle
+// setting of the AWS profile.
 func withCABundle(t transport, cfg aws.Config) transport {
 	if c, ok := cfg.HTTPClient.(*awshttp.BuildableClient); ok {
 		if own := c.GetTransport().TLSClientConfig; own != nil && own.RootCAs != nil {
@@ -75,7 +76,8 @@ func withCABundle(t transport, cfg aws.Config) transport {
 	return t
 }
 
-// hasCredentials is false if nothing is configured, and the machine has no role.
+// hasCredentials reports whether AWS credentials are available: either they are configured, or the machine has an
+// EC2 instance role.
 func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool {
 	if !aws.IsCredentialsProvider(provider, (*ec2rolecreds.Provider)(nil)) {
 		return true
@@ -86,9 +88,10 @@ func hasCredentials(ctx context.Context, provider aws.CredentialsProvider) bool 
 	return err == nil
 }
 
-// awsLoginFailure interprets an error of the credentials' provider.
+// awsLoginFailure interprets an error that occurred while fetching AWS credentials.
 func awsLoginFailure(err error) error {
-	if strings.Contains(err.Error(), "parse failed of process output") { // hide the error, which quotes the process's output
+	// Hide this error's text, because it quotes the output of the credential process, which may contain a secret.
+	if strings.Contains(err.Error(), "parse failed of process output") {
 		return &failure{class: badCredentials, text: "the output of credential_process is not valid JSON"}
 	}
 	if _, outage := errors.AsType[*retry.MaxAttemptsError](err); outage || errors.Is(err, context.DeadlineExceeded) {

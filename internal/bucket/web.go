@@ -31,7 +31,7 @@ func openWeb(s *server, check func(url string) error) *web {
 }
 
 func checkRedirect(next *http.Request, via []*http.Request, check func(url string) error) error {
-	next.Header.Del("Referer") // its query may hold a signature
+	next.Header.Del("Referer") // don't pass on the previous URL, whose query may hold a signature
 	target := next.URL.Scheme + "://" + next.URL.Host + next.URL.EscapedPath()
 	switch {
 	case len(via) > maxRedirects:
@@ -47,8 +47,8 @@ func checkRedirect(next *http.Request, via []*http.Request, check func(url strin
 	return nil
 }
 
-// request sends a GET, and returns a response with content. It sends no conditional headers, because a server that
-// redirects would apply them to the redirect itself.
+// request sends a GET request, and fails unless the response has the file's content. It sends no conditional
+// headers, such as If-Match, because a server that redirects would apply them to the redirect itself.
 func (w *web) request(ctx context.Context, key, span string) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, w.location.WithKey(key), nil)
 	if err != nil {
@@ -100,7 +100,8 @@ func (w *web) Stat(ctx context.Context, key string) (o Object, err error) {
 	return o, err
 }
 
-// stat asks for the first byte. A HEAD would not prove that ranges work, and signed addresses refuse it.
+// stat describes a file by requesting its first byte. A HEAD request would not prove that the server supports
+// ranges, and signed URLs don't allow HEAD.
 func (w *web) stat(ctx context.Context, key string) (Object, error) {
 	resp, err := w.request(ctx, key, byteRange(0, 1))
 	partial := err == nil && resp.Header.Get("Content-Range") != ""
@@ -126,7 +127,8 @@ func (w *web) stat(ctx context.Context, key string) (Object, error) {
 	return Object{Key: key, Size: d.size, Modified: lastModified(resp), Version: d.version}, nil
 }
 
-// lastModified returns the start of 1970 if the server names no time.
+// lastModified returns the time in a response's Last-Modified header. Without that header, it returns the Unix
+// epoch.
 func lastModified(resp *http.Response) time.Time {
 	if t, err := http.ParseTime(resp.Header.Get("Last-Modified")); err == nil {
 		return t
@@ -164,7 +166,8 @@ func (w *web) getRange(ctx context.Context, o Object, offset, length int64) (res
 	return webResponse(resp), nil
 }
 
-// getDownload answers from this process's copy of the file, as a server with ranges would.
+// getDownload serves a range request from this process's local copy of the file. The response looks as if it came
+// from a server that supports ranges.
 func (w *web) getDownload(ctx context.Context, o Object, offset, _ int64) (response, error) {
 	d, err := downloads.open(ctx, w.location.WithKey(o.Key), o.Version, func() (*http.Response, error) { return w.request(ctx, o.Key, "") })
 	if err != nil {

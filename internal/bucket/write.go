@@ -19,30 +19,31 @@ import (
 )
 
 const (
-	// partBytes is the size of a part, and the limit for a single put. S3 requires at least 5 MiB, and some
-	// compatible servers require equal parts.
+	// partBytes is the size of each part of a multipart upload. It is also the maximum size of an object that is
+	// sent in a single request. S3 requires parts of at least 5 MiB, and some compatible servers require parts of
+	// equal size.
 	partBytes = 8 << 20
 	// copyPartBytes is the maximum size that one request copies. S3 allows 5 GB, but smaller parts can be copied
 	// in parallel, and finish within the idle timeout.
 	copyPartBytes = 256 << 20
 	copyRequests  = 8 // concurrent requests for one object
 	abortTimeout  = 10 * time.Second
-	// writerKey is the metadata key of the writer ID.
+	// writerKey is the metadata key under which an object stores the random ID of its upload (upload.writerID).
 	writerKey = "writer"
 )
 
-// spareParts bounds the memory of uploads. Each Create holds one part. In addition, all uploads of a process share
-// this many parts, which are sent in the background.
+// spareParts limits the memory that uploads use. Each call of Create has a buffer for one part. To send parts in
+// the background, it needs extra buffers. This semaphore limits the number of extra buffers in the whole process.
 var spareParts = semaphore.NewWeighted(8)
 
 // upload describes an object that is being written.
 type upload struct {
 	key string
-	// writerID is random, and is stored with the object. If a response is lost, the retry finds the object
-	// of the earlier request, and recognizes it by this ID.
+	// writerID is a random ID that is stored with the object. If the response to a successful write is lost, the
+	// retry finds that the object already exists. The ID then shows that this upload created it.
 	writerID string
 	id       string // from client.begin
-	replace  bool   // only a copy may replace an object
+	replace  bool   // true if the upload may replace an existing object; set only for a copy
 }
 
 // Create implements Bucket.
@@ -61,20 +62,22 @@ func (b *cloud) Create(ctx context.Context, key string, content io.Reader) error
 	return b.multipart(ctx, u, func(u upload) ([]*string, error) { return b.putParts(ctx, u, first, rest) })
 }
 
-// readPart reads the next part into a buffer, which may be nil, and reports whether it is the last.
+// readPart reads the next part of an upload, and reports whether it is the last part. It reuses the given buffer,
+// which may be nil.
 func readPart(buffer []byte, content *bufio.Reader) (part []byte, last bool, err error) {
 	filled := bytes.NewBuffer(buffer[:0])
 	if _, err = io.CopyN(filled, content, partBytes); err == nil {
 		_, err = content.Peek(1)
 	}
-	if err == io.EOF { // a wrapped EOF is a failure of the content's reader
+	// Compare with == and not with errors.Is, because an error that wraps io.EOF means that reading has failed.
+	if err == io.EOF {
 		return filled.Bytes(), true, nil
 	}
 	return filled.Bytes(), false, err
 }
 
-// resolve finds out whether a write that returned an error has succeeded after all. It compares the writer ID of
-// the stored object with the upload's.
+// resolve finds out whether a write that returned an error has succeeded after all. The write has succeeded if the
+// stored object has the writerID of this upload.
 func (b *cloud) resolve(ctx context.Context, u upload, err error) error {
 	if err == nil || errors.Is(err, fs.ErrPermission) {
 		return err
@@ -123,8 +126,8 @@ func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*s
 	return err
 }
 
-// putParts sends the first part, and then the rest of the content. It never waits for spareParts: if no spare part
-// is free, it sends each part before it reads the next.
+// putParts sends the first part, and then the rest of the content. It never waits for an extra buffer from
+// spareParts. If no buffer is free, it finishes sending each part before it reads the next part.
 func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio.Reader) (ids []*string, err error) {
 	group, sending := errgroup.WithContext(ctx)
 	parallel := !b.service.orderedParts && !b.isStore
@@ -143,7 +146,9 @@ func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio
 			})
 		}
 		if last {
-			group.Go(func() error { return b.resolve(ctx, u, put()) }) // on Google, this creates the object
+			// On Google, sending the last part creates the object. So after an error, check whether the object was
+			// created anyway.
+			group.Go(func() error { return b.resolve(ctx, u, put()) })
 			break
 		}
 		if parallel && spareParts.TryAcquire(1) {

@@ -22,13 +22,15 @@ import (
 
 var prometheusProgram = flag.String("prometheus", "", "the Prometheus server for TestPrometheusFiresTheAlerts")
 
-// prometheusServer is a real Prometheus with the deployed rules, whose pending times are shortened.
+// prometheusServer is a real Prometheus server that runs the deployed alert rules. The rules' waiting periods are
+// shortened for the test.
 type prometheusServer struct {
 	*world
 	address string
 }
 
-// startPrometheus scrapes the coordinator of `up`, with the keys that the guide to monitoring makes.
+// startPrometheus starts a Prometheus server that scrapes the coordinator of `up`. It creates the server's keys as
+// the monitoring guide describes.
 func (w *world) startPrometheus(up *process) prometheusServer {
 	rules, err := os.ReadFile(alertsFile)
 	if err != nil {
@@ -57,7 +59,7 @@ scrape_configs:
 	if err := server.Start(); err != nil {
 		w.Fatal(err)
 	}
-	w.Cleanup(func() { _ = server.Wait() }) // the context has killed it
+	w.Cleanup(func() { _ = server.Wait() }) // ignore the error: the test's context has killed the server
 	return prometheusServer{w, free.Addr().String()}
 }
 
@@ -106,7 +108,8 @@ func (p prometheusServer) await(want ...string) {
 	}
 }
 
-// Each cause fires its own alert, for its own stream or pool, and a healthy stream fires none.
+// Each kind of problem fires its own alert, which names the affected stream or pool. A healthy stream fires no
+// alert.
 func TestPrometheusFiresTheAlerts(t *testing.T) {
 	if *prometheusProgram == "" {
 		t.Skip("SKIPPED: make alerts runs this test")
@@ -174,7 +177,8 @@ func resize(t *testing.T, disk, size string) {
 // crashWorker kills the process of a pool's only worker several times. Before each kill, it waits until the
 // coordinator knows of the previous crash.
 func (w *world) crashWorker(up *process, times uint32) {
-	w.output(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json")) // the worker has started
+	// Run a job first, to make sure that the worker has started.
+	w.output(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json"))
 	files, _ := filepath.Glob(up.facts["folder"] + "/*.pid")
 	var supervisor int
 	if text, err := os.ReadFile(files[0]); err != nil {

@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// applyExplain sets the options that a query's EXPLAIN stands for. EXPLAIN ANALYZE discards a result that
-// would go to standard output.
+// applyExplain sets the report options for a query that begins with EXPLAIN or EXPLAIN ANALYZE. With EXPLAIN
+// ANALYZE, the query's result is discarded if it would otherwise go to standard output.
 func (j *newJob) applyExplain() error {
 	switch {
 	case j.Queries.Explain() == script.NoExplain:
@@ -27,7 +27,8 @@ func (j *newJob) applyExplain() error {
 	return nil
 }
 
-// analyzer returns the value for runner.Options.Analyzed.
+// analyzer returns the callback for runner.Options.Analyzed, which saves the job's details for printAnalysis. It
+// returns nil unless the query has EXPLAIN ANALYZE.
 func (r *reporter) analyzer() func(*pb.JobDetail) {
 	if !r.options.analyze {
 		return nil

@@ -38,8 +38,8 @@ func oneOrMore(question string) cobra.PositionalArgs {
 	}
 }
 
-// protectComments keeps a query that begins with a comment from being taken for a flag, as in
-// millrace run "$(cat report.sql)". It puts a space before such an argument.
+// protectComments puts a space before each argument that begins with an SQL comment ("--"). Otherwise the flag
+// parser would take the query for a flag, as in millrace run "$(cat report.sql)".
 func protectComments(args []string) []string {
 	args = slices.Clone(args)
 	for i, arg := range args {
@@ -51,7 +51,8 @@ func protectComments(args []string) []string {
 	return args
 }
 
-// seeHelp is the last line of an error about the command line. Only the terminal shows it.
+// seeHelp is a hint that refers the user to a command's help. It is the last line of a usage error, and is shown
+// only on the terminal.
 type seeHelp struct{ cmd *cobra.Command }
 
 func (s seeHelp) Error() string { return "\nSee: " + s.cmd.CommandPath() + " --help" }

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// The functions in these tests extract the number from their record, log the call, and emit the number. Then they
-// may fail: on every call for some numbers, and only once for others.
+// In these tests, each user function extracts a number from its record, logs the call, and emits the number. After
+// that, the call may fail. Some numbers fail on every call, and others fail only on their first call.
 func alwaysFails(n int) bool { return n%331 == 0 || n == 500 || n == 501 }
 func failsOnce(n int) bool   { return n%250 == 7 }
 
@@ -61,7 +61,7 @@ func moody(record string, emit func(string)) error {
 	return nil
 }
 
-// formatEach formats the numbers [from, to).
+// formatEach formats each number in [from, to) with the format string, and concatenates the results.
 func formatEach(format string, from, to int) string {
 	var b strings.Builder
 	for n := from; n < to; n++ {
@@ -90,7 +90,7 @@ func moodyWorld(t *testing.T, job string, files map[string]string) *world {
 	return newWorld(t, all)
 }
 
-// loggedCalls counts the calls by their record's number.
+// loggedCalls returns how many times the function was called for each record, by the record's number.
 func (w *world) loggedCalls() map[int]int {
 	text, _ := os.ReadFile(filepath.Join(w.dir, "calls"))
 	calls := map[int]int{}
@@ -101,7 +101,8 @@ func (w *world) loggedCalls() map[int]int {
 	return calls
 }
 
-// For every kind of source, a failed call causes no other call to be repeated, and every record is counted once.
+// When a call fails, only that call is repeated, and every record is counted once. This holds for every kind of
+// source.
 func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	t.Parallel()
 	const records = 1000
@@ -111,7 +112,7 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 		files      map[string]string
 		convert    string // the file that a.csv is converted to
 		before     string // a query that runs before the function
-		unreadable int64  // only for Python
+		unreadable int64  // the number of malformed records; if not 0, only Python is tested
 		long       bool
 	}{
 		"lines":       {files: map[string]string{"in.txt": lines}},

@@ -9,12 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// commandName matches a word at a place where a script calls a program or a function.
+// commandName matches a word in a shell script that is in the position of a command name, such as at the start of
+// a line or after a pipe.
 var commandName = regexp.MustCompile("(?:^|[;&|(`\n])" + `\s*(?:(?:if|then|elif|else|while|until|do|time|[!{]|\w+=\S*)\s+)*([^\s;&|()<>]+)`)
 
-// useBashFunctions selects bash for each command that calls a function exported with `export -f`, because other
-// shells drop such functions. It returns the name of one such function, or "". A program with the same name takes
-// precedence, because some systems export functions such as `which`.
+// useBashFunctions makes a job's command run in bash if the command calls a function that was exported with
+// `export -f`. Other shells drop such functions. It returns the name of one such function, or "" if there is none.
+// A function is ignored if a program has the same name, because some systems export functions such as `which`.
 func useBashFunctions(spec *pb.JobSpec) (function string) {
 	for _, stage := range jobspec.Stages(spec) {
 		calls := 1

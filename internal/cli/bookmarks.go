@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// listBookmarks prints the bookmarks of this machine and of the cluster that match the filter's user and search
-// text.
+// listBookmarks prints the bookmarks that match the filter's user and search text. It looks both on this machine
+// and in the cluster.
 func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
 	all, err := p.bookmarks(ctx)
 	defer p.noteIfDown(err, "bookmarks")
@@ -35,7 +35,7 @@ func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) 
 	return cmp.Or(p.app.printTable(view.BookmarkTable(all, time.Now())), err)
 }
 
-// bookmarks returns the bookmarks of this machine, and then the cluster's.
+// bookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
 func (p *places) bookmarks(ctx context.Context) (all []*pb.Bookmark, err error) {
 	if p.records != nil && !p.namedServer {
 		if all, err = p.records.Bookmarks(ctx); err != nil {
@@ -59,7 +59,8 @@ func (p *places) bookmarks(ctx context.Context) (all []*pb.Bookmark, err error) 
 	return append(all, more...), nil
 }
 
-// removeBookmark removes a bookmark of this machine, or else of the cluster.
+// removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then
+// in the cluster.
 func (p *places) removeBookmark(ctx context.Context, id string) error {
 	if p.records != nil && !p.namedServer {
 		if err := p.records.RemoveBookmark(ctx, id); !errors.Is(err, record.ErrNotFound) {

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// lake is a world whose processes reach a bucket.
+// lake is a test world whose processes have access to a bucket on an emulator.
 type lake struct {
 	*world
 	bucket *storetest.Bucket
@@ -26,7 +26,8 @@ type lake struct {
 
 func allBucketTests() bool { return os.Getenv("BUCKET_TESTS") == "full" }
 
-// eachLake runs a test on the fastest emulator, or on all.
+// eachLake runs a test against the fastest cloud emulator. If all bucket tests are requested, it runs the test
+// against each emulator.
 func eachLake(t *testing.T, test func(w lake)) {
 	t.Parallel()
 	for _, scheme := range storetest.Schemes {
@@ -41,7 +42,8 @@ func eachLake(t *testing.T, test func(w lake)) {
 	}
 }
 
-// wantLines checks that a folder has a success mark, no staged files, and these lines in any order.
+// wantLines checks that an output folder has a _SUCCESS file and no staged files, and that it holds the given
+// lines in any order.
 func (w lake) wantLines(prefix, want string) {
 	w.Helper()
 	var lines []string
@@ -62,7 +64,7 @@ func (w lake) wantKeys(prefix string, want ...string) {
 	}
 }
 
-// download copies the bucket into the world's folder copy.
+// download copies the bucket's objects into the folder "copy" in the world's working folder.
 func (w lake) download() {
 	for _, key := range w.bucket.Keys("") {
 		if err := os.MkdirAll(filepath.Join(w.dir, "copy", filepath.Dir(key)), 0o755); err != nil {
@@ -93,7 +95,7 @@ func TestBucketOutputFolders(t *testing.T) {
 		w.wantKeys("out2/", "out2/x/a +.txt", "out2/y/b.txt")
 		w.want(cat("a.txt", "-o", "https://example.com/x.txt"), 2, "", "can only be read")
 
-		// A refused upload is not blamed on a record.
+		// If the server refuses an upload, the error must not blame a record.
 		w.bucket.Hook(func(r storetest.Request) (f storetest.Fault) {
 			if r.Op == storetest.Write && !slices.Contains([]string{"marker", "empty"}, filepath.Base(r.Key)) {
 				f.Status = http.StatusForbidden
@@ -188,8 +190,8 @@ func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 	})
 }
 
-// killAtChange runs a process, and kills it at the given number of changes to the bucket. It reports whether the
-// process made that many changes.
+// killAtChange runs a process, and kills it when it has made the given number of changes to the bucket. It returns
+// false if the process ended before that.
 func (w lake) killAtChange(at int64, args []string) bool {
 	cmd, started := w.command(args...), make(chan struct{})
 	var changes, answered atomic.Int64
@@ -247,9 +249,9 @@ func TestBucketOutputOfAJobFileAfterCancel(t *testing.T) {
 		c.until(id, func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 })
 		c.output(c.ask("cancel", id))
 		w.wantKeys("out/part")
-		c.output(c.ask("rm", id)) // until then, the staged files wait for a retry
+		c.output(c.ask("rm", id)) // the staged files are kept for a retry until the job is removed
 		for deadline := time.Now().Add(patience); len(w.bucket.Keys("out/_millrace")) > 0 && time.Now().Before(deadline); {
-			c.jobs() // paces the loop
+			c.jobs() // this call only slows down the polling
 		}
 		w.wantLines("out/", "old")
 		w.write("again", "")

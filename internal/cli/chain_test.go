@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 )
 
-// chainFiles has scripts whose behaviour reveals the limits of their steps.
+// chainFiles has scripts that succeed or fail depending on the limits of the step that runs them.
 var chainFiles = map[string]string{
 	"one.txt": "a\n", "four.txt": "a\nb\nc\nd\n",
 	// This script fails if another run holds the lock.
@@ -19,8 +19,8 @@ var chainFiles = map[string]string{
 	"tries.sh": `cd "$(dirname "$0")"; echo x >>"$1"; [ "$(wc -l <"$1")" -ge "$2" ] && echo "$3"`,
 }
 
-// hereAndOnACluster runs a test twice: with `run`, and with `submit` on two workers. The test calls start to start
-// a job. The word DIR in the job's flags stands for the world's folder.
+// hereAndOnACluster runs a test twice: with `run`, and with `submit` on two workers. The test receives a function
+// that starts a job with the given flags. The word DIR in these flags stands for the world's folder.
 func hereAndOnACluster(t *testing.T, test func(w *world, start func(flags string) outcome)) {
 	needSQL(t)
 	t.Parallel()
@@ -98,8 +98,8 @@ stages: [{command: sh add.sh}, {command: sh add.sh, name: middle}, {command: sh 
 	w.want(w.line("retry --step 1,3 --env V=number"), 0, "a number name number none\n")
 }
 
-// A retry that plans again must get the same stages as the finished batches had, although the new limits would
-// lead to different stages.
+// When a retry plans a job again, it must keep the stages that the finished batches used. This holds even if the
+// retry's new limits would normally lead to different stages.
 func TestRetryKeepsTheStagesOfAChain(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in.txt": "a\nb\n", "f.py": "import os\ndef f(line):\n    assert line == 'a' or 'OK' in os.environ\n    return line\n"})

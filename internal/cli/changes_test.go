@@ -8,10 +8,10 @@ import (
 	"testing"
 )
 
-// upToOK logs each run, and fails for the values above $OK.
+// upToOK are the flags of a job whose command logs each value in the file "ran", and fails for values above $OK.
 var upToOK = []string{"-j", "1", "--shell", "--command", "echo {} >>ran; test {} -le $OK && echo {}", "-o", "out/"}
 
-// wantRunsAndRows checks the values in the log of upToOK, and in its output.
+// wantRunsAndRows checks which values the job upToOK has run, and which rows it has written.
 func (w *world) wantRunsAndRows(runs, rows string) {
 	w.Helper()
 	w.wantText("ran", strings.ReplaceAll(runs, " ", "\n")+"\n")

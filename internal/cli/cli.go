@@ -224,11 +224,12 @@ func untilHangup(parent context.Context) (context.Context, func()) {
 	return ctx, func() { signal.Stop(hangups); cancel(nil) }
 }
 
-// errStuck is the error of abandonAfter.
+// errStuck is the error that abandonAfter returns when it gives up on a task.
 var errStuck = errors.New("it was still blocked after the signal")
 
-// abandonAfter runs a task that may block forever, and returns its error. Once ctx has ended, it waits only for
-// the grace period. Then it returns errStuck, and leaves the task running until the process exits.
+// abandonAfter runs a task that may block forever, and returns the task's error. After ctx has ended, abandonAfter
+// waits at most for the grace period. If the task is still blocked then, abandonAfter returns errStuck and leaves
+// the task running.
 func abandonAfter(ctx context.Context, grace time.Duration, task func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- task() }()
@@ -245,8 +246,8 @@ func abandonAfter(ctx context.Context, grace time.Duration, task func() error) e
 	}
 }
 
-// interrupted is the error for a SIGINT or SIGTERM. It is the cause of the context that the signal
-// cancels.
+// interrupted is the error for a SIGINT or SIGTERM. When a signal cancels a context, context.Cause returns this
+// error.
 type interrupted struct{ by os.Signal }
 
 // isInterrupted reports whether a signal has cancelled ctx. If so, it also returns the exit status
@@ -362,7 +363,9 @@ Exit statuses:
 			return a.printVersion()
 		}
 		if info, err := a.stdin.Stat(); err == nil && info.Mode().IsRegular() && info.Size() > 0 {
-			return usage(howToQuery) // as in `millrace <report.sql`, which must not seem to succeed
+			// The user probably redirected a query to standard input, as in `millrace <report.sql`. Fail, because
+			// printing the help with status 0 would look like success.
+			return usage(howToQuery)
 		}
 		return cmd.Help()
 	}

@@ -73,7 +73,7 @@ func (p *process) wait() outcome {
 	return p.outcomeOf(p.cmd, p.cmd.Wait(), &bytes.Buffer{}, p.stderr)
 }
 
-// cluster is a coordinator, and workers that see the world's folder.
+// cluster is a test cluster: a coordinator, and workers that can read the world's folder.
 type cluster struct {
 	*world
 	coordinator *process
@@ -109,7 +109,7 @@ func (c *cluster) ask(args ...string) outcome {
 func (c *cluster) askWith(stdin string, args ...string) outcome {
 	c.Helper()
 	cmd := c.client(args...)
-	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // a pipe, not a file
+	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // MultiReader makes standard input a pipe, and not a file
 	return c.finish(cmd)
 }
 

@@ -29,8 +29,8 @@ func TestListAndCancelByUser(t *testing.T) {
 	c.want(c.ask("cancel", "--pki", "pki", "--user", "operator"), 0, others+" cancelled\n")
 }
 
-// A ban applies on the standby, before and after the standby takes over. A login that named only the first
-// coordinator still finds the second.
+// A ban also applies on the standby coordinator, both before and after a failover. A user who logged in with only
+// the first coordinator's address still finds the standby.
 func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, nil)
@@ -38,7 +38,8 @@ func TestABanHoldsOnEveryCoordinator(t *testing.T) {
 	first := w.cluster("--pki", "pki", "--store", "store")
 	first.token("anna.token", "--role", "client", "--name", "anna")
 	second := w.cluster("--pki", "pki", "--store", "store", "--join", first.coordinator.facts["gossip"])
-	for !strings.Contains(first.output(w.run("", "login", "anna.token")), ",") { // until gossip knows both
+	// Log in repeatedly until the output names both coordinators, which means that they have found each other.
+	for !strings.Contains(first.output(w.run("", "login", "anna.token")), ",") {
 		first.token("anna.token", "--role", "client", "--name", "anna")
 	}
 	first.output(first.ask("login", "anna.token"))

@@ -23,7 +23,8 @@ or --live. A name that several live jobs share is refused.`,
 	reason := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
-		// A script may pass --user "$NAME" when NAME is unset. That must not select the jobs of all users.
+		// Refuse an empty --user, which would select the jobs of all users. A script may pass it by accident, as
+		// --user "$NAME" with NAME unset.
 		case *user == "" && cmd.Flags().Changed("user"):
 			return usage("--user is empty: give a name")
 		case *user == "" && !*live:

@@ -116,7 +116,9 @@ func (a *app) certs(folder string, o *certsOptions) error {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
 	}
-	if _, err := private.Stat(folder); err != nil && os.Geteuid() != 0 { // root also manages the keys of services
+	// Check that the folder is private. Skip the check for root, who also manages key folders that belong to
+	// services.
+	if _, err := private.Stat(folder); err != nil && os.Geteuid() != 0 {
 		return usage("%w: name a new folder for the keys", err)
 	}
 	m := &keyMaker{folder: folder, options: o, made: []string{}}
@@ -177,7 +179,7 @@ func (m *keyMaker) certificate(name string, roles ...identity.Role) {
 	m.made = append(m.made, name+".crt", name+".key")
 }
 
-// checkExisting sets m.err if the named certificate is unusable. It does nothing if the user didn't
+// checkExisting sets m.err if the certificate with the given name is unusable. It does nothing if the user didn't
 // give --name.
 func (m *keyMaker) checkExisting(name string) {
 	if m.err != nil || m.options.name == "" {
@@ -188,8 +190,8 @@ func (m *keyMaker) checkExisting(name string) {
 	}
 }
 
-// hosts returns the host names to put in a certificate. They always include the values of --host. A
-// coordinator or a worker also gets the certificate's name, the loopback addresses and this machine's
+// hosts returns the host names to put in a certificate. They always include the values of --host. For a
+// coordinator or a worker, they also include the certificate's name, the loopback addresses and this machine's
 // host name. Millrace doesn't verify the host names in certificates, but other TLS clients do.
 func (m *keyMaker) hosts(name string, roles []identity.Role) []string {
 	if !slices.Contains(roles, identity.Coordinator) && !slices.Contains(roles, identity.Worker) {

@@ -38,7 +38,7 @@ func TestRolesByCertificate(t *testing.T) {
 	} {
 		c.want(c.ask(append(test.args, as(test.as)...)...), 1, "", test.stderr)
 	}
-	c.want(c.ask("list"), 1, "") // without a certificate
+	c.want(c.ask("list"), 1, "") // a client without a certificate is refused
 	if got := c.ask(append([]string{"workers", "cordon", "w1"}, as("operator")...)...); got.status != 0 {
 		t.Errorf("%+v", got)
 	}

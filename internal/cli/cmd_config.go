@@ -92,9 +92,9 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configured is a subcommand of `config`. For example, `config worker` shows the settings of `millrace
-// worker`. The finish function fills in defaults that are computed at run time, such as the number of
-// cores.
+// configured describes a command whose settings `millrace config` can show. For example, `config worker` shows the
+// settings of `millrace worker`. The finish function fills in defaults that are computed at run time, such as the
+// number of cores.
 type configured struct {
 	cmd    *cobra.Command
 	finish func() error
@@ -139,8 +139,8 @@ func effectiveSettings(command string, c configured, resolved []settings.Setting
 		case s.Name == logName:
 			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
 		case own != nil && own.Value.String() != "":
-			// A local flag still holds its default. A global flag, such as --json, may not, because the running
-			// `config` command shares it.
+			// The user didn't set this value, so show the default from the command's own flag. This doesn't work
+			// for a global flag, such as --json, because the running `config` command may have changed it.
 			s.Value = own.Value.String()
 		}
 		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}
@@ -200,14 +200,15 @@ func settingTable(list []settingJSON) *view.Table {
 	return t
 }
 
-// notSettings lists the MILLRACE_ environment variables that are valid but are not settings. CONFIG
-// names the config file, PROGRAM is for the Python package, and TEST_VERIFY for tests. Millrace sets the
-// others for the programs that a job runs.
+// notSettings lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config file.
+// The Python package uses PROGRAM, and tests use TEST_VERIFY. Millrace sets the remaining variables for the
+// programs that a job runs.
 var notSettings = []string{
 	"CONFIG", "PROGRAM", "TEST_VERIFY", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
-// serviceLink matches the NAME=VALUE that Kubernetes sets in a pod for each Service, such as one named millrace.
+// serviceLink matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each Service. If
+// a Service is named millrace, these variables look like Millrace's settings.
 var serviceLink = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
 
 // unknownVariables returns a warning for each MILLRACE_ variable that Millrace does not use.

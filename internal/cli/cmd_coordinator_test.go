@@ -63,7 +63,7 @@ func TestProcessesThatCantStart(t *testing.T) {
 
 func TestCoordinatorsAreDescribed(t *testing.T) {
 	c := newWorld(t, nil).cluster()
-	c.workers() // waits until it leads
+	c.workers() // this call waits until the coordinator is the leader
 	got := c.ask("admin", "coordinators", "--server", c.coordinator.facts["listen"]+",127.0.0.1:1")
 	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
 		t.Errorf("%+v", got)

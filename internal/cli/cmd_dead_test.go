@@ -193,7 +193,8 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }
 
-// A record that fails a program is found, exported in the job's encoding, fixed and run again.
+// A record makes a program fail. The test finds the record, exports it in the job's encoding, fixes it and runs it
+// again.
 func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
@@ -221,7 +222,8 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	c.want(c.ask(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
 }
 
-// wantLetters checks that JSON lines hold badLetters, with the records that are UTF-8 as text.
+// wantLetters checks that the given JSON lines hold the dead letters of badLetters. A record that is valid UTF-8
+// must appear as text.
 func (w *world) wantLetters(lines string) {
 	w.Helper()
 	var got []*pb.DeadLetter

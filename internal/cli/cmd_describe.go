@@ -62,8 +62,8 @@ func (a *app) describeCommand() *cobra.Command {
 	return cmd
 }
 
-// describe plans the query `FROM input`, and prints what the plan says about the input. Then it replaces that
-// query with one that summarizes the columns, and runs the job.
+// describe runs `millrace describe`. It plans the query `FROM input`, and prints what the plan says about the
+// input. Then it runs the job with a different query, which summarizes the columns.
 func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 	r, err := a.newReporter(ctx, nil, job.Spec, &job.report)
 	if err != nil {
@@ -101,8 +101,8 @@ func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 	})
 }
 
-// inputBytes returns the size of a planned job's input. It lists the files again if the plan shows only
-// some of them.
+// inputBytes returns the total size of a planned job's input files. If the plan lists only some of the files,
+// inputBytes lists the input again.
 func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.ExplainJobResponse) (size int64, err error) {
 	files := explained.GetPlan().GetFragments()
 	if int64(len(files)) < explained.GetFragments() {
@@ -122,7 +122,8 @@ func (r *reporter) stdoutAboveBar() io.Writer {
 	return r.app.stdout
 }
 
-// printDescription prints the rest of a description, after its job is done.
+// printDescription prints the summary of the input's columns, after the job that computes it has finished. With
+// --json, it prints the whole description.
 func (r *reporter) printDescription(input *describe.Input) error {
 	a := r.app
 	if a.json {

@@ -61,7 +61,7 @@ func TestDescribeReadsAPipeOnce(t *testing.T) {
 	}
 }
 
-// There are more files than a plan lists, and they are too large for an exact count of distinct values.
+// The input has more files than a plan lists, and is too large for an exact count of distinct values.
 func TestDescribeCoversAllFiles(t *testing.T) {
 	needSQL(t)
 	const count, rows = 120, 500
@@ -99,8 +99,8 @@ func TestTheSummaryIsSplit(t *testing.T) {
 	}
 }
 
-// With many columns, the columns share their aggregates. Each column holds a number and its triple, or the same
-// text twice, followed by a NULL.
+// If an input has many columns, the query uses one set of aggregates for several columns. Each column here has
+// three values. The first two are a number and three times that number, or the same text twice. The third is NULL.
 func TestDescribeManyColumns(t *testing.T) {
 	needSQL(t)
 	const count = 100

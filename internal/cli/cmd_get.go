@@ -164,7 +164,8 @@ func (a *app) printRunning(running []*pb.RunningBatch) error {
 	return nil
 }
 
-// lettersHintIn is view.LettersHint for a job that may be in a --store.
+// lettersHintIn returns view.LettersHint, the hint on how to see a job's dead letters. If the job is in a store
+// that the user named, it adds --store to the suggested command.
 func lettersHintIn(job *pb.Job, store string) string {
 	if store == "" || job.GetDeadLettersDropped() {
 		return view.LettersHint(job)
@@ -172,8 +173,8 @@ func lettersHintIn(job *pb.Job, store string) string {
 	return view.LettersHint(job) + " " + note.Flag("", "store", store)
 }
 
-// retryHintsIn returns hints on how to retry a job, which may be in a --store. A coordinator adds such hints to
-// its own failed jobs. The spec may be nil.
+// retryHintsIn returns hints on how to retry a job. If the argument store is not empty, the suggested commands
+// include it as --store. A cluster's failed jobs already get such hints from the coordinator. The spec may be nil.
 func retryHintsIn(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
 	return note.Add(nil, retryHint(job, store), note.With(advice.ForLimit(job, spec), "store", store))
 }
@@ -187,7 +188,8 @@ func retryHint(job *pb.Job, store string) *pb.Note {
 	return kind.New("job", job.GetId(), "store", store)
 }
 
-// canRetryBad reports whether a job has finished with bad records that a retry can run again.
+// canRetryBad reports whether a job has finished with bad records, and `millrace retry` can process these records
+// again.
 func canRetryBad(job *pb.Job) bool {
 	return job.GetState() == pb.JobState_JOB_STATE_PARTIAL && job.GetRetriable()
 }

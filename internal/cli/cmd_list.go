@@ -84,7 +84,8 @@ func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) 
 // --server.
 func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
 
-// noteIfDown warns that a listing lacks the cluster's items because the cluster is down.
+// noteIfDown prints a warning if err means that the cluster is down. The warning says that only this machine's
+// items, such as jobs, are listed.
 func (p *places) noteIfDown(err error, items string) {
 	if p.isAbsent(err) {
 		reason, _, _ := strings.Cut(err.Error(), "\n")
@@ -96,14 +97,14 @@ func (p *places) noteIfDown(err error, items string) {
 // credentials.
 func (p *places) isDown(err error) bool {
 	if errors.Is(err, errNoAnswer) {
-		text := err.Error() // gRPC keeps only the text of the cause
+		text := err.Error() // inspect the text, because gRPC doesn't keep the original error
 		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
 	}
 	isAnotherUsers := p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
 	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 
-// list returns a page of this machine's and the cluster's jobs, newest first. The first page includes all
+// list returns one page of jobs from this machine and from the cluster, newest first. The first page includes all
 // unfinished jobs. If list fails, it still returns the jobs that it has found.
 func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
 	skip := int(filter.Skip)
@@ -127,7 +128,8 @@ func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*
 	return page, isCut, cmp.Or(runsErr, err)
 }
 
-// listRuns returns the newest n runs that match a filter, and then the older ones that still run.
+// listRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
+// in progress.
 func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
 	if p.records == nil || p.namedServer {
 		return nil, nil

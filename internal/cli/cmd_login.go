@@ -144,10 +144,10 @@ type closableConn struct {
 	io.Closer
 }
 
-// useLogin copies the saved certificate and coordinator addresses from `millrace login` into the
-// client options. It does nothing if the options already have a certificate. It also ignores the login
-// if --server is a loopback address that the login doesn't list. Such a server probably belongs to
-// another cluster. The user's own `millrace up` counts as a login.
+// useLogin copies the saved certificate and coordinator addresses from `millrace login` into the client options.
+// If the user runs a cluster with `millrace up`, it uses that cluster's certificate and address instead. It does
+// nothing if the options already have a certificate. It also ignores the login if --server is a loopback address
+// that the login doesn't list, because such a server probably belongs to another cluster.
 func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	dir, err := loginFolder()
 	if err != nil || o.tls.Set() {

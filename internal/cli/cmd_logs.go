@@ -33,8 +33,8 @@ func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool
 	}
 	for page, err := range conn.Logs(ctx, id, follow) {
 		if err != nil && follow && isRun(conn.record) && api.CodeOf(err) == api.Unavailable {
-			// The run ended before it logged anything, so read its saved log. After the first line, the client
-			// would reconnect by itself.
+			// The local run has ended, so read its saved log instead. This happens only if the run had logged
+			// nothing yet. Once the client has received a line, it reconnects by itself.
 			return a.logs(ctx, conn, id, false)
 		}
 		if err != nil {

@@ -11,9 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
-// pickleCommand returns a hidden command for the Python package. With an argument, a python.Conversion as JSON,
-// the command converts an Arrow stream to pickled values. Without an argument, it converts pickled values to
-// Arrow, and prints notes to standard error.
+// pickleCommand returns a hidden command that the Python package calls. If the command has an argument, it
+// converts an Arrow stream to pickled values. The argument is a python.Conversion in JSON. Without an argument,
+// the command converts pickled values to Arrow, and prints notes to standard error.
 func (a *app) pickleCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "pickle [CONVERSION]", Short: "Convert between an Arrow stream and Python's values", Hidden: true, Args: cobra.MaximumNArgs(1),

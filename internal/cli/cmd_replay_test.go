@@ -50,7 +50,7 @@ func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
 	}
 }
 
-// A dead letter can be replayed, even without its file.
+// A dead letter can be replayed even if its input file is gone.
 func TestADeadLetterIsReplayed(t *testing.T) {
 	c, job := failingCluster(t)
 	id := c.submit(append(job, "--max-bad", "1", "--batch", "1/1", "a.csv")...)
@@ -107,7 +107,7 @@ func TestAPartOfAFileIsReplayed(t *testing.T) {
 	c.want(c.ask("replay", query, "0-2"), 0, "up\nB\n")
 }
 
-// Uploaded files are read from the coordinator's store, as long as it has them.
+// A replay reads uploaded files from the coordinator's store, as long as the store still has them.
 func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 	c := newWorld(t, map[string]string{"a.txt": "one\ntwo\n"}).cluster()
 	c.worker("w1")
@@ -120,7 +120,7 @@ func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 	c.want(c.ask("replay", id, "a.txt:0-4"), 0, "")
 }
 
-// The input of a later stage is deleted when the job ends, so its batches can't be replayed then.
+// A batch of a later stage can't be replayed after the job has ended, because its input is deleted then.
 func TestReplayErrors(t *testing.T) {
 	needSQL(t)
 	c := bookCluster(t)
@@ -143,7 +143,7 @@ func TestABatchOfALaterStageIsReplayed(t *testing.T) {
 	c.want(c.ask("pause", id), 0, id+" paused\n")
 	c.want(c.ask("replay", id), 1, "", "the batch failed", "exited with status 1")
 	c.write("fixed", "")
-	c.want(c.ask("replay", id), 0, "200001\n") // with a newline between the two
+	c.want(c.ask("replay", id), 0, "200001\n") // two outputs of 100,000 bytes, and a newline between them
 	c.want(c.ask("cancel", id), 0, id+" cancelled\n")
 }
 

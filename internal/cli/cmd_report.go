@@ -39,10 +39,10 @@ it shows the first rows of the result, bad records and program output.`,
 	})
 }
 
-// reportRule lets a report overwrite an earlier one.
+// reportRule allows a report to overwrite an existing file if that file is an earlier report.
 var reportRule = contentRule{
 	replaceable: func(content io.Reader) bool {
-		start, _ := io.ReadAll(io.LimitReader(content, 1<<10)) // an unreadable file doesn't count as a report
+		start, _ := io.ReadAll(io.LimitReader(content, 1<<10)) // ignore errors: an unreadable file is not a report
 		return bytes.Contains(start, []byte(`<meta name="generator" content="Millrace">`))
 	},
 	refusal: " and is not a report: name another file after the flag, or delete this one",

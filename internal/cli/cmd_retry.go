@@ -59,11 +59,12 @@ const retryExample = `  # Continue the newest job of this directory
   # Replace a token that has expired
   millrace retry k3x9a-7 --env TOKEN=new`
 
-// onlyLimitsChange is the advice for a user who gives `millrace retry` a job flag that it doesn't accept.
+// onlyLimitsChange is the advice that `millrace retry` prints when it refuses a flag that would change the job.
 const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
 	"start a new job with millrace run or millrace submit, or change a cluster's stream with millrace update. To run only the bad records, take them from millrace dead export"
 
-// isJobFlag reports whether a flag, named without dashes, describes a job.
+// isJobFlag reports whether the named flag is one of the flags that define a job, such as --sql. The name has no
+// leading dashes.
 func isJobFlag(name string) bool {
 	return name == "o" || slices.ContainsFunc(jobflags.Fields(), func(f jobflags.Field) bool { return f.Flag == name })
 }
@@ -75,7 +76,7 @@ type retryOptions struct {
 	machine     *runOptions
 	user        string
 	noWait      bool
-	takesNewest bool // the user gave no ID
+	takesNewest bool // the user gave no ID, so retry the newest job of this directory
 }
 
 func (a *app) retryCommand() *cobra.Command {
@@ -118,7 +119,8 @@ func (a *app) retryCommand() *cobra.Command {
 	})
 }
 
-// firstGiven returns the name of a flag that is on the command line, or "".
+// firstGiven returns the name of a flag in the set that the user gave on the command line. It returns "" if the
+// user gave none of them.
 func firstGiven(flags *pflag.FlagSet) (name string) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed {
@@ -128,7 +130,9 @@ func firstGiven(flags *pflag.FlagSet) (name string) {
 	return name
 }
 
-// findRetried sets the ID of the job to retry, and returns its record as places.find does.
+// findRetried determines which job to retry, and stores its ID in o.request. Without an argument, it picks the
+// newest job that was started in the current directory. It returns this machine's record of the job, or nil if
+// there is none.
 func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*record.Record, error) {
 	if !o.takesNewest {
 		id, err := p.idOf(ctx, args[0])
@@ -159,8 +163,8 @@ func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retr
 	return found, nil
 }
 
-// nothingToRetry tells the user that the newest job is complete or still running. It returns an error if the job
-// is incomplete and no retry can complete it.
+// nothingToRetry tells the user that the newest job needs no retry, because it is complete or still running. If
+// the job is incomplete but can't be retried, it returns an error with the reason instead.
 func (a *app) nothingToRetry(job *pb.Job) error {
 	if obstacle := note.RetryCannotAdd.In(job.GetNotes()); obstacle != nil {
 		return failed(errors.New(view.Plain(obstacle.GetText())))
@@ -200,7 +204,7 @@ func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOption
 }
 
 // checkDefinition refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
-// note, because the edit may affect only the limits. The header may be nil.
+// note, because the edit may affect only the limits. The run's header h may be nil.
 func (a *app) checkDefinition(h *recordpb.Header) error {
 	if h.GetComplete() {
 		return nil
@@ -219,7 +223,8 @@ func (a *app) checkDefinition(h *recordpb.Header) error {
 	return nil
 }
 
-// retryOnCluster retries a cluster's job. The receipt may be nil.
+// retryOnCluster retries a cluster's job. The receipt is the record that this machine saved when it submitted the
+// job. It may be nil.
 func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Record, o *retryOptions) error {
 	switch {
 	case o.noWait && o.report.deadLetters != "":
@@ -240,7 +245,8 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {
 		retry.Receipt = receipt.Header
 	}
-	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLetters != "") // a stream never ends
+	// A stream never ends, so wait for it only if this command must write its --dead-letters file.
+	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLetters != "")
 	o.request.User = cmp.Or(o.user, retry.Receipt.GetJob().GetUser(), loginName())
 	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
 	if o.takesNewest && (isComplete || isLive(retry.Job)) {
@@ -257,8 +263,8 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	return a.sendRetry(ctx, conn, retry, &o.report)
 }
 
-// matches reports whether a receipt belongs to this job, and the caller owns the job. The argument user is the
-// value of --user.
+// matches reports whether a receipt (this machine's record of a submitted job) describes the given job, and
+// whether the current user owns that job. The last argument is the value of --user.
 func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string) bool {
 	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
 	if conn.tls.Set() {
@@ -267,12 +273,15 @@ func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string
 	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
 }
 
-// restore sends a retry's result to the job's original output file, unless that file has been modified since.
+// restore sets the options so that a retry writes its result to the job's original output file. It fails if that
+// file has been modified since the job ran.
 func (o *reportOptions) restore(rec *record.Record) error {
 	file := outputFileOf(rec)
 	version := runner.FileVersion(file)
 	startsOver := rec.Identity.GetStartsOver() && !api.HasResult(rec.Job)
-	adds := rec.Identity.GetIncremental() && !startsOver // the file must then match the bookmark
+	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
+	// bookmark later.
+	adds := rec.Identity.GetIncremental() && !startsOver
 	if version != "" && version != rec.Output.GetReplaces() && !adds {
 		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
 	}
@@ -280,7 +289,8 @@ func (o *reportOptions) restore(rec *record.Record) error {
 	return nil
 }
 
-// outputFileOf returns the path of the file that a job's client writes, or "".
+// outputFileOf returns the path of the file to which the client writes a job's result. It returns "" if the job
+// has no such file.
 func outputFileOf(rec *record.Record) string {
 	file := rec.Output.GetFile()
 	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
@@ -289,7 +299,7 @@ func outputFileOf(rec *record.Record) string {
 	return file
 }
 
-// sendRetry retries a cluster's job, and reports on it.
+// sendRetry asks the coordinator to retry a job, and prints the outcome.
 func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.ClusterRetry, o *reportOptions) error {
 	r, err := a.newReporter(ctx, conn, nil, o)
 	if err != nil {
@@ -329,7 +339,7 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 func (a *app) printRetried(r *reporter) error {
 	job, retry := r.summary.GetJob(), r.summary.GetRetry()
 	switch {
-	case r.out != nil && r.options.file == "": // standard output has the result
+	case r.out != nil && r.options.file == "": // the job's result went to standard output, so print nothing else there
 		return r.printOutcome()
 	case a.json:
 		return a.printJSONLine(r.summary)

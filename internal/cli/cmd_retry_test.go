@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// picky is a program that fails on the lines that are listed in the file "broken" in its folder.
+// picky is a script that fails on certain input lines. The file "broken" in the script's folder lists these lines.
 const picky = `lines=$(cat; echo .)
 if printf %s "${lines%.}" | grep -q -F -f "$(dirname "$0")/broken"; then echo 'it breaks' >&2; exit 3; fi
 printf %s "${lines%.}"
@@ -28,7 +28,7 @@ func numbers(n int) string {
 	return b.String()
 }
 
-// breaking returns a cluster with an input of 400 lines. picky fails on two of them.
+// breaking returns a cluster with an input of 400 lines. The script picky fails on two of these lines.
 func breaking(t *testing.T, args ...string) *cluster {
 	c := newWorld(t, map[string]string{
 		"a.txt": numbers(400), "broken": "n0123\nn0321\n", "picky.sh": picky,
@@ -159,7 +159,8 @@ func TestNothingToRetry(t *testing.T) {
 	c.want(c.ask("retry", "nonsense"), 1, "", "nonsense")
 }
 
-// logging is a program that notes each run, and fails on 3.txt until the file "fixed" exists.
+// logging returns the flags of a job whose program logs each of its runs. The program fails on 3.txt until the
+// file "fixed" exists.
 func logging(dir string) []string {
 	return []string{"--max-bad", "0", "--concurrency", "1", "--shell", "--command",
 		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
@@ -167,7 +168,7 @@ func logging(dir string) []string {
 
 var fourFiles = map[string]string{"1.txt": "a\n", "2.txt": "b\n", "3.txt": "c\nd\n", "4.txt": "e\n"}
 
-// wantRuns checks that only the failed file ran twice, and whole.
+// wantRuns checks that the program ran twice on the whole of the failed file, and once on each other file.
 func wantRuns(t *testing.T, dir string) {
 	t.Helper()
 	if ran, err := os.ReadFile(filepath.Join(dir, "ran")); string(ran) != "a\nb\nc d\nc d\ne\n" {
@@ -205,7 +206,7 @@ func TestRetryWithChangedInput(t *testing.T) {
 	c.want(c.ask("get", "--watch", none), 1, "", "millrace retry")
 	c.write("3.txt", "changed\n")
 	c.want(c.ask("retry", some), 1, "", "3.txt has changed")
-	c.want(c.ask("retry", none), 0, "", "done in") // no batch had finished: it is planned again
+	c.want(c.ask("retry", none), 0, "", "done in") // this job had no finished batch, so it is planned again
 	if got := c.parts(filepath.Join(c.dir, "out")); got != "changed\n" {
 		t.Errorf("the result is %q", got)
 	}

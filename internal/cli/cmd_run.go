@@ -105,8 +105,8 @@ func (a *app) runCommand() *cobra.Command {
 	return cmd
 }
 
-// checkUntil refuses --until together with --store or --key, unless the job is incremental. The user would expect
-// such a run to continue where the last run ended, but it would start over.
+// checkUntil returns an error if --until is combined with --store or --key, and the job is not incremental. The
+// user would expect such a run to continue where the last run ended, but it would start over.
 func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
 	for _, name := range []string{"store", "key"} {
 		if flags.Changed("until") && flags.Changed(name) && !spec.GetIncremental() {
@@ -139,7 +139,8 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 	return o
 }
 
-// addMachineFlags adds the flags that `run` shares with `retry` of a local run.
+// addMachineFlags adds the flags that say where a local run executes and which resources it may use, such as --ssh
+// and --slots. Both `run` and `retry` have these flags.
 func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
@@ -150,7 +151,7 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	return o
 }
 
-// addResourceFlags adds the flags that limit a job in this process.
+// addResourceFlags adds --slots and --max-memory, which limit a job that runs in this process.
 func addResourceFlags(cmd *cobra.Command) *runOptions {
 	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
 	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
@@ -172,7 +173,7 @@ type newJob struct {
 	*jobflags.Job // nil until parse is called
 	flags         *jobflags.Flags
 	report        reportOptions
-	bashFunction  string // an exported function that a command calls, if any
+	bashFunction  string // an exported bash function that the job's command calls, or ""
 }
 
 // addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
@@ -195,7 +196,9 @@ func (j *newJob) parse(args []string) (err error) {
 		return &exitError{statusUsage, err}
 	}
 	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
-	if j.Spec.GetIncremental() { // the bookmark will tell whether an existing file is this job's own output
+	// An incremental job may find its own earlier output file, so allow an existing file here. The job's bookmark
+	// later shows whether the file belongs to the job.
+	if j.Spec.GetIncremental() {
 		j.report.overwrite = true
 	}
 	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV

@@ -116,7 +116,7 @@ func TestBatchesWithoutResultRows(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--batch", "1files", "--sql", "SELECT count(*) AS n FROM batch WHERE year = 2026", "year=*"), 0, "n\n0\n2\n")
 }
 
-// Each of the first batches may have bad records.
+// A job with many bad records finishes, even if every one of its first batches has some.
 func TestBadRecordsEverywhere(t *testing.T) {
 	longtest.Skip(t)
 	var lines strings.Builder
@@ -130,7 +130,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 	}
 }
 
-// Values that come after the sample for type detection are neither rounded nor lost.
+// Column types are guessed from a sample. Values that come after the sample are neither rounded nor lost.
 func TestValuesAfterTheSample(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
@@ -147,7 +147,8 @@ func TestValuesAfterTheSample(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--sql", "SELECT max(k) AS k FROM input", "inch.csv"), 0, "k\nA-7\n")
 	w.want(w.run("", "run", "-q", "--sql", "SELECT len(of) AS n FROM input", "map.json"), 0, "n\n2\n")
 	w.want(w.run("", "run", "-q", "--union-by-name", "--sql", "SELECT sum(w) AS w FROM input", "u"), 0, "w\n3.5\n")
-	const utc, types = "t\n2024-07-01 10:00:00\n", "t TIMESTAMP" // a declared type drops no offset either
+	// The time zone offset is not lost with a declared type either.
+	const utc, types = "t\n2024-07-01 10:00:00\n", "t TIMESTAMP"
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT t FROM input", "zone.json"), 0, utc)
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT t FROM input", "zone.json", "none.json"), 0, utc+"2024-07-01 12:00:00\n")
 	w.want(w.run("", "run", "-q", "--time-zone", "UTC", "--types", types, "--sql", "SELECT u AS t FROM input", "zone.json"), 0, "t\n2024-07-01 10:00:00+00\n")
@@ -155,7 +156,7 @@ func TestValuesAfterTheSample(t *testing.T) {
 		0, "t\n2026-01-31 16:40:39\n")
 }
 
-// A value of any type is written as DuckDB casts it to text.
+// A value of any type is written as the same text that DuckDB's cast to VARCHAR gives.
 func TestValuesReadAsDuckDBWritesThem(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "x\n1\n"})
@@ -335,7 +336,7 @@ func TestOutputNamedAfterInput(t *testing.T) {
 	w.wantFiles("out", map[string]string{"a.e": "e two\nee\n", "b.e": "", "deep/c.e": "e six seven\n"})
 }
 
-// The extension in --output-name sets the format, even if a compression's extension follows it.
+// The extension in --output-name sets the format, even if it is followed by a compression suffix such as .gz.
 func TestOutputNamesSetTheFormat(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "x\n1\n"})
@@ -343,7 +344,8 @@ func TestOutputNamesSetTheFormat(t *testing.T) {
 	w.want(w.run("", "run", "-q", "--command", "cat", "out/a.json.gz"), 0, "{\"x\":1}\n")
 }
 
-// wantFiles checks all files below a folder, and its empty _SUCCESS.
+// wantFiles checks the names and contents of all files below a folder. It also checks that the folder has an empty
+// _SUCCESS file.
 func (w *world) wantFiles(folder string, want map[string]string) {
 	w.Helper()
 	got := map[string]string{}
@@ -431,7 +433,8 @@ func TestVersionAndSchema(t *testing.T) {
 	}
 }
 
-// A warm program's columns are unknown in advance, so its first answer provides the header.
+// The output columns of a program that runs with --warm are unknown in advance, so the header comes from the
+// program's first answer.
 func TestWarmProgramsMakeTables(t *testing.T) {
 	w := newWorld(t, books)
 	for _, more := range [][]string{nil, {"--output-format", "csv"}} {
@@ -443,13 +446,13 @@ func TestWarmProgramsMakeTables(t *testing.T) {
 	}
 }
 
-// A warm program gets the columns even if the input is empty.
+// With --warm, a program receives the header with the column names even if the input is empty.
 func TestWarmProgramsWithoutAnswer(t *testing.T) {
 	w := newWorld(t, map[string]string{"none.txt": ""})
 	w.want(w.run("", "run", "-q", "--warm", "--command", "cat", "none.txt"), 0, "line,filename,offset\n")
 }
 
-// After a kill, the next run repeats only the last batches, which were not in the log yet.
+// After a run is killed, the next run repeats only the last few batches, which were not in the job's log yet.
 func TestRunContinuesAfterACrash(t *testing.T) {
 	longtest.Skip(t)
 	const last = 200

@@ -67,7 +67,7 @@ func storeSubcommand(openStore func(context.Context, string) (store.Store, error
 		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[0]); err != nil && !location.IsURL(args[0]) {
-				return failed(err) // fail here, because opening the store would create the missing folder
+				return failed(err) // refuse a missing folder, because opening the store would create it
 			}
 			s, err := openStore(cmd.Context(), args[0])
 			if err != nil {
@@ -136,7 +136,8 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 	return runs, findings, nil
 }
 
-// checkBookmarks is checkRuns for the bookmarks.
+// checkBookmarks looks for damage in a store's bookmarks. It returns the number of bookmarks, and the problems
+// that it found.
 func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
 	all, err := bookmark.List(ctx, s)
 	for _, b := range all {
@@ -208,9 +209,9 @@ func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
 }
 
-// prepareRestored renames the job log in a restored backup, which changes all job IDs. It fails if the
-// log is unreadable. It also fails if the log's coordinator is still running, because the store may
-// then be the live one. The --force flag skips that second check.
+// prepareRestored renames the job log in a restored backup, which changes all job IDs. It fails if the log is
+// unreadable. Unless --force is set, it also fails if the coordinator that wrote the log is still running, because
+// the store may then be the original and not a backup.
 func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
 	report, err := coordinator.CheckLog(ctx, s)
 	if err != nil {

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// A job outlives its coordinator, and a copy of the store is a backup of it.
+// A job survives the end of its coordinator, and a copy of the store works as a backup.
 func TestStoreIsChecked(t *testing.T) {
 	longtest.Skip(t)
 	w := newWorld(t, books)
@@ -95,12 +95,13 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 	}
 }
 
-// A log that no coordinator of this version can read stays unchanged, also with --force.
+// If this version can't read a backup's log, the command refuses the backup and leaves it unchanged, even with
+// --force.
 func TestUnreadableBackupIsRefused(t *testing.T) {
 	w := newWorld(t, nil)
 	for want, fact := range map[string][]byte{
 		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
-		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // there is no such job
+		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // this fact names a job that doesn't exist
 	} {
 		backup := t.TempDir()
 		writeLog(t, backup, fact)

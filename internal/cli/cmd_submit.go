@@ -73,7 +73,8 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
-// These sections of `submit --help` come before and after those of `run`.
+// `submit --help` shows the same sections of flags as `run --help`. It puts submitGroups before them, and
+// sharingGroups after them.
 var (
 	submitGroups  = []flagGroup{{"Submit the job", []string{"wait", "upload", "upload-file", "upload-table", "keep", "cancel-on-interrupt"}}}
 	sharingGroups = []flagGroup{{"Share the cluster", []string{"label", "python-env", "max-memory", "priority", "weight", "finish-by", "user"}}}
@@ -122,7 +123,8 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.BoolVar(&o.dryRun, "dry-run", false, "submit nothing, and do what millrace run --dry-run does on this machine")
-	// This flag is not a setting, because MILLRACE_MAX_MEMORY is the limit of a process and not of a job.
+	// This --max-memory limits a job, whereas the variable MILLRACE_MAX_MEMORY limits a process. So the flag is
+	// not registered as a setting, and takes no value from the environment.
 	f.Var(settings.Func("size", func(s string) (err error) {
 		o.memoryBytes, err = jobspec.ParseBytes(s)
 		return err
@@ -204,8 +206,9 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	})
 }
 
-// applyEarlierReceipt handles a submit that repeats an earlier --key. If the earlier job wrote the existing output
-// file, the submit must not fail because that file exists.
+// applyEarlierReceipt handles a submit with a --key that was used before. It looks for this machine's record of
+// the earlier job. If that job wrote the existing output file, it changes the options so that the submit doesn't
+// refuse the file.
 func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportOptions) {
 	if o.Key == "" || runner.FileVersion(report.file) == "" {
 		return

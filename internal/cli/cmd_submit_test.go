@@ -152,7 +152,7 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 	}
 }
 
-// An interruption ends the waiting, but not the job.
+// Interrupting a command that waits for a job ends only the command. The job keeps running.
 func TestInterruptEndsTheWaiting(t *testing.T) {
 	longtest.Skip(t)
 	c := bookCluster(t)
@@ -231,7 +231,7 @@ func TestWatchAsJSON(t *testing.T) {
 	}
 }
 
-// result waits for a job that is still running.
+// `millrace result` waits for a job that is still running.
 func TestResultIsWaitedFor(t *testing.T) {
 	c := bookCluster(t)
 	c.fifo("go")
@@ -256,7 +256,7 @@ func TestResultInFiles(t *testing.T) {
 	c.want(c.ask("result", id), 1, "", "the job was cancelled")
 }
 
-// Pattern characters in the working directory's name are not treated as a pattern.
+// Characters such as * in the working directory's name are taken literally, and not as a pattern.
 func TestPatternsInAnOddFolder(t *testing.T) {
 	c := bookCluster(t)
 	odd := filepath.Join(c.dir, "odd [1]*")
@@ -268,7 +268,8 @@ func TestPatternsInAnOddFolder(t *testing.T) {
 	c.want(c.finish(cmd), 0, "3\n1\n3\n")
 }
 
-// Inputs that the client copies to a temporary folder don't make a repeated submission a new job.
+// The client copies some inputs, such as pipes, to a temporary folder. Repeating such a submission with the same
+// key must still return the same job.
 func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

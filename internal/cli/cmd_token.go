@@ -90,7 +90,9 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	if err != nil {
 		return err
 	}
-	private.Protect(a.stdout) // with >FILE, the shell's umask may leave the token readable by others
+	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
+	// the token.
+	private.Protect(a.stdout)
 	if a.json {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
 	}
@@ -139,9 +141,9 @@ func (o *tokenOptions) gossipKeys() ([]byte, error) {
 	return keys, err
 }
 
-// readToken returns the token that a command-line argument gives. The argument is either the token
-// itself or the path of a token file. An empty argument gives an empty token. A file keeps the token
-// out of the command line, which other users can see with ps.
+// readToken returns the token for a command-line argument. The argument is either the token itself or the path of
+// a token file. A file is safer, because other users can see the command line with ps. If the argument is empty,
+// so is the token.
 func readToken(arg string) (string, error) {
 	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
 		return token, nil

@@ -54,7 +54,7 @@ func TestJoiningByToken(t *testing.T) {
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
 	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
-	c.want(c.run("", submit...), 0, "3\n") // uses the login's address
+	c.want(c.run("", submit...), 0, "3\n") // the client finds the coordinator through the saved login
 	first.signal(syscall.SIGTERM)
 	if got := first.wait(); got.status != 0 {
 		t.Errorf("%+v", got)
@@ -73,7 +73,7 @@ func TestJoiningByToken(t *testing.T) {
 	if err != nil || len(children) != 1 || syscall.Kill(children[0], syscall.SIGKILL) != nil {
 		t.Fatalf("the worker's child can't be killed: %v, %v", children, err)
 	}
-	c.want(c.run("", submit...), 0, "3\n") // the next child has the certificate too
+	c.want(c.run("", submit...), 0, "3\n") // the worker's restarted child process still has the certificate
 	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
 
 	ready := func(w *pb.Worker) bool { return w.Name == name && w.State == pb.WorkerState_WORKER_STATE_READY }
@@ -81,7 +81,7 @@ func TestJoiningByToken(t *testing.T) {
 		t.Fatalf("%+v", got)
 	}
 	for slices.ContainsFunc(c.workers(), ready) && !t.Failed() {
-		continue // polls the coordinator
+		continue // keep polling the coordinator
 	}
 	if got := second.wait(); got.status != 1 || !strings.Contains(got.stderr, "banned") {
 		t.Errorf("a worker that was banned: %+v", got)

@@ -95,7 +95,7 @@ type upCluster struct {
 	conn     *connection
 	user     string       // the name in conn's certificate
 	owner    string       // the user who started the cluster with `up`; empty for any other cluster
-	renew    func() error // renews conn's certificate if it is due for renewal
+	renew    func() error // renews conn's certificate when it is about to expire
 	greeting string       // printed when the pool starts
 	metrics  string       // the coordinator's metrics address, if `up` serves metrics
 }

@@ -29,7 +29,7 @@ pipe them into kubectl delete -f -.`
 const upKubernetesExample = `  millrace up kubernetes --image IMAGE --max 50 --data-root s3://lake \
     --env-from lake-keys | kubectl apply -f -`
 
-// podsOwnFlags are the flags of `up` that the pool's pod sets for itself.
+// podsOwnFlags are the flags of `up` whose values are fixed when the pool runs in a Kubernetes pod.
 var podsOwnFlags = []string{"listen", "metrics", "pki", "tls-cert", "tls-key", "tls-ca"}
 
 func (a *app) upKubernetesCommand() *cobra.Command {
@@ -61,14 +61,16 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 	return cmd
 }
 
-// upInPod runs the pool inside its Kubernetes pod. The argument name is the name that the manifests use.
+// upInPod runs the pool inside its Kubernetes pod. The last argument is the pool's name in the Kubernetes
+// manifests.
 func (a *app) upInPod(ctx context.Context, o *upOptions, name string) error {
 	launcher, err := kubernetes.NewLauncher(name)
 	if err != nil {
 		return usage("%w", err)
 	}
 	if o.joins() {
-		// After a restart, the token may have expired. Ignore the error if the volume has a saved login.
+		// Log in with the token from the Secret. After a restart, that token may have expired. So ignore the error
+		// if an earlier login is saved on the pod's volume.
 		if err := a.login(ctx, o.client, kubernetes.TokenFile); err != nil && loginTime().IsZero() {
 			return fmt.Errorf("log in with the Secret %s-login: %w", name, err)
 		}
@@ -79,7 +81,8 @@ func (a *app) upInPod(ctx context.Context, o *upOptions, name string) error {
 	return a.up(ctx, o, func(poolSite) (pool.Launcher, pool.TokenPlace, error) { return launcher, launcher, nil })
 }
 
-// printManifests completes the manifests from the options, and prints them with the next steps.
+// printManifests fills in the Kubernetes manifests from the options, and prints them. It also tells the user what
+// to do next.
 func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	if err := cmp.Or(checkManifests(o, m), o.finish()); err != nil {
 		return err
@@ -89,7 +92,8 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	w := o.worker
 	m.Resources, m.Drain = resources, w.DrainWithin
 	w.Slots = cmp.Or(w.Slots, wholeCores(resources["cpu"]))
-	if len(m.Devices()) == 0 { // a pod may see the GPUs of its node without owning them
+	// A pod that requests no devices may still see its node's GPUs. Keep the worker from using them by default.
+	if len(m.Devices()) == 0 {
 		w.GPUDevices = cmp.Or(w.GPUDevices, "none")
 	}
 	if m.DataClaim != "" && !slices.ContainsFunc(w.DataRoots, isOnDataClaim) {
@@ -157,7 +161,8 @@ func isOnDataClaim(root string) bool {
 	return strings.HasPrefix(strings.TrimSuffix(root, ":ro")+"/", kubernetes.DataFolder+"/")
 }
 
-// manifestWarnings names the options that work only with a special image, or with a changed PodTemplate.
+// manifestWarnings returns warnings about options that need a custom container image or a change to the
+// PodTemplate.
 func manifestWarnings(o *upOptions, m kubernetes.Manifests) (text string) {
 	for _, root := range o.worker.DataRoots {
 		isMounted := m.DataClaim != "" && isOnDataClaim(root)
@@ -171,8 +176,9 @@ func manifestWarnings(o *upOptions, m kubernetes.Manifests) (text string) {
 	return text
 }
 
-// stepsAfterApply returns the commands to type next. It silences port-forward, which reports closed
-// connections as errors.
+// stepsAfterApply returns the commands that the user should run after applying the manifests. The `kubectl
+// port-forward` command among them has its output discarded, because it reports every closed connection as an
+// error.
 func stepsAfterApply(o *upOptions, m kubernetes.Manifests) string {
 	if !m.Coordinator {
 		return fmt.Sprintf(`The pool waits for an operator's token. After kubectl apply, give it one:

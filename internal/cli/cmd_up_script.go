@@ -27,7 +27,7 @@ reads that token file when it starts.`,
 	}
 	o := addUpFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		o.script, _ = exec.LookPath(args[0]) // script.New reports a missing script
+		o.script, _ = exec.LookPath(args[0]) // ignore the error: script.New reports a missing script below
 		return a.up(cmd.Context(), o, func(site poolSite) (pool.Launcher, pool.TokenPlace, error) {
 			launcher, err := script.New(args[0], site.id, site.folder)
 			return launcher, launcher, err

@@ -61,7 +61,8 @@ func slurmFlagError(cmd *cobra.Command, err error) error {
 			advice = ": leave it out; sbatch checks the options at the start, and without --min no worker starts before a job needs it"
 		case "worker-start-cmd", "job-script-prologue":
 			advice = ": run such commands before millrace up, and pass their variables and folders with --allow-env and --allow-read"
-		case "time", "mem", "memory", "gpus", "cores": // don't suggest our similar flags: they request nothing from Slurm
+		// Don't suggest Millrace's flags with similar names, because they don't request resources from Slurm.
+		case "time", "mem", "memory", "gpus", "cores":
 			advice = sbatchExample
 		default:
 			advice += sbatchExample

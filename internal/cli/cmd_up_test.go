@@ -30,7 +30,8 @@ func (w *world) upLocal(args ...string) *process {
 	return w.serve(append([]string{"up", "script", launcher, "--max=1", "--idle-exit=5m", "--drain-within=5m"}, args...)...)
 }
 
-// asGuest returns a world that has its own state folder, and is logged in to w's cluster.
+// asGuest returns a world for another user of w's cluster. That world has its own state folder, and is already
+// logged in.
 func (w *world) asGuest(name, role string) *world {
 	w.Helper()
 	guest := *w

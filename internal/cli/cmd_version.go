@@ -41,10 +41,9 @@ func (a *app) printVersion() error {
 	return a.print("%s\n", v)
 }
 
-// sourceOf identifies the Millrace source code in this binary. It returns the Git commit if the binary
-// was built in a clone of Millrace. It returns the module version if the go command downloaded
-// Millrace. The commit is empty if another module imports Millrace, because Go records a commit just
-// for the main module.
+// sourceOf identifies the Millrace source code in this binary. It returns the Git commit if the binary was built
+// in a clone of Millrace. It returns the module version if the go command downloaded Millrace. The commit is empty
+// if another module imports Millrace, because Go records only the main module's commit.
 func sourceOf(build *debug.BuildInfo) (commit, module string) {
 	if build.Main.Path != modulePath {
 		if i := slices.IndexFunc(build.Deps, func(m *debug.Module) bool { return m.Path == modulePath }); i >= 0 {

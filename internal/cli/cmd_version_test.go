@@ -50,7 +50,8 @@ func TestVersionNamesItsSource(t *testing.T) {
 	}
 }
 
-// The linker ignores a wrong name in -X, so the names in the script are checked here.
+// The release script sets variables with the linker's -X flag. The linker silently ignores a wrong name there, so
+// this test checks the names.
 func TestReleaseScriptFindsTheVersionAndTheCommit(t *testing.T) {
 	script, err := os.ReadFile("../../scripts/release")
 	source, sourceErr := os.ReadFile("cmd_version.go")

@@ -73,7 +73,8 @@ func (conn *connection) webSource(ctx context.Context, id string) web.Source {
 	return source
 }
 
-// webServer returns a server for a listener, and the link for the user.
+// webServer returns an HTTP server for the web page, to be served on the given listener. It also returns the URL
+// that the user should open.
 func (a *app) webServer(source web.Source, at net.Listener) (_ *http.Server, link string) {
 	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	site := web.New(source)

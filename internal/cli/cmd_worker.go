@@ -88,7 +88,7 @@ func (a *app) workerCommand() *cobra.Command {
 	completeFiles(cmd)
 	for _, name := range []string{"data-root", "temp-dir"} {
 		if err := cmd.MarkFlagDirname(name); err != nil {
-			// This is a bug: cmd has no flag with this name.
+			// The only possible error is a missing flag, which would be a bug.
 			panic(err)
 		}
 	}
@@ -143,7 +143,8 @@ func addGPUFlag(f settings.Flags, list *string) {
 	f.Text(list, "gpu-devices", "list", "CUDA_VISIBLE_DEVICES, or all", "the GPUs for stages with --gpus, such as 0,1, or none")
 }
 
-// checkPythonEnv rejects a --python-env that has no path, or that no job could name.
+// checkPythonEnv validates one --python-env NAME=PATH. The path must not be empty, and the name must be short
+// enough for a job to request it.
 func checkPythonEnv(name, path string) error {
 	if len(name) > jobspec.MaxLabelBytes || path == "" {
 		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, jobspec.MaxLabelBytes)
@@ -202,9 +203,9 @@ func (a *app) stopError(ctx context.Context, err error) error {
 	return failed(err)
 }
 
-// startError adds an exit status to the error of a coordinator or worker that could not start. A
-// signal gives that signal's status, and a network error gives status 1. Any other error is assumed
-// to come from an invalid setting, and gives status 2.
+// startError adds an exit status to the error of a coordinator or worker that could not start. After a signal, it
+// uses the exit status for that signal. After a network error, it uses status 1. It assumes that any other error
+// comes from an invalid setting, and uses status 2.
 func startError(ctx context.Context, err error) error {
 	var network *net.OpError
 	var names *net.DNSError
@@ -219,7 +220,8 @@ func startError(ctx context.Context, err error) error {
 	return &exitError{statusUsage, err}
 }
 
-// inOneLine joins the lines of a worker's error, because a pool shows only the last line of a worker that fails.
+// inOneLine joins the lines of a worker's error into one line. When a worker fails, its pool shows only the last
+// line of the worker's output.
 func inOneLine(err error) error {
 	exit, ok := errors.AsType[*exitError](err)
 	if !ok || !strings.Contains(err.Error(), "\n") {

@@ -22,7 +22,7 @@ func TestASignalDrainsAWorker(t *testing.T) {
 	if got := w.wait(); got.status != 0 || !strings.Contains(got.stderr, "drains") {
 		t.Errorf("%+v", got)
 	}
-	c.want(c.ask("result", id), 0, books["books/a.txt"]) // the coordinator has a copy
+	c.want(c.ask("result", id), 0, books["books/a.txt"]) // the result is still available after the worker has left
 }
 
 // After the second signal, a worker does not wait for its batches.

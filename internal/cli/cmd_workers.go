@@ -67,8 +67,8 @@ A second table lists the pools of millrace up, and why their workers wait.`,
 	})
 }
 
-// printPools prints a table of the pools, if there are any. The reasons why a pool waits or avoids a host are
-// printed below the table, which would truncate them.
+// printPools prints a table of the pools, if there are any. Below the table, it prints why a pool is waiting or is
+// avoiding a host. These reasons would be truncated in a table cell.
 func (a *app) printPools(pools []*pb.Pool) error {
 	if len(pools) == 0 {
 		return nil
@@ -101,14 +101,15 @@ type workersResponse interface {
 // workerAction applies an operation, such as drain or cordon, to the workers that match a selector.
 type workerAction func(context.Context, *connection, *pb.WorkerSelector) (workersResponse, error)
 
-// mayBeReplaced reports whether a worker belongs to a pool, and is about to leave it.
+// mayBeReplaced reports whether a worker belongs to a pool and is draining or cordoned. The pool may then start
+// another worker in its place.
 func mayBeReplaced(w *pb.Worker) bool {
 	leaves := w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING || w.GetState() == pb.WorkerState_WORKER_STATE_CORDONED
 	return leaves && w.GetLabels()[protocol.PoolLabel] != ""
 }
 
-// selectorCommand builds a command that selects workers by name, host or label, applies an action
-// to them, and lists them.
+// selectorCommand builds a command that applies an action to some workers, and then lists these workers. The user
+// selects the workers by name, host or label.
 func (a *app) selectorCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
 	cmd := &cobra.Command{Use: use + " [NAME|HOST…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)

@@ -32,8 +32,8 @@ var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 // candidate comes with a description.
 type nameSource func(context.Context, *places) ([]cobra.Completion, error)
 
-// jobFilters selects the jobs that tab completion offers. The key is a command's name. A command
-// without an entry offers all jobs.
+// jobFilters maps a command's name to a filter for the jobs that tab completion offers. For a command without an
+// entry, all jobs are offered.
 var jobFilters = map[string]func(*pb.Job) bool{
 	"cancel": isLive,
 	"pause":  func(job *pb.Job) bool { return isLive(job) && !job.GetPaused() },
@@ -92,8 +92,8 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchNames calls the function source to get candidates for tab
-// completion. It first loads cmd's settings, to find the coordinator that cmd would use.
+// fetchNames calls a nameSource to get candidates for tab completion. It first loads cmd's settings, to find the
+// coordinator that cmd would use.
 func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
 		return nil, err
@@ -114,7 +114,7 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 // The given filter selects the jobs; a nil filter selects all jobs.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, p *places) (ids []cobra.Completion, err error) {
-		// Ignore errors: either the local jobs or the cluster's jobs are enough.
+		// Ignore errors, because a partial list, such as only the local jobs, is still useful.
 		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true})
 		for _, job := range jobs {
 			if filter == nil || filter(job) {

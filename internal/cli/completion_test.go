@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// completions returns what a shell is offered for the last word of a command line. It asks again
-// while the answer is empty, because a slow machine can exceed completeWithin.
+// completions returns the candidates that tab completion offers for the last word of a command line. It retries
+// while there are none, because the lookup can time out on a slow machine.
 func completions(w *world, run func(...string) outcome, words ...string) string {
 	w.Helper()
 	for range 10 {

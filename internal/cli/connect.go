@@ -32,7 +32,7 @@ type clientOptions struct {
 	server string
 	pki    string
 	tls    identity.Files
-	isOwn  bool // set by connect: this user's `millrace up` runs the cluster
+	isOwn  bool // set by connect; true if this user started the cluster with `millrace up`
 }
 
 // clientFlags are the flags of every command that talks to a coordinator.
@@ -65,15 +65,15 @@ type connection struct {
 	*api.Client
 	server  string
 	tls     identity.Files
-	options []api.DialOption // for further connections to these coordinators
-	owner   *ownerCheck      // nil if the server may belong to any user
+	options []api.DialOption // the options for opening further connections to these coordinators
+	owner   *ownerCheck      // checks that the server belongs to this user; nil if that is not required
 
-	record *record.Record // the record of the command's job, from places.find
-	store  string         // the --store that has the record
+	record *record.Record // this machine's record of the job that the command names, or nil
+	store  string         // the value of --store, if the record came from there
 }
 
-// ownerCheck remembers that a server was rejected because it belongs to another user. It is needed because gRPC
-// keeps only the text of that error.
+// ownerCheck wraps the credentials that reject a server of another user, and remembers whether they did. The
+// caller can't tell from the error, because gRPC keeps only the error's text.
 type ownerCheck struct {
 	credentials.TransportCredentials
 	foreign atomic.Bool
@@ -97,8 +97,8 @@ func (conn *connection) isForeign(job *pb.Job) bool {
 	return err != nil || keeper.Name() != job.GetUser()
 }
 
-// connect creates a client for the coordinators in o.server. It renews the certificate from `millrace
-// login` if that is due. Otherwise it makes no network call.
+// connect creates a client for the coordinators in o.server. If the certificate from `millrace login` is due for
+// renewal, connect renews it. Otherwise it makes no network call.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
 	if o.pki != "" {
 		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
@@ -114,7 +114,8 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	}
 	var options []api.DialOption
 	var owner *ownerCheck
-	if o.server == "" && !o.tls.Set() { // check the server's owner: any user can listen on the default address
+	// Any user can listen on the default address, so check that the server belongs to the current user.
+	if o.server == "" && !o.tls.Set() {
 		owner = &ownerCheck{TransportCredentials: identity.SameUser()}
 		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
 	}
@@ -219,8 +220,8 @@ func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*con
 	return do(conn)
 }
 
-// connected makes cmd a client of a coordinator, and returns cmd. It adds --server, --pki and --tls-*.
-// When cmd runs, it connects and then calls the given function.
+// connected turns cmd into a command that talks to a coordinator, and returns cmd. It adds the flags --server,
+// --pki and --tls-*. When cmd runs, it connects and then calls the given function.
 func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -19,14 +19,14 @@ type storedKind struct {
 	name    string
 	pattern string                               // matches the names of all objects of this kind
 	sample  string                               // a glob; the test damages its last match
-	read    func(w *world, store string) outcome // runs commands whose answer depends on the sample
+	read    func(w *world, store string) outcome // runs commands that read the damaged object
 }
 
-// fillStore runs jobs that leave every kind of object in a store, and returns the kinds. Some jobs
-// fail until the file "mended" exists, so that a retry reads their objects.
+// fillStore runs jobs that create every kind of object in a store, and returns these kinds. Some of the jobs fail
+// until the file "mended" exists. A test can retry such a job to make it read its objects.
 func fillStore(w *world, store string) []storedKind {
 	const gated = "test -e mended && cat"
-	const halfGated = "if test -e mended; then cat; else ! grep -q n1050; fi" // the first batch of "in" succeeds
+	const halfGated = "if test -e mended; then cat; else ! grep -q n1050; fi" // only the first batch of "in" succeeds
 	c := w.cluster("--store", store)
 	worker := c.worker("w1", "--slots", "1")
 	submit := func(status int, args ...string) string {
@@ -36,7 +36,8 @@ func fillStore(w *world, store string) []storedKind {
 		}
 		return id
 	}
-	packed := submit(0, "--batch", "40files", "--command", "cat; seq 10000", "in") // 1 MiB of log makes a snapshot
+	// This job adds 1 MiB to the coordinator's log, which triggers a snapshot.
+	packed := submit(0, "--batch", "40files", "--command", "cat; seq 10000", "in")
 	plain := submit(0, "--command", "echo hello >&2; cat", "big.txt")
 	bad := submit(1, "--max-bad", "1", "--command", "! grep -q x", "long.txt")
 	exchanged := submit(1, "--partitions", "2", "--reducer", gated, "big.txt")
@@ -66,7 +67,8 @@ func fillStore(w *world, store string) []storedKind {
 	if got := stream(w, store); got.status != 0 || len(runs) != 1 {
 		w.Fatalf("the stream: %s; the runs before it: %v", got.stderr, runs)
 	}
-	w.write("growing.txt", numbers(10_000)+numbers(1)) // the next run adds to a total in the checkpoint
+	// Append a line, so that the next run must add to a total in the stored checkpoint.
+	w.write("growing.txt", numbers(10_000)+numbers(1))
 
 	ask := func(args ...string) func(*world, string) outcome {
 		return func(w *world, store string) outcome { return w.cluster("--store", store).ask(args...) }
@@ -104,7 +106,8 @@ func fillStore(w *world, store string) []storedKind {
 // wantKnownKinds fails the test if the store has an object that matches none of the kinds.
 func (w *world) wantKnownKinds(store string, kinds []storedKind) {
 	err := fs.WalkDir(os.DirFS(store), ".", func(name string, entry fs.DirEntry, err error) error {
-		matches := func(k storedKind) bool { // a run's folder is a store of its own
+		// Each run has a nested store under runs/ID/, so allow that prefix.
+		matches := func(k storedKind) bool {
 			return regexp.MustCompile("^(runs/[^/]+/)?(" + k.pattern + ")$").MatchString(name)
 		}
 		if err == nil && !entry.IsDir() && !slices.ContainsFunc(kinds, matches) {
@@ -126,8 +129,8 @@ func (w *world) copyStore(store string) string {
 	return copied
 }
 
-// After one byte is changed, a command gives either the right answer or an error that names the damaged object.
-// The command `store check` names the object too.
+// After one byte of a stored object is changed, each command gives either the right answer or an error that names
+// the damaged object. The command `store check` names the object too.
 func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("SKIPPED: it starts dozens of clusters; make long runs it")
@@ -157,7 +160,8 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 				t.Fatalf("the intact store: status %d, %s %v", want.status, want.stderr, err)
 			}
 			refused, unit := false, object
-			if strings.HasPrefix(object, "bookmarks/") { // a bookmark is restored or removed as a whole
+			// A bookmark is restored or removed as a whole, so use its folder instead of the single object.
+			if strings.HasPrefix(object, "bookmarks/") {
 				unit = filepath.Dir(object)
 			}
 			for _, at := range []int{3, len(content) / 2, len(content) - 1} {
@@ -183,10 +187,12 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 	}
 }
 
-// wantRightOrRefused accepts the right answer, or a part of it with an error that names the object.
+// wantRightOrRefused checks a command's outcome. The command must either print the right answer, or print only a
+// prefix of it and fail with an error that names the damaged object.
 func (w *world) wantRightOrRefused(got outcome, want, object string) {
 	folder, name := filepath.Split(object)
-	named := strings.Contains(got.stderr, filepath.Base(folder)+"/"+name) // a run's store is a folder of the store
+	// Match only the end of the object's name, because a run names its objects relative to its own folder.
+	named := strings.Contains(got.stderr, filepath.Base(folder)+"/"+name)
 	named = named || strings.Contains(got.stderr, "the bookmark "+filepath.Base(folder)+" is damaged")
 	switch {
 	case got.status == 0 && got.stdout != want, !strings.HasPrefix(want, got.stdout):

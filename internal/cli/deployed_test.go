@@ -16,7 +16,8 @@ import (
 
 const alertsFile = "../../deploy/prometheus/alerts.yaml"
 
-// Prometheus accepts the alerts, and the dashboard's queries as recording rules.
+// Prometheus must accept the deployed alerts. The dashboard's queries are checked too, by presenting them as
+// recording rules.
 func TestDeployedQueriesParse(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("CI") == "" {
@@ -72,7 +73,8 @@ func decodeFile(t *testing.T, path string, decode func([]byte, any) error, into 
 	}
 }
 
-// These match the parts of a PromQL query. Once otherWords are removed, every remaining name is a selector.
+// These patterns match the parts of a PromQL query. After the matches of otherWords are removed, every remaining
+// name is a metric selector.
 var (
 	otherWords   = regexp.MustCompile(`\b(sum |max )?(by|without) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
 	selector     = regexp.MustCompile(`\b([a-zA-Z_]\w*)(\{[^}]*\})?`)
@@ -99,7 +101,7 @@ func checkDeployed(t *testing.T, known metrics) {
 
 // hasLabels reports whether a series meets the label matchers of a selector.
 func hasLabels(series *dto.Metric, matchers string) bool {
-	labels := map[string]string{"job": "millrace"} // Prometheus adds it
+	labels := map[string]string{"job": "millrace"} // Prometheus adds this label to every series
 	for _, l := range series.GetLabel() {
 		labels[l.GetName()] = l.GetValue()
 	}

@@ -24,7 +24,7 @@ func TestDocsSettings(t *testing.T) {
 		}
 		for name := range strings.FieldsFuncSeq(cells[2], func(r rune) bool { return strings.ContainsRune("`, |", r) }) {
 			if !strings.Contains(name, ".") {
-				continue // a flag
+				continue // a name without a dot is a flag, and not a Go name
 			}
 			known++
 			expr, err := parser.ParseExpr(figure.Replace(cells[1]))
@@ -54,9 +54,8 @@ const (
 	KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 )`
 
-// codeValues maps `package.name` to the expressions that the code assigns to
-// that name: in a declaration, in a composite literal, or as the default in
-// `cmp.Or(c.name, value)`.
+// codeValues maps `package.name` to the expressions that the code assigns to that name. An assignment can be a
+// declaration, a field in a composite literal, or the default in `cmp.Or(c.name, value)`.
 type codeValues map[string][]ast.Expr
 
 // readCode parses every Go file except tests.
@@ -104,7 +103,7 @@ func (c codeValues) read(pkg string, n ast.Node) {
 	}
 }
 
-// add records an assignment. It ignores one that only passes a value on, such as `Limit: c.Limit`.
+// add records an assignment. It ignores assignments that only copy another variable, such as `Limit: c.Limit`.
 func (c codeValues) add(pkg string, to, value ast.Expr) {
 	if name := lastName(to); name != "" && name != lastName(value) {
 		c[pkg+"."+name] = append(c[pkg+"."+name], value)
@@ -135,7 +134,7 @@ func (c codeValues) value(name string) constant.Value {
 	return nil
 }
 
-// of evaluates an expression in a package. It returns nil if the expression is not constant.
+// of evaluates an expression that appears in the given package. It returns nil if the expression is not constant.
 func (c codeValues) of(pkg string, expr ast.Expr) constant.Value {
 	switch expr := expr.(type) {
 	case *ast.BasicLit:

@@ -24,8 +24,8 @@ func TestDocsListEverySetting(t *testing.T) {
 	generated(t, settingsPage, settingsBegin, settingsTable(t), settingsEnd)
 }
 
-// generated checks that a page has the text part between the markers begin and end. With -update, it writes that
-// text there.
+// generated checks the generated section of a page, which lies between two marker texts. The section must equal
+// the given text. With -update, it writes the text there instead.
 func generated(t *testing.T, path, begin, part, end string) {
 	t.Helper()
 	text := page(t, path)
@@ -73,7 +73,8 @@ func settingsTable(t *testing.T) string {
 	return b.String()
 }
 
-// addSetting adds a row, or adds the command to the row of an identical flag.
+// addSetting adds a command's flag to the table. If an identical flag already has a row, it adds the command to
+// that row instead of adding a row.
 func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywhere bool) []settingRow {
 	of := strings.TrimPrefix(cmd.CommandPath(), cmd.Root().Name()+" ")
 	keys := flag.Name == "pki" || strings.HasPrefix(flag.Name, "tls-")

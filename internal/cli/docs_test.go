@@ -91,7 +91,8 @@ func TestDocsLinksAndAnchorsExist(t *testing.T) {
 	}
 }
 
-// Comments, messages and deployment files name pages by their path from the project's root.
+// Comments, messages and deployment files refer to documentation pages by their path from the project's root. Each
+// such page must exist.
 func TestDocsMentionedElsewhereExist(t *testing.T) {
 	mention := regexp.MustCompile(`\bdocs/([\w/-]+\.md)(?:#([\w-]+))?`)
 	for _, path := range projectFiles(t) {
@@ -213,7 +214,7 @@ func docsApp(t *testing.T) *app {
 	return &app{functions: functions}
 }
 
-// The reference names each field of the events, and thus of --stats.
+// The reference documents every field of the events. This covers the fields of --stats too.
 func TestDocsListTheFieldsOfEvents(t *testing.T) {
 	text := page(t, docs+"reference/json.md")
 	messages := pb.File_millrace_v1_events_proto.Messages()
@@ -296,7 +297,7 @@ func (r fieldTables) table(title, prefix string, p *part, m protoreflect.Message
 	return b.String() + "\n" + nested.String()
 }
 
-// flagsOfField returns the flags that set a field, each after a comma.
+// flagsOfField returns the flags that set a field, as one string in which a comma precedes each flag.
 func flagsOfField(path string) (flags string) {
 	for _, known := range jobflags.Fields() {
 		if known.Path == path {

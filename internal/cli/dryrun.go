@@ -30,8 +30,9 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	}
 	if o.DryRunOf = proto.CloneOf(spec); spec.GetIncremental() {
 		if to := spec.GetSink(); !jobspec.GoesToClient(to) && to.GetWebhook() == nil {
-			// An incremental job that prints its result must name a bookmark. This name is unused: the planner
-			// opens the real job's bookmark.
+			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
+			// it names a bookmark. So set a dummy name. The planner ignores it, and opens the bookmark of the real
+			// job.
 			spec.Bookmark = "dry-run"
 		}
 	} else {
@@ -44,7 +45,7 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	})
 	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
 	if spec.Batch != nil {
-		spec.Batch.Partitions = 0 // partitions belong to the output, which was just removed
+		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
 	}
 	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
 	o.Key, o.IfChanged, o.Keep = "", "", 0
@@ -73,7 +74,7 @@ func printResults(job *newJob, o *runOptions) {
 		spec.Bookmark, spec.IfChanged, spec.StartOver, o.Store = "", nil, false, ""
 	}
 	spec.Delay, o.Key, o.PrintsResults = nil, "", true
-	job.report.deadLetters = "" // the file belongs to the real job
+	job.report.deadLetters = "" // don't overwrite the real job's --dead-letters file
 }
 
 // shellQuoted quotes a string so that a shell reads it as one word.

@@ -51,21 +51,21 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 }
 
 // endReports writes the last event to the --events file. The parameter err is the error that cmd
-// returned. If cmd failed before it had a job, that error also replaces an earlier run's statistics in
-// the --stats file. Otherwise the old statistics would look current.
+// returned. If cmd failed before it had a job, endReports also writes that error to the --stats file.
+// Otherwise that file would keep an earlier run's statistics, which would look current.
 //
 // endReports returns err. If err is nil, it returns any error from writing the events.
 func (a *app) endReports(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && cmd.Flags().Lookup(eventsFlag) != nil {
-		// The command may have failed before it parsed the job. Treat every argument as an input file,
-		// so that no flag can overwrite an input.
+		// The command may have failed before it parsed the job, so the job's inputs are unknown. Treat every
+		// argument as an input file, so that writing --events or --stats can't overwrite an input.
 		files := commandFiles{&pb.JobSpec{Source: &pb.Source{Files: cmd.Flags().Args()}}, map[string]string{}}
 		for _, name := range []string{eventsFlag, statsFlag, deadLettersFlag, outputFlag} {
 			if flag := cmd.Flags().Lookup(name); flag != nil {
 				files.outputs[name] = flag.Value.String()
 			}
 		}
-		// Errors with these files are ignored, because the command's own error matters more.
+		// Ignore errors from the --events and --stats files, because the command's own error matters more.
 		_ = a.openEvents(ctx, files)
 		if !a.statsWritten {
 			a.replaceEarlierStats(ctx, files, err)
@@ -128,7 +128,8 @@ func (l *eventLog) end(err error) error {
 	}
 	file := l.file
 	l.file = nil
-	if errors.Is(l.err, errStuck) { // a write is still blocked, perhaps in the middle of its line
+	// An earlier write is still blocked, perhaps in the middle of a line, so don't write the end event.
+	if errors.Is(l.err, errStuck) {
 		return l.err
 	}
 	end := &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_End{End: withError(l.summary, err)}}
@@ -139,7 +140,7 @@ func (l *eventLog) end(err error) error {
 	return cmp.Or(l.err, writeErr, file.Close())
 }
 
-// exitTimeout is how long the write of an event may block after a signal.
+// exitTimeout is how long a write to the --events file may block after the process has received a signal.
 const exitTimeout = time.Second
 
 // endBeforeExit writes the last event just before a second signal makes the process call os.Exit.
@@ -153,12 +154,13 @@ func withError(summary *pb.Summary, err error) *pb.Summary {
 	exit, hasStatus := errors.AsType[*exitError](err)
 	switch {
 	case err == nil:
-		// The command succeeded, but the summary may hold a harmless error, such as a closed pipe.
+		// The command succeeded, so clear the summary's error. It can only be a harmless error, such as a closed
+		// pipe.
 		summary.Error, summary.ErrorCode = "", ""
 	case hasStatus && exit.err == nil:
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
-		// The command line, the job file or a setting was invalid. This case includes Cobra's own
-		// errors, such as an unknown command. They have no exit status, and occur before a job exists.
+		// The command line, the job file or a setting was invalid. This case includes Cobra's errors, such as an
+		// unknown command. Cobra's errors have no exit status, and occur before a job exists.
 		runner.SetError(summary, api.Invalid, err)
 		if help, ok := errors.AsType[seeHelp](err); ok {
 			summary.Error = strings.TrimSuffix(summary.Error, help.Error())

@@ -127,7 +127,7 @@ func TestEventsOfAnInterruptedJob(t *testing.T) {
 	}
 }
 
-// interruptAt reads a process's events, and interrupts the process once a line has a certain text.
+// interruptAt reads a process's events, and interrupts the process as soon as an event contains the given text.
 func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventList {
 	w.Helper()
 	var all strings.Builder
@@ -136,7 +136,7 @@ func (w *world) interruptAt(cmd *exec.Cmd, events io.Reader, text string) eventL
 			interrupted = cmd.Process.Signal(syscall.SIGINT) == nil
 		}
 	}
-	cmd.Wait() // the events say how it ended
+	cmd.Wait() // ignore the error: the events say how the process ended
 	return w.parseEvents(all.String())
 }
 
@@ -159,7 +159,7 @@ func TestEventsEndBeforeAForcedExit(t *testing.T) {
 }
 
 func socketPair(t *testing.T) (ours, theirs *os.File) {
-	syscall.ForkLock.RLock() // no other test's process may inherit the sockets
+	syscall.ForkLock.RLock() // keep processes that other tests start from inheriting the sockets
 	defer syscall.ForkLock.RUnlock()
 	fds, err := syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_STREAM, 0)
 	if err != nil {
@@ -207,7 +207,8 @@ func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
 	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`
 	id := c.submit("--retries", "0", "--shell", "--command", command, "a.txt")
 	c.ask("get", "--watch", id)
-	for !strings.Contains(c.ask("logs", id).stdout, "first") { // a slow worker stores it after the job's end
+	// Wait for the first log line, because a slow worker may store it only after the job has ended.
+	for !strings.Contains(c.ask("logs", id).stdout, "first") {
 	}
 	c.write("word", "second")
 	c.want(c.ask("retry", id, "--events", "events"), 0, "")

@@ -15,14 +15,15 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// threeItems has three items, and a script that logs its item and prints it. It fails on b until "fixed" exists.
+// threeItems has input files with the items a, b and c, and a script that logs and prints the item it gets. The
+// script fails on b until the file "fixed" exists.
 var threeItems = texts{
 	"a": "a\n", "b": "b\nb\n", "c": "c\n", "lines.txt": "a\nb\nc\n",
 	"p.sh": `x=${1:-$(head -1)}; echo $x >>ran; echo $x; [ $x != b -o -e fixed ] || exit 3`,
 }
 
-// waysToGetAnItem are different arguments that all run p.sh for a, b and c. A test replaces %s with further steps
-// and flags.
+// waysToGetAnItem lists different command lines that all run p.sh for the items a, b and c. A test replaces %s
+// with further steps and flags.
 var waysToGetAnItem = map[string]string{
 	"standard input":      "--command 'sh p.sh' %s a b c",
 	"path":                "--command 'sh p.sh {}' %s a b c",
@@ -42,7 +43,7 @@ func eachWay(t *testing.T, test func(w *world, run func(more string) outcome)) {
 	}
 }
 
-// wantItemsRun checks the items of all runs of p.sh, sorted.
+// wantItemsRun checks which items p.sh has run on. The expected items must be sorted.
 func (w *world) wantItemsRun(want string) {
 	w.Helper()
 	log, _ := os.ReadFile(filepath.Join(w.dir, "ran"))
@@ -183,7 +184,8 @@ func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
 	w.wantItemsRun("abcxx")
 }
 
-// The second step runs again for all lines when the first step's output changes.
+// When a retry changes the first step's output, the second step runs again for all lines. If it now fails on a
+// line, the earlier result for that line must not be lost.
 func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
 	for _, output := range []string{"out/", "out.txt"} {
 		t.Run(output, func(t *testing.T) {

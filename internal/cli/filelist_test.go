@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// manyFiles is too many files for an inline plan.
+// manyFiles is a number of files that is too large to list in a plan, so they go into a file list in the store.
 const manyFiles = protocol.MaxInlineFiles + 100
 
-// manyFilesWorld creates a world whose files have one line of numbers each. The program picky fails
-// on one of them.
+// manyFilesWorld creates a world with many input files, each with one line of numbers. The script picky fails on
+// one of these files.
 func manyFilesWorld(t *testing.T) *world {
 	files := map[string]string{"broken": "n1050\n", "picky.sh": picky}
 	for i := range manyFiles {
@@ -36,8 +36,9 @@ func TestManyFilesInOneProcess(t *testing.T) {
 	}
 }
 
-// A dead letter from a file in a file list is replayed and retried by the next coordinator. A file that was added
-// in the meantime is left out, and a changed file fails the retry.
+// The job's input files are stored in a file list. After the coordinator restarts, one of the job's dead letters
+// can still be replayed and retried. The retry ignores a file that was added in the meantime, and fails if a file
+// has changed.
 func TestManyFilesAreRetried(t *testing.T) {
 	longtest.Skip(t)
 	ports, err := storetest.FreePorts(2)
@@ -77,7 +78,7 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	job := []string{"--retries", "0", "--batch", "600files", "--command", c.script("picky.sh"), "in"}
 	id := c.submit(job...)
 	c.want(c.ask("get", "--watch", id), 1, "", "it breaks", "/in/10")
-	first.signal(syscall.SIGTERM) // it has cached the list
+	first.signal(syscall.SIGTERM) // stop this worker, because it has cached the intact file list
 	first.wait()
 	lists, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/*/files/*"))
 	if err != nil || len(lists) != 1 {
@@ -95,7 +96,7 @@ func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
 	c.want(c.ask("result", "-q", c.submit(job...)), 0, numbers(manyFiles))
 }
 
-// A restart with a wider type makes a second list.
+// When a job restarts with a wider column type, it creates a second file list.
 func TestManyFilesAreRestarted(t *testing.T) {
 	needSQL(t)
 	files := map[string]string{}
@@ -107,7 +108,8 @@ func TestManyFilesAreRestarted(t *testing.T) {
 	w.want(w.run("", "run", "--output-format", "csv", "--sql", "SELECT sum(v) AS s FROM input", "in"), 0, fmt.Sprintf("s\n%d.5\n", manyFiles), "the job started again", "1077.csv")
 }
 
-// The job's spec, its first stage's context and its last lease are too large for a message.
+// The job's spec, the context of its first stage, and its last lease are each too large for a message. They must
+// be passed through the store.
 func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	longtest.Skip(t)
 	padding := strings.Repeat("x", 100<<10)
@@ -145,7 +147,7 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	c.want(c.ask("retry", other), 1, "", "/overflow-", "in the store is damaged", "submit the job again")
 }
 
-// The job and its plan are each larger than gRPC reads at once.
+// The job and its plan are each too large for gRPC to read in one piece.
 func TestALargeJobAndItsPlanArriveInPieces(t *testing.T) {
 	longtest.Skip(t)
 	job := "source: {records: [a, b]}\nstages:\n"

@@ -123,7 +123,7 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 		return nil, fmt.Errorf("%s is not open, or another flag uses it: redirect it, as in %d>FILE", path, fd)
 	}
 	if fd > unix.Stderr {
-		unix.CloseOnExec(fd) // child processes must not inherit fd, or they would keep a pipe open
+		unix.CloseOnExec(fd) // keep child processes from inheriting fd and holding a pipe open
 	}
 	duplicate, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
@@ -132,8 +132,8 @@ func inheritedFile(fd int, path string) (*os.File, error) {
 	return os.NewFile(uintptr(duplicate), path), nil
 }
 
-// checkOutputPath checks the output file of the given flag. It returns an error if the file is an input
-// of the job, is another output of the command, or is inside the output folder.
+// checkOutputPath checks the output file of the given flag. It returns an error if the job reads that file, if
+// another flag names the same file, or if the file is inside the job's output folder.
 func (a *app) checkOutputPath(ctx context.Context, files commandFiles, flag string) error {
 	path := files.outputs[flag]
 	if location.IsURL(path) && readsObject(ctx, files.spec, path) {
@@ -215,8 +215,8 @@ func readsObject(ctx context.Context, spec *pb.JobSpec, url string) bool {
 	return err == nil && readsAny(ctx, spec, location.Of(url).Bucket, func(path string) bool { return path == url })
 }
 
-// readsAny reports whether a job's source or tables include a matching file in the given bucket. An empty bucket
-// name selects local files.
+// readsAny reports whether a job reads a file for which the function matches returns true. It checks the job's
+// source and its tables, but only the files in the given bucket. An empty bucket name selects local files.
 func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func(path string) bool) bool {
 	includes := func(s *pb.Source) bool {
 		return slices.ContainsFunc(s.GetFiles(), func(pattern string) bool {

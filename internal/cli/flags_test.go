@@ -28,7 +28,7 @@ func specOf(t *testing.T, args ...string) *pb.JobSpec {
 	return job.Spec
 }
 
-// Each way of writing a result needs a certain format from the job.
+// The format that a job must produce depends on how the client writes the result.
 func TestFormatOfANewJob(t *testing.T) {
 	for _, test := range []struct {
 		stage, asked string

@@ -104,7 +104,8 @@ func TestIterationsThatFail(t *testing.T) {
 	}
 }
 
-// The Python function kills the process, which is both coordinator and worker, in the third round.
+// In the third round of the iteration, the Python function kills the process, which runs both the coordinator and
+// the worker.
 func TestAnIterationContinuesAfterACrash(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

@@ -19,11 +19,11 @@ import (
 
 // This file suggests the command or flag that the user probably meant when they typed an unknown one.
 
-// habit holds the advice for a group of flags that users type but that a command doesn't have.
+// habit describes flags that users type by mistake, often because another tool has them, and the advice to give.
 type habit struct {
-	typed  string // the flags' names, separated by spaces
-	ours   string // our own flag; the habit applies only to commands that have it
-	advice string // empty if our flag is a direct equivalent
+	typed  string // the mistaken flags' names, separated by spaces
+	ours   string // Millrace's related flag; the habit applies only to commands that have this flag
+	advice string // empty if the flag in the field ours does the same as the typed flag
 }
 
 // flagHabits lists the flags that users know from other tools, other commands or job files. The first matching row
@@ -93,7 +93,8 @@ var flagHabits = []habit{
 // noMarkdown is advice for a user who asks for a table in Markdown.
 const noMarkdown = "Millrace writes no Markdown; --output-format table draws a table that you can paste into a code block"
 
-// withFlagNote attaches a note to the error for an unknown flag. The note's value "flag" holds the flag's name.
+// withFlagNote attaches a note to the error for an unknown flag. The note stores the flag's name under the key
+// "flag". Other errors are returned unchanged.
 func withFlagNote(err error) error {
 	unknown, ok := errors.AsType[*pflag.NotExistError](err)
 	if !ok {
@@ -136,7 +137,7 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	return ""
 }
 
-// howToQuery is advice for a user who calls millrace like DuckDB's command line.
+// howToQuery is advice for a user who passes a query directly to millrace, as they would to the duckdb program.
 const howToQuery = "a query needs a command: millrace run QUERY, or millrace run FILE.sql"
 
 // otherSpellings maps a word that users mistakenly type as a command to the correct command line.

@@ -20,8 +20,8 @@ type flagGroup struct {
 	flags []string
 }
 
-// otherLimits is a placeholder in flagGroup.flags. It stands for the flags that set a job's limits.*
-// fields. Flags that a group lists by name are left out.
+// otherLimits is a placeholder in flagGroup.flags. It stands for every flag that sets one of a job's limits.*
+// fields, unless some group already lists that flag by name.
 const otherLimits = "limits.*"
 
 // runGroups are the sections of flags in `run --help`. The other flags of a job are in helpTopics.
@@ -50,7 +50,8 @@ func usageTemplate(cmd *cobra.Command) string {
 	return strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details").Replace(cmd.UsageTemplate())
 }
 
-// groupFlags makes cmd's help list its flags in the given sections. The help ends with the given texts.
+// groupFlags makes cmd's help list its flags in the given sections. Any further arguments are texts to print at
+// the end of the help.
 func groupFlags(cmd *cobra.Command, groups []flagGroup, end ...string) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
 		_, err := fmt.Fprintf(cmd.OutOrStderr(), "Usage:\n  %s\n\nExamples:\n%s\n%s\nGlobal Flags:\n%s%s", cmd.UseLine(), cmd.Example,

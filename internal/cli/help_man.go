@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// manPage returns the page millrace(1). It is made from the commands and the help topics. The flags of a
-// job and those for connecting to a cluster appear only once.
+// manPage generates the man page millrace(1) from the commands and the help topics. Flags that many commands
+// share, such as the job flags and --server, are described only once.
 func manPage(root *cobra.Command) string {
 	m := &manual{}
 	run, _, _ := root.Find([]string{runName}) // can't fail: both commands exist
@@ -53,7 +53,8 @@ func (m *manual) commands(parent, run *cobra.Command) {
 		default:
 			m.ownFlags(cmd)
 		}
-		if cmd.Name() != configName { // its subcommands only repeat the flags of other commands
+		// Skip the subcommands of `config`, because they only repeat the flags of other commands.
+		if cmd.Name() != configName {
 			m.commands(cmd, run)
 		}
 	}

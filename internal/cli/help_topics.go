@@ -1,6 +1,6 @@
 package cli
 
-// helpTopic is a page of `millrace help` about the flags that only some jobs need.
+// helpTopic is a page of `millrace help`. It describes a group of flags that only some jobs need.
 type helpTopic struct {
 	name, short, text string
 	groups            []flagGroup

@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// wantHelp runs a job whose mistake is in the job itself and not in its records, and checks the advice.
+// wantHelp runs a job that fails because of a mistake in its definition, and not because of bad records. It checks
+// that the error has the given advice.
 func (w *world) wantHelp(help string, args ...string) {
 	w.Helper()
 	got := w.run("", append([]string{"run", "-q", "--retries", "0"}, args...)...)
@@ -82,7 +83,8 @@ func TestSkippedLinesAreReported(t *testing.T) {
 		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
 
-// A value that comes after the sample and could be misread causes an error. The error names the flag that helps.
+// Column types are guessed from a sample. If a later value could be misread in the guessed type, the job fails
+// with an error that names the flag to use.
 func TestAmbiguousValuesAfterTheSampleAreErrors(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

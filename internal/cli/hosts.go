@@ -19,10 +19,12 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// hostLabel tells `millrace worker` on a host that it works for `run --ssh`, and not for a cluster.
+// hostLabel is a worker label. It tells `millrace worker` that it was started by `run --ssh`, and doesn't belong
+// to a cluster.
 const hostLabel = "millrace-run"
 
-// useHosts applies --ssh. With --ssh, the resource flags apply to each host. A dry run uses no hosts.
+// useHosts sets up the options for running a job on the hosts in --ssh. Flags such as --slots and --max-memory
+// then apply to each host. A dry run ignores --ssh.
 func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	if err := holder.CheckPort(o.exchangePort); err != nil {
 		return usage("%w", err)
@@ -53,8 +55,8 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	return nil
 }
 
-// runHost is like runChild, but for a host of `run --ssh`. A host never drains, because the other hosts rerun its
-// batches.
+// runHost runs the worker on a host of `run --ssh`, in place of runChild. When asked to drain, this worker stops
+// at once, because the other hosts can rerun its batches.
 func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
 	gpus, err := gpu.Find(c.GPUDevices)
 	if err == nil {
@@ -82,7 +84,8 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		Name: c.Name, Host: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
 		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
 	})
-	if ctx.Err() != nil { // return an error, so that the origin reassigns this worker's batches at once
+	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
+	if ctx.Err() != nil {
 		return failed(errors.New("its worker was stopped"))
 	}
 	return failed(err)

@@ -12,7 +12,7 @@ import (
 
 var itemRow = regexp.MustCompile(`<td><span class="state (\w+)">.*?<b>\D*(\d+).*?<td class="n">([^<]*)`)
 
-// The report agrees with the log that the user's code keeps of its calls.
+// The job's code logs each of its calls. The attempts in the report must match that log.
 func TestReportListsItemsWithTheirAttempts(t *testing.T) {
 	t.Parallel()
 	const script = `read n; echo $n >>calls; case $n in 500|501) exit 3;; 507) ! mkdir seen;; esac`

@@ -14,14 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 )
 
-// obeyTerminal makes Ctrl-Z and Ctrl-\ suspend and quit a local run, as they do with any other program. It stays
-// in effect until the process exits.
+// obeyTerminal makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
+// stay in effect until the process exits.
 func obeyTerminal(bar *progressBar) {
 	signals := make(chan os.Signal, 1)
 	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // allow suspending only if a shell can resume the process
 		signal.Notify(signals, syscall.SIGTSTP)
 	}
-	if os.Getenv("GOTRACEBACK") == "" && inForeground() { // on SIGQUIT, Go would print all goroutines
+	// Handle SIGQUIT here, because by default Go would print the stacks of all goroutines.
+	if os.Getenv("GOTRACEBACK") == "" && inForeground() {
 		signal.Notify(signals, syscall.SIGQUIT)
 	}
 	go func() {
@@ -59,8 +60,8 @@ func exit(status int) {
 	os.Exit(status)
 }
 
-// inForeground reports whether this process is in the foreground of a terminal on one of its standard streams.
-// Keys such as Ctrl-C then signal this process.
+// inForeground reports whether one of the standard streams is a terminal, and this process is in that terminal's
+// foreground. If so, keys such as Ctrl-C send signals to this process.
 func inForeground() bool {
 	return slices.ContainsFunc([]int{syscall.Stdin, syscall.Stdout, syscall.Stderr}, func(fd int) bool {
 		group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)

@@ -15,12 +15,13 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// comparedBytes is the number of bytes at the end of a --dead-letters file that a job searches for duplicates of
-// its dead letters.
+// comparedBytes is how many bytes at the end of an existing --dead-letters file are checked for duplicates before
+// a job appends to the file.
 const comparedBytes = 64 << 20
 
-// addsLetters reports whether the job appends to the --dead-letters file, because it continues earlier runs. A run
-// that starts over reads all input again, so it replaces the file, just as it replaces the output.
+// addsLetters reports whether the job appends to the --dead-letters file instead of replacing it. A job appends if
+// it continues earlier runs. A run that starts over reads all input again, so it replaces the file, just as it
+// replaces the output.
 func (r *reporter) addsLetters() bool {
 	bookmark := r.latest.GetBookmark()
 	isIncremental := bookmark != nil || r.spec.GetIncremental()
@@ -28,8 +29,8 @@ func (r *reporter) addsLetters() bool {
 	return r.latest.GetFollows() || isIncremental && !startsOver
 }
 
-// writeLetter writes a dead letter to the --dead-letters file. A job that adds to the file skips a letter that the
-// file already has, because after a crash it reads some records again.
+// writeLetter writes a dead letter to the --dead-letters file. When appending, it skips a letter that is already
+// in the file. Such duplicates occur because a job reads some records again after a crash.
 func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
 	if r.addsLetters() && r.deadLetters.stale {
 		if r.oldLetters, err = continueLetters(r.deadLetters); err != nil {
@@ -43,9 +44,9 @@ func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
 	return view.WriteJSONLine(r.deadLetters, letter)
 }
 
-// continueLetters prepares a --dead-letters file for appending. It returns how often each letterKey occurs near
-// the end of the file. Letters without an offset are not counted, because an identical letter could come from a
-// different record.
+// continueLetters prepares a --dead-letters file for appending. It counts the letters near the end of the file by
+// their letterKey, so that writeLetter can skip duplicates. Letters without an offset are not counted, because an
+// identical letter could come from a different record.
 func continueLetters(f *flagFile) (map[uint64]int, error) {
 	f.stale = false
 	private.Protect(f.file)

@@ -15,9 +15,11 @@ import (
 )
 
 const (
-	// recentBytes is how much of the programs' latest output is assumed to be still on the screen.
+	// recentBytes is how many bytes of the latest output from a job's programs are assumed to be still on the
+	// screen.
 	recentBytes = 8 << 10
-	// repeatedLines is how many lines of that output the job's error repeats.
+	// repeatedLines is how many lines of a program's output are repeated in the job's error if the user has just
+	// seen that output.
 	repeatedLines = 3
 	// slowEvery is the minimum time between two notes about slow batches.
 	slowEvery = 30 * time.Second
@@ -26,14 +28,14 @@ const (
 // liveText remembers what a reporter has printed while the job ran.
 type liveText struct {
 	recent   []byte // the end of the programs' output
-	retried  bool   // the first error was shown
+	retried  bool   // showTrouble has printed the error that caused the first retry
 	awaited  bool   // showAwaitedChild has printed its note
 	slowAt   time.Time
-	slowSeen map[uint32]bool // by batch number
+	slowSeen map[uint32]bool // the numbers of the batches that are already known to be slow
 }
 
-// showsProgramOutput reports whether to print the programs' standard error. For a cluster's job, the user reads it
-// with `millrace logs` instead.
+// showsProgramOutput reports whether to print the standard error of the job's programs. It is false for a
+// cluster's job, where the user reads that output with `millrace logs`.
 func (r *reporter) showsProgramOutput() bool { return r.conn == nil && r.showsLiveText() }
 
 func (r *reporter) showsLiveText() bool { return !r.options.quiet && !r.app.json }
@@ -46,13 +48,13 @@ func (r *reporter) showProgramOutput(text string) {
 	if !strings.HasSuffix(text, "\n") {
 		text += "\n"
 	}
-	_, _ = io.WriteString(r.bar, text) // there is no other place to report an error
+	_, _ = io.WriteString(r.bar, text) // ignore the error, since there is nowhere else to report it
 	r.live.recent = append(r.live.recent, text...)
 	r.live.recent = r.live.recent[max(len(r.live.recent)-recentBytes, 0):]
 }
 
-// showAwaitedChild prints a note the first time that a program's run waits for a child process, because the job
-// may hang there.
+// showAwaitedChild prints a note if the job is waiting for a child process that one of its programs has started.
+// The job may hang until that process exits. The note is printed only once.
 func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
 	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" && !r.live.awaited {
 		r.live.awaited = true
@@ -60,9 +62,10 @@ func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
 	}
 }
 
-// showStatusHint prints the hint about --ok-exit as soon as a run has failed with status 1.
+// showStatusHint prints a hint about --ok-exit as soon as one of the job's programs has failed with exit status 1.
 func (r *reporter) showStatusHint(job *pb.Job) {
-	if job.GetHasEarlierResult() { // the failed runs are from before a retry
+	// This is a retry, and the failures are from the earlier attempt, so show no hint.
+	if job.GetHasEarlierResult() {
 		return
 	}
 	if hint := note.StatusOne.In(job.GetNotes()); hint != nil && r.showsLiveText() && !note.Contains(r.guesses, hint) {
@@ -71,7 +74,8 @@ func (r *reporter) showStatusHint(job *pb.Job) {
 	}
 }
 
-// showTrouble prints the first error of a batch, and the batches that take unusually long.
+// showTrouble prints the first error that causes a batch to be retried. It also prints a note about batches that
+// take unusually long.
 func (r *reporter) showTrouble(stats *pb.JobStats) {
 	l := &r.live
 	if !r.showsLiveText() {
@@ -95,8 +99,8 @@ func (r *reporter) showTrouble(stats *pb.JobStats) {
 	l.slowSeen = seen
 }
 
-// withoutShown shortens a failure's detail to its last lines, if the user has just seen the whole detail in the
-// programs' output.
+// withoutShown shortens a failure's detail text to its last lines if the user has just seen that text in the
+// output of the job's programs.
 func (l *liveText) withoutShown(f *pb.Failure) *pb.Failure {
 	lines, recent := strings.Split(strings.TrimSpace(f.GetDetail()), "\n"), string(l.recent)
 	if len(lines) <= repeatedLines {

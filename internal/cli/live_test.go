@@ -64,7 +64,7 @@ func TestTheErrorRepeatsLittleOfTheOutput(t *testing.T) {
 	}
 }
 
-// Each program waits until all have started.
+// Each program waits until all six have started, so the job finishes only if they run concurrently.
 func TestRunMakesTheSlotsForItsConcurrency(t *testing.T) {
 	w := newWorld(t, nil)
 	for i := range 6 {

@@ -58,7 +58,8 @@ func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 // kept.
 const logFileMegabytes, oldLogFiles = 64, 20
 
-// alsoLogTo returns a logger that also appends to a file. The file gets the audit lines, whatever --log says.
+// alsoLogTo returns a logger that writes to the given logger and also appends to a file. The file always logs at
+// level info, regardless of --log, so that it has the audit lines.
 func (a *app) alsoLogTo(path string, logger *slog.Logger) (_ *slog.Logger, flush func()) {
 	file := &lumberjack.Logger{Filename: path, MaxSize: logFileMegabytes, MaxBackups: oldLogFiles, Compress: true}
 	queue := telemetry.NewLogQueue(file, func(to io.Writer) slog.Handler { return a.logHandlerAt(slog.LevelInfo, to) })

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// lacksNote runs a command that must not give a note of some kind.
+// lacksNote runs a command, and checks that it gives no note of the given kind.
 func (w *world) lacksNote(line string, kind *note.Kind) {
 	w.Helper()
 	w.run("", w.words(line+" --events=events")...)
@@ -159,7 +159,7 @@ func TestEditedCodeOfAnIncrementalJobGetsANote(t *testing.T) {
 				w.lacksNote(line, note.CodeChanged)
 			}
 			w.write(c.file, c.text+"# edited\n")
-			w.provoke(w.words(line), note.CodeChanged) // also without new input
+			w.provoke(w.words(line), note.CodeChanged) // the note appears even without new input
 			w.write("3.txt", "3\n")
 			w.provoke(w.words(line), note.CodeChanged)
 			w.lacksNote(line, note.CodeChanged)

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// actAsMillrace is the variable that makes the test binary run as millrace, with a few functions.
-// The tests thus start real processes without building a binary.
+// actAsMillrace is the environment variable that makes the test binary act as the millrace program, with a few Go
+// functions registered. Tests can thus start real processes without building another binary.
 const actAsMillrace = "MILLRACE_TEST_MAIN"
 
 func TestMain(m *testing.M) {
@@ -125,7 +125,7 @@ type outcome struct {
 func (w *world) run(stdin string, args ...string) outcome {
 	w.Helper()
 	cmd := w.command(args...)
-	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // a pipe, not a file
+	cmd.Stdin = io.MultiReader(strings.NewReader(stdin)) // MultiReader makes standard input a pipe, and not a file
 	return w.finish(cmd)
 }
 
@@ -148,7 +148,8 @@ func (w *world) outcomeOf(cmd *exec.Cmd, err error, stdout, stderr *bytes.Buffer
 	return outcome{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
 }
 
-// want checks the exit status, all of standard output, and parts of standard error.
+// want checks a process's exit status and its exact standard output. It also checks that standard error contains
+// each of the given texts.
 func (w *world) want(got outcome, status int, stdout string, inStderr ...string) {
 	w.Helper()
 	if got.status != status || got.stdout != stdout {

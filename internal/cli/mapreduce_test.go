@@ -35,7 +35,8 @@ func TestHadoopsWordCount(t *testing.T) {
 	w.want(w.run("", append(job, "empty.txt")...), 0, "")
 }
 
-// Each reducer ends its output with a line of its own, which shows where the batches were cut.
+// Each reducer prints an extra line at the end of its output, so that the test can see where one batch ends and
+// the next begins.
 func TestReducersGetWholeKeysInByteOrder(t *testing.T) {
 	needSQL(t)
 	lines := []string{"", "\t", "a", "a\t", "a b\tx", "a\x00\tx", "a\x01\tx", "\xff\xfe\t\x80", "é\tx\ty\r", "B\tx"}

@@ -12,7 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// shop has orders in folders of Parquet files, and smaller tables of text.
+// shop creates a world with orders in folders of Parquet files, and with smaller tables in text files. It also
+// returns a function that gives plain DuckDB's answer to a query.
 func shop(t *testing.T) (w *world, answer func(query string) string) {
 	needSQL(t)
 	w = newWorld(t, map[string]string{
@@ -29,14 +30,15 @@ func shop(t *testing.T) (w *world, answer func(query string) string) {
 			t.Fatal(err)
 		}
 	}
-	plain := filepath.Join(t.TempDir(), "shop") // DuckDB takes columns from the names of all folders above
+	// Give DuckDB a simple path to the files, because it derives columns from the names of all parent folders.
+	plain := filepath.Join(t.TempDir(), "shop")
 	if err := os.Symlink(w.dir, plain); err != nil {
 		t.Fatal(err)
 	}
 	exec(fmt.Sprintf("SET file_search_path = '%s'; COPY (SELECT i AS n, i %% 4 AS id, 2020 + i %% 3 AS year FROM range(300) r(i)) TO '%[1]s/orders' (FORMAT parquet, PARTITION_BY year)", plain))
 	return w, func(query string) string {
 		path := filepath.Join(t.TempDir(), "answer.csv")
-		last := strings.LastIndexByte(query, ';') + 1 // after any macros and views
+		last := strings.LastIndexByte(query, ';') + 1 // the final statement follows any macros and views
 		if !strings.HasPrefix(query, "CREATE") {
 			last = 0
 		}
@@ -139,8 +141,9 @@ func TestNamedFilesOnACluster(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--sql", defined+"SELECT twice(21) AS n"), 0, "n\n42\n")
 	// The worker has not kept the macro of the previous job.
 	c.want(c.ask("submit", "--wait", "--sql", "SELECT twice(21)"), 1, "", "twice does not exist")
-	// The first name has a Kelvin sign instead of k. DuckDB treats the two names as different, so the second must
-	// count as a file and not as the table.
+	// The first file name has a Kelvin sign (U+212A) instead of k, and is declared as a table. DuckDB treats the
+	// two names as different. So k.csv must not be mistaken for that table, but be refused as a file outside the
+	// data root.
 	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
 	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "outside")
 	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {

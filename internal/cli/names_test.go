@@ -29,7 +29,7 @@ func TestNamesAndClocks(t *testing.T) {
 	}
 }
 
-// DuckDB ignores the case of ASCII letters only.
+// DuckDB ignores case only for ASCII letters, so Ö and ö are different column names.
 func TestNamesThatDifferInAnUmlaut(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "Ö,ö\n1,2\n"})
@@ -48,7 +48,7 @@ func TestInternalNames(t *testing.T) {
 		"--sql", "SELECT median(__window) AS m FROM input GROUP BY time_bucket(INTERVAL 1 HOUR, __time, current_date::TIMESTAMP)", "-"), 0, "m\n6.0\n")
 }
 
-// A query that scans its input twice stores only the columns that it reads.
+// If a query scans its input twice, the batch is stored first. Only the columns that the query reads are stored.
 func TestAStoredBatchIgnoresUnreadColumns(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "a,b\n1,x\n"})

@@ -21,7 +21,8 @@ func TestOnlyTheNewFileIsOpened(t *testing.T) {
 	w := newWorld(t, files)
 	args := w.words("run --incremental --key k 'FROM input WHERE n <= 0' in")
 	w.want(w.run("", args...), 0, "n\n0\n")
-	w.change("old in/1.csv") // a file with a new time is opened once, and then remembered
+	// Change a file's modification time. The next run opens the file once, and later runs remember the new time.
+	w.change("old in/1.csv")
 	w.want(w.run("", args...), 0, "")
 	w.write("in/new.csv", "n\n-1\n")
 

@@ -11,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// change runs a shell script that changes the input. Its function `old` makes a file count as finished.
+// change runs a shell script that changes the input. The script can call `old FILE` to backdate a file, so that a
+// job regards the file as completely written.
 func (w *world) change(script string) {
 	w.Helper()
 	cmd := exec.Command("sh", "-ec", "old() { touch -t 202001010000 $1; }; mkdir -p in; "+script)
@@ -57,8 +58,8 @@ func TestInputMayGrowWhileItIsRead(t *testing.T) {
 	w.want(w.run("", args...), 0, "aa\nbb\n")
 }
 
-// Each case runs a job, changes the input, and provokes a note. After each of the note's remedies, the output must
-// have the given lines, sorted.
+// Each case runs a job, changes the input, and runs the job again to get a note. The test then tries each fix that
+// the note suggests, and compares the sorted output with the given lines.
 func TestNotesAboutNewFiles(t *testing.T) {
 	needSQL(t)
 	t.Parallel()

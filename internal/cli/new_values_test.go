@@ -15,7 +15,7 @@ import (
 // valueFiles has a program that prints its argument, unless the file "broken" lists that argument.
 var valueFiles = map[string]string{"v.sh": `! grep -qxF -e "$1" "${0%/*}/broken" && echo "$1"`, "broken": ""}
 
-// wantRunsOf compares the lines of the folder out, in any order.
+// wantRunsOf checks that the output folder "out" has the given lines, in any order.
 func (w *world) wantRunsOf(want string) {
 	w.Helper()
 	var got []string

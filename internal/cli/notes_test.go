@@ -40,9 +40,9 @@ var noteFiles = map[string]string{
 	"f.py":      "def f(x): return x\ndef fail(x): raise ValueError\n",
 }
 
-// followed is the expected outcome of a command that follows a remedy.
+// followed is the expected outcome of running a command again with a remedy, which is a fix that a note suggests.
 type followed struct {
-	choice string // the value, if the remedy leaves it to the user
+	choice string // the value to pass, if the remedy asks the user to choose one
 	stdout string
 	files  int // the number of files in the folder "out"; not checked if 0
 }
@@ -56,8 +56,8 @@ func prints(outputs ...string) (list []followed) {
 
 const perMinute = `--follow --format json --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
 
-// noteCases are arguments of `millrace run` that provoke notes. Each case has one outcome for each of the note's
-// remedies.
+// noteCases lists arguments of `millrace run` that cause a note. Each case also lists the expected outcome of each
+// fix (remedy) that the note suggests.
 var noteCases = []struct {
 	kind     *note.Kind
 	args     string
@@ -200,7 +200,8 @@ func (w *world) provoke(args []string, kinds ...*note.Kind) *pb.Note {
 	return kinds[0].In(notes)
 }
 
-// follow runs a command again with a note's remedy. The command must succeed without that note.
+// follow runs a command again with one of the fixes (remedies) that a note suggests. The command must now succeed,
+// and must not give that note again.
 func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
 	w.Helper()
 	r := n.GetRemedies()[remedy]
@@ -287,7 +288,8 @@ func TestNotesOfStreams(t *testing.T) {
 	}
 }
 
-// afterFirstResult starts a stream, calls begin, and calls end once the stream has printed something.
+// afterFirstResult starts a stream, and calls the first function. As soon as the stream has printed something, it
+// calls the second function.
 func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
 	stdout, stderr := &bytes.Buffer{}, &bytes.Buffer{}
 	cmd.Stderr = stderr
@@ -299,7 +301,7 @@ func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
 	if n, _ := io.CopyN(stdout, out, 1); n > 0 {
 		end()
 	}
-	_, _ = io.Copy(stdout, out) // the caller checks the text
+	_, _ = io.Copy(stdout, out) // ignore the error: the caller checks the output
 	return w.outcomeOf(cmd, cmd.Wait(), stdout, stderr)
 }
 
@@ -358,7 +360,7 @@ func TestDocsListEveryNote(t *testing.T) {
 	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
 }
 
-// The ledger doesn't hold the stages of a large job.
+// A large job must get advice too, although the ledger doesn't keep such a job's stages.
 func TestALargeJobGetsAdvice(t *testing.T) {
 	w := newWorld(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
 	w.want(w.run("", "run", "job.yaml"), 1, "", "--ok-exit")

@@ -10,7 +10,8 @@ import (
 	"testing"
 )
 
-// wantTree compares all files below a folder, each as NAME=CONTENT without newlines. It ignores success marks.
+// wantTree checks all files below a folder, except _SUCCESS files. It describes each file as NAME=CONTENT, with
+// newlines removed.
 func (w *world) wantTree(folder, want string) {
 	w.Helper()
 	var got []string
@@ -25,7 +26,8 @@ func (w *world) wantTree(folder, want string) {
 	}
 }
 
-// runNamed runs a shell command whose outputs get names in a folder.
+// runNamed runs a job with a shell command, whose outputs are written to the given folder under the given
+// --output-name.
 func (w *world) runNamed(command, folder, name string, args ...string) outcome {
 	w.Helper()
 	return w.runProgram(command, append([]string{"--shell", "-o", folder, "--output-name", name}, args...)...)
@@ -98,7 +100,8 @@ func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
 	for name, input := range map[string][]string{"files": {"in"}, "values": {":::", "in/a", "in/b", "in/c"}} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, map[string]string{"in/a": "1", "in/b": "2", "in/c": "3", "out/a": "old"})
-			run := func(flag string) outcome { // c needs the output of b, which proves that outputs appear at once
+			// The run for c reads the output of b. This proves that each output appears as soon as its run ends.
+			run := func(flag string) outcome {
 				return w.runNamed("printf {name} >>calls; [ {name} != c ] || cat out/b mended && cp {} {out}", "out", "{name}",
 					append([]string{"--skip-existing", flag}, input...)...)
 			}
@@ -197,7 +200,8 @@ func TestOutIsTheNextFunctionsInput(t *testing.T) {
 	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "aa\nbb\n")
 }
 
-// The first row succeeds only after the second row has run, and there is only one slot.
+// The first row succeeds only after the second row has run. There is only one slot, so the first row must free it
+// while it waits for its retry.
 func TestANamedRunWaitsForItsRetryWithoutASlot(t *testing.T) {
 	w := newWorld(t, library)
 	w.want(w.runNamed("touch {sample}; cp s2 {out}", "out", "{sample}", "--each-line", "-j1", "--retries", "3", "sheet.csv"), 0, "")

@@ -16,11 +16,11 @@ import (
 type fitCase struct {
 	files   map[string]string
 	duckDB  string // a statement that writes the existing content
-	earlier string // the arguments of an earlier run that writes it
+	earlier string // the arguments of an earlier run that writes the existing content
 	adds    string // the arguments of the tested run, without the output
 	stdin   string
 	says    string // the expected text on standard error
-	reads   string // a query of DuckDB, in which O is the folder; empty if the job is refused
+	reads   string // a DuckDB query that reads the result, with O for the folder; empty if the job is refused
 	rows    string
 }
 
@@ -143,7 +143,8 @@ func (c fitCase) prepare(w *world) {
 	}
 }
 
-// check runs the job. The function fetch returns a local folder with the output.
+// check runs the case's job, and checks the outcome. It calls the given function to get a local folder that holds
+// the job's output.
 func (c fitCase) check(w *world, output string, fetch func() string) {
 	got := w.run(c.stdin, append(w.words("run "+c.adds), "-o", output)...)
 	if c.reads == "" {

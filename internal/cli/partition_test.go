@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// partitions returns the content of each subfolder's file. A subfolder must have only one.
+// partitions returns the content of the file in each subfolder. Each subfolder must have exactly one file.
 func (w *world) partitions(folder string) map[string]string {
 	w.Helper()
 	found, root := map[string]string{}, os.DirFS(filepath.Join(w.dir, folder))
@@ -64,8 +64,8 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 	}
 }
 
-// oddValues are SQL literals with their folder names. The names match DuckDB's, except for letters beyond ASCII
-// and texts that spell NULL.
+// oddValues pairs SQL literals with the names of their partition folders. DuckDB chooses the same names, except
+// for non-ASCII letters and for strings that read "NULL".
 var oddValues = [][2]string{
 	{"NULL", "__HIVE_DEFAULT_PARTITION__"}, {"''", ""}, {"'null'", "%6Eull"}, {"'__HIVE_DEFAULT_PARTITION__'", "%5F_HIVE_DEFAULT_PARTITION__"},
 	{"'../../x'", "..%2F..%2Fx"}, {"'..'", ".."}, {"'a=b'", "a%3Db"}, {"'50%'", "50%25"}, {"'%41'", "%2541"}, {"'é +'", "é%20%2B"},
@@ -96,7 +96,7 @@ func TestOddValuesAreReadBack(t *testing.T) {
 		}
 		w.want(w.run("", "run", "-q", "--sql", check+"input", format), 0, "n,same\n24,24\n")
 		if format == "arrow" {
-			continue // DuckDB needs an extension for it
+			continue // skip the comparison, because DuckDB needs an extension to read Arrow files
 		}
 		rows, err := db.Rows(t.Context(), check+"read_"+format+"("+duckdb.QuoteString(filepath.Join(w.dir, format, "*/part*"))+")")
 		if got := fmt.Sprint(rows); err != nil || got != "[[24 24]]" {
@@ -149,7 +149,7 @@ func TestImpossiblePartitionsWriteNothing(t *testing.T) {
 	}
 }
 
-// The names are long, so that the batch's list of files is too large for its outcome.
+// The partitions have long names, so that the list of a batch's files is too large to fit in the batch's outcome.
 func TestARetryWritesAllPartitions(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

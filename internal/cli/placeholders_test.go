@@ -16,7 +16,7 @@ func (w *world) runProgram(command string, args ...string) outcome {
 
 func TestAwkwardNamesAreJustFiles(t *testing.T) {
 	w := newWorld(t, map[string]string{"-rf": "1\n2\n", "a b;$(x).jpg": "3\n"})
-	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()} // out of the pattern's reach
+	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()} // keep Millrace's own files from matching the pattern *
 	w.want(w.runProgram("cat {}", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram(`cat {} | cmp - '{}' && cat "{/}"`, "--shell", "*"), 0, "1\n2\n3\n")
 	w.want(w.runProgram("echo x", ":::", "-rf", "-5"), 0, "x ./-rf\nx -5\n")

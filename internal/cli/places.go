@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/internal/record"
 )
 
-// places finds jobs in two places: the records of this machine, and a cluster. Both are served by the same gRPC
-// service, so a command needs only a connection.
+// places looks up jobs in two places: this machine's records of past runs, and a cluster. The same gRPC service
+// gives access to both, so a command uses a connection in either case.
 type places struct {
 	app         *app
 	client      *clientOptions
@@ -24,7 +24,7 @@ type places struct {
 	store       string // from --store; if set, the cluster is ignored
 	wantsLive   bool   // the command is in changesLiveJob
 
-	records *record.Store // nil if there are none
+	records *record.Store // this machine's records of past runs; nil if there are none
 	conn    *connection   // nil until the cluster is needed
 }
 
@@ -69,7 +69,8 @@ func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, erro
 		return nil, failed(fmt.Errorf("--store %s has no jobs of millrace run; for those of a coordinator, use --server", location.Redacted(p.store)))
 	case p.store != "":
 		return nil, failed(fmt.Errorf("--store: %w", err))
-	case !errors.Is(err, fs.ErrNotExist): // a cluster works without a home folder
+	// Only log the error, because a user without a home folder can still use a cluster.
+	case !errors.Is(err, fs.ErrNotExist):
 		a.logger(a.stderr).Info("the runs of this machine can't be read", "error", err)
 	}
 	return p, nil
@@ -95,11 +96,11 @@ func (p *places) cluster(ctx context.Context) (_ *connection, err error) {
 	return p.conn, err
 }
 
-// localID matches the ID of a run. A cluster's IDs are shorter.
+// localID matches the ID of a local run. The IDs of a cluster's jobs are shorter.
 var localID = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
 
-// find returns the record of a run, or the receipt of a cluster's job. It returns nil for a cluster's job
-// that this machine didn't submit.
+// find returns this machine's record of a job. For a cluster's job, that record is the receipt that `submit`
+// saved. It returns nil if the job belongs to a cluster and was submitted from another machine.
 func (p *places) find(ctx context.Context, id string) (found *record.Record, err error) {
 	if err = record.ErrNotFound; p.records != nil {
 		found, err = p.records.Find(ctx, id)
@@ -117,7 +118,8 @@ func (p *places) find(ctx context.Context, id string) (found *record.Record, err
 	return nil, failed(err)
 }
 
-// isRun reports whether a result of find is a job of `millrace run`.
+// isRun reports whether a record belongs to a local job of `millrace run`, and not to a cluster's job. The record
+// may be nil.
 func isRun(found *record.Record) bool { return found != nil && found.GetServer() == "" }
 
 // withJob calls a function with a job's ID, and with the connection that serves it. The word is the job's ID, name
@@ -147,7 +149,7 @@ func (p *places) withJob(ctx context.Context, word string, do func(conn *connect
 	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)}, id)
 }
 
-// marked adds the information that only this machine has to a job: whether it is a local run, and its key. The
+// marked sets the job's Local and Key fields from this machine's record of the job, and returns the job. The
 // record may be nil.
 func marked(job *pb.Job, found *record.Record) *pb.Job {
 	if job.Local = isRun(found); found != nil {

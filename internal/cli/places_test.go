@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// noCluster is a variable that names a coordinator that is down.
+// noCluster is an environment setting that points clients at an address where no coordinator is running.
 const noCluster = "MILLRACE_SERVER=127.0.0.1:1"
 
 // shows checks a command's exit status, and parts of its standard output.
@@ -155,7 +155,7 @@ func TestListShowsBothPlacesAndAllRunningJobs(t *testing.T) {
 	c.want(down, 0, down.stdout, "no coordinator answers")
 }
 
-// A watch outlives the process of its run.
+// `get --watch` notices when the process of the watched run is killed.
 func TestWatchSeesARunKilled(t *testing.T) {
 	w := newWorld(t, nil)
 	w.env = []string{noCluster}

@@ -16,7 +16,7 @@ import (
 // evil is a name with control characters that would forge other output on a terminal.
 const evil = "a\x1b[2J\a\rb\nstate     done\u202e"
 
-// Control characters in other people's texts never reach the terminal.
+// Control characters in text from other users, such as names, never reach the terminal.
 func TestNamesOfOthersArePlain(t *testing.T) {
 	file, err := os.Create(filepath.Join(t.TempDir(), "out"))
 	if err != nil {

@@ -32,8 +32,8 @@ const (
 	// minBarWidth is the width to which the bar may shrink to make room for the statistics next to
 	// it.
 	minBarWidth = 12
-	// minRoomForBar is a threshold for a line's free width. At or above it, the bar gets at least
-	// minBarWidth. Below it, the statistics may take all the free width.
+	// minRoomForBar is the free width that a line needs for the bar to keep minBarWidth. On a narrower line, the
+	// statistics may take all the free width.
 	minRoomForBar = 40
 )
 
@@ -50,7 +50,7 @@ type progressBar struct {
 	timer  *time.Timer   // makes the bar appear after barDelay; nil before the first update
 	bars   *mpb.Progress // nil unless the bar is visible
 	bar    *mpb.Bar
-	hidden int // the number of hide calls that unhide has not yet undone
+	hidden int // the number of hide calls without a matching unhide call
 }
 
 // barStatus is the content of the progress bar. It is immutable.
@@ -186,8 +186,9 @@ func (p *progressBar) unhide() {
 	}
 }
 
-// pipedBytes is the number of bytes for which the bar hides when a result goes into a pipe. A short result may end
-// up on the terminal, as with `| grep`. A longer result probably goes to a file, so the bar should stay visible.
+// pipedBytes is how many bytes of a result can be written to a pipe before the bar stops hiding for each write. A
+// short result may end up on the terminal, as with `| grep`, where it would collide with the bar. A longer result
+// probably goes to a file.
 const pipedBytes = 1 << 20
 
 // beside returns a writer for a job's result. If the result may appear on the terminal, the writer hides the bar
@@ -208,7 +209,7 @@ func (p *progressBar) beside(to *os.File) io.Writer {
 type besideBar struct {
 	bar     *progressBar
 	to      *os.File
-	left    int64 // the bar is hidden only for this many more bytes
+	left    int64 // after this many more bytes, writes no longer hide the bar
 	midLine bool
 }
 

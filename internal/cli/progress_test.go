@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A figure that doesn't fit is left out, but the time always stays.
+// The progress bar leaves out statistics that don't fit on the line, but always shows the time.
 func TestFigures(t *testing.T) {
 	now := time.Unix(100, 0)
 	running := &barStatus{since: now.Add(-time.Second), job: &pb.Job{

@@ -16,8 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// repairs prepares a job whose program fails on the values that the file "broken" lists. It skips a value that is
-// listed after a slash. repairs returns a function that runs the job, or continues it.
+// repairs prepares a job, and returns a function that runs or continues it. The job's program fails on each value
+// that is listed in the file "broken". If a value is listed with a slash in front, as in /a, the program skips
+// that value instead.
 func (w *world) repairs(flags string) func(broken string, status int, inStderr ...string) {
 	for _, v := range []string{"a", "b", "c"} {
 		w.write(v+".in", v+"\n")
@@ -36,7 +37,7 @@ func (w *world) repairs(flags string) func(broken string, status int, inStderr .
 	}
 }
 
-// writeRow writes one row with another job.
+// writeRow runs a separate job that writes a single row.
 func (w *world) writeRow(k, v, flags string) {
 	w.Helper()
 	w.want(w.run("", w.words(fmt.Sprintf(`run "SELECT '%s' k, '%s' v" --output-format json %s`, k, v, flags))...), 0, "")
@@ -88,7 +89,8 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 			w := newWorld(t, nil)
 			run := w.repairs("--store s --key k -o out/ " + c.flags)
 			run(c.broken, 1)
-			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later) // with --keep 0, only the output folder shows this job
+			// With --keep 0, this job leaves no record. Its only trace is in the output folder.
+			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later)
 			run("", 1, "was moved or replaced")
 			w.wantValues("out", c.want)
 		})
@@ -115,7 +117,8 @@ func TestAFailedJobKeepsNewerPartitions(t *testing.T) {
 	}
 }
 
-// The test restores the run's record, as if the retry had been killed right after its commit.
+// After a retry, the test puts back the run's earlier record. That simulates a retry that was killed right after
+// its commit.
 func TestARepeatedRetryDoublesNothing(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

@@ -53,7 +53,7 @@ type reportOptions struct {
 
 	store      string           // the --store of a local run
 	restores   *recordpb.Output // the output format of the run that is being retried, or nil
-	keepsEdits bool             // the retry has --if-changed keep
+	keepsEdits bool             // true for a retry with --if-changed keep
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
@@ -62,7 +62,7 @@ type reportOptions struct {
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
 	csv       output.Dialect
-	queries   jobflags.Queries // lets errors point into a query's file
+	queries   jobflags.Queries // the job's queries, used to add a file name and line number to errors
 }
 
 // addOutcomeFlags adds the flags of every command that waits for a job.
@@ -93,7 +93,7 @@ func reportPath(path *string) pflag.Value {
 	})
 }
 
-// addFormatFlag adds --output-format to a command. The argument further lists additional formats that the flag
+// addFormatFlag adds --output-format to a command. Any extra arguments are additional formats that the flag
 // accepts for an output folder.
 func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	formats := output.Formats()
@@ -134,7 +134,7 @@ type reporter struct {
 	stats       *flagFile
 	deadLetters *flagFile
 	lettersErr  error          // the first error from writing to deadLetters
-	oldLetters  map[uint64]int // see continueLetters
+	oldLetters  map[uint64]int // the letters that are already in the file; see continueLetters
 	bar         *progressBar
 	live        liveText
 
@@ -143,7 +143,7 @@ type reporter struct {
 	observe  func(*api.Client, string) func() // see runner.Options.Observe
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
-	earlierBad bool        // this command first finished an earlier job, which set records aside
+	earlierBad bool        // this command first completed an earlier job, and that job had bad records
 	waitText   string      // the latest explanation of why the job is waiting
 	guesses    []*pb.Note  // the notes that showGuesses and showStatusHint have printed
 	first      *pb.Job     // the job's status in the first progress event
@@ -295,8 +295,8 @@ func (r *reporter) handle(event *pb.Event) {
 	}
 }
 
-// showGuesses prints a stream's warnings as soon as the stream is planned. They can't wait for the summary,
-// because a stream may never end.
+// showGuesses prints a stream's warnings as soon as the stream is planned. Other jobs show their warnings in the
+// summary at the end, but a stream may never end.
 func (r *reporter) showGuesses(job *pb.Job) {
 	if r.spec.GetFollow() != nil && !r.options.explain {
 		r.printWarnings(job)
@@ -390,7 +390,8 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	// A retry that fails early has no bookmark yet, so addsLetters can't tell whether the job is incremental.
+	// Replace the file only if it is known whether the job is incremental. For a retry that failed early, this is
+	// unknown: addsLetters looks at the job's bookmark, which is still missing.
 	knowsJob := r.spec != nil || api.HasResult(r.summary.GetJob())
 	replacesLetters := knowsJob && r.deadLetters != nil && (r.deadLetters.created || !r.addsLetters())
 	if replacesLetters && ranJob && r.lettersErr == nil {
@@ -413,7 +414,8 @@ func (r *reporter) writeFiles(jobErr error) error {
 // failed again.
 func (r *reporter) hasBadRecords() bool {
 	bad := r.summary.GetJob().GetStats().GetCounters().GetRecordsSkipped()
-	// On a cluster, count only the retried records. A local run's status covers the whole job.
+	// After a retry on a cluster, count only the retried records that failed again. For a local run, the exit
+	// status depends on all bad records of the job.
 	if retry := r.summary.GetRetry(); retry.GetRecords() > 0 && r.conn != nil {
 		bad = retry.GetRecords() - retry.GetSucceeded()
 	}
@@ -421,8 +423,8 @@ func (r *reporter) hasBadRecords() bool {
 }
 
 // leavesInput reports whether the command must fail because an incremental job has left some input unprocessed.
-// With --allow-bad, bad file names and bad records are tolerated, but files that wait for the user's decision are
-// not.
+// The flag --allow-bad excuses bad file names and bad records. It doesn't excuse files that need a decision from
+// the user, such as files that have changed.
 func (r *reporter) leavesInput() bool {
 	job := r.summary.GetJob()
 	switch {
@@ -446,8 +448,8 @@ func (r *reporter) printOutcome() error {
 	}
 	resultOnStdout := r.out != nil && r.options.file == "" && !runner.WorkersWriteResult(r.spec)
 	if r.app.json && resultOnStdout {
-		// Print no text about problems here. The JSON summary goes to standard error, and extra text would break
-		// its parser.
+		// Don't print the job's problems as text here. The JSON summary goes to standard error, and extra text
+		// would confuse a program that parses it.
 		if r.options.quiet && r.summary.GetError() == "" && !r.hasBadRecords() {
 			return nil
 		}
@@ -461,7 +463,8 @@ func (r *reporter) printOutcome() error {
 		return nil
 	case r.app.json:
 		return r.app.printJSON(r.summary)
-	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()): // submit --wait
+	// After `submit --wait`, tell the user how to retry the bad records.
+	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()):
 		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), r.spec, ""))...)
 	}
 	job := r.summary.GetJob()
@@ -470,7 +473,8 @@ func (r *reporter) printOutcome() error {
 	return err
 }
 
-// failureHints returns the coordinator's advice for a failed job, and the advice that depends on this command.
+// failureHints returns the hints to show for a failed job. It starts with the coordinator's hints, and adapts or
+// extends them for this command's options.
 func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	f := job.GetFailure()
 	hints := note.Select(f.GetNotes(), note.Hint)
@@ -497,8 +501,9 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	return hints
 }
 
-// lacksDoneInput reports whether retrying an incremental job's bad records failed because their file has changed
-// or is gone. A new run would not read these records either.
+// lacksDoneInput reports whether the retry of an incremental job failed because the input file with the bad
+// records has changed or is gone. That file already counts as done, so a new run would not read these records
+// either.
 func lacksDoneInput(job *pb.Job) bool {
 	return job.GetBookmark() != nil && job.GetHasEarlierResult() && note.InputChanged.Caused(job.GetFailure())
 }
@@ -513,7 +518,7 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 		return nil
 	}
 	switch {
-	case lacksDoneInput(job): // see failureHints
+	case lacksDoneInput(job): // add no hint, because failureHints covers this case
 	case !note.InputChanged.Caused(job.GetFailure()), r.spec.GetIncremental():
 		hints = retryHintsIn(job, r.spec, r.options.store)
 	case r.options.keepsEdits:
@@ -549,7 +554,8 @@ func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string {
-			if lacksDoneInput(job) { // failureHints has other advice
+			// Remove the advice to run the job again, because failureHints gives different advice for this case.
+			if lacksDoneInput(job) {
 				message, _, _ = strings.Cut(message, ": run the job again")
 			}
 			return r.options.queries.WithPlace(jobflags.WithFlagNames(message))

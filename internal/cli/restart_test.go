@@ -9,12 +9,13 @@ import (
 	"testing"
 )
 
-// late returns a text whose last lines come after the sample.
+// late returns a file's content: the header, 3 MiB of the usual line, and the given last lines. These last lines
+// lie beyond the sample from which column types are guessed.
 func late(header, usual string, last ...string) string {
 	return header + strings.Repeat(usual, 3<<20/len(usual)) + strings.Join(last, "\n") + "\n"
 }
 
-// wide makes lines long, so that tests have few records.
+// wide is padding that makes lines long, so that a large test file needs only few records.
 var wide = strings.Repeat("x", 200)
 
 func lateCSV(usual string, last ...string) string {
@@ -68,7 +69,8 @@ func TestALateValueIsABadRecord(t *testing.T) {
 	}
 }
 
-// The batch that fails first sees only one of the values that need wider types.
+// Several batches have values that need wider types, but the first batch to fail sees only one of them. The
+// restarted job must still use types that fit all values.
 func TestASecondRunHoldsTheValuesOfAllBatches(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{

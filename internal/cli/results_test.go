@@ -52,15 +52,15 @@ func TestDeclaredCSVHasOneHeader(t *testing.T) {
 	needSQL(t)
 	c := newWorld(t, map[string]string{"1.csv": "n\n1\n", "2.csv": "n\n2\n"}).cluster()
 	c.worker("w1")
-	for _, program := range []string{"cat", "tail -n 1"} { // with and without its own header
+	for _, program := range []string{"cat", "tail -n 1"} { // cat prints the header itself, and tail doesn't
 		job := []string{"--command", program, "--command-output", "csv", "--columns", "n INTEGER", "?.csv"}
 		c.want(c.run("", append([]string{"run"}, job...)...), 0, "n\n1\n2\n")
 		c.want(c.ask(append([]string{"submit", "--wait"}, job...)...), 0, "n\n1\n2\n")
 	}
 }
 
-// A job that keeps no result advances only while the result is read. So after a read error, the command must not
-// wait for the job to end.
+// A job that doesn't store its result makes progress only while the client reads the result. So after a read
+// error, the command must not wait for the job to end.
 func TestAnUnreadableResultEndsTheWait(t *testing.T) {
 	longtest.Skip(t)
 	c := newWorld(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"}).cluster()

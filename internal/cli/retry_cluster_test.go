@@ -17,7 +17,7 @@ import (
 // retryCluster starts a cluster that the world's commands use.
 func retryCluster(t *testing.T, files map[string]string) *cluster {
 	c := newWorld(t, files).cluster()
-	c.worker("w1", "--sandbox", "off") // Python may be in a home folder
+	c.worker("w1", "--sandbox", "off") // the sandbox would hide a Python in a home folder
 	c.env = c.client().Env
 	return c
 }
@@ -27,7 +27,7 @@ func (w *world) line(command string) outcome {
 	return w.run("", w.words(command)...)
 }
 
-// raise follows the advice to retry with a higher limit.
+// raise retries a job with a higher limit, as the given advice suggests.
 func (w *world) raise(advice *pb.Note, limit string) outcome {
 	w.Helper()
 	command := advice.GetRemedies()[0].GetCommand()
@@ -56,7 +56,8 @@ func TestPartialJobAdvisesARetry(t *testing.T) {
 	c.shows(c.run("", "get", id), 0, "millrace retry "+id)
 }
 
-// slowOnce is a function that hangs in its first call, and removes the folder $MARK.
+// slowOnce is a Python function that hangs if the folder $MARK exists. It removes that folder first, so only one
+// call hangs.
 const slowOnce = `import os, threading
 def f(x):
     if os.path.exists(os.environ["MARK"]):

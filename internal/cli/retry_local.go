@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// retryLocal continues a run in this process. Resource limits that the options don't set are taken from the
-// previous run.
+// retryLocal continues a local run in this process. If the user gave no value for a resource limit, it uses the
+// value from the previous run.
 func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions) (err error) {
 	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
 		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
@@ -29,7 +29,8 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	}
 	had := rec.Resources
 	o.Slots, o.MemoryBytes = cmp.Or(o.Slots, int(had.GetSlots())), cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
-	if !o.hostsFlag.Changed { // --ssh with an empty value moves the job back to this machine
+	// Without --ssh, reuse the previous hosts. An empty --ssh moves the job back to this machine.
+	if !o.hostsFlag.Changed {
 		o.hosts = had.GetHosts()
 	}
 	o.gpuDevices, o.exchangePort = cmp.Or(o.gpuDevices, had.GetGpuDevices()), cmp.Or(o.exchangePort, had.GetExchangePort())
@@ -42,8 +43,8 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 }
 
 // withRetryAdvice extends the error for an output file that already exists. If the file holds the partial result
-// of this directory's newest job, the error suggests retrying that job. Using --overwrite instead would repeat all
-// of the job's calls.
+// of the newest job that was started in this directory, it adds the advice to retry that job. Running the job
+// again with --overwrite would repeat all of its work.
 func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	version := runner.FileVersion(o.OutputFile)
 	exit, isExit := errors.AsType[*exitError](refusal)

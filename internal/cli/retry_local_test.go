@@ -20,7 +20,8 @@ import (
 
 func runArgs(args ...string) []string { return append([]string{"run"}, args...) }
 
-// continuing returns the arguments of the retry command that a run has printed, followed by the given flags.
+// continuing finds the retry command that a failed run has suggested. It returns that command's arguments,
+// followed by the given flags.
 func (w *world) continuing(got outcome, more ...string) []string {
 	w.Helper()
 	command := regexp.MustCompile(`retry \w+-1( --store \w+)?`).FindString(got.stderr)
@@ -30,7 +31,8 @@ func (w *world) continuing(got outcome, more ...string) []string {
 	return append(strings.Fields(command), more...)
 }
 
-// holds reports whether a file below a folder contains a text. All files and folders there must be private.
+// holds reports whether any file below a folder contains the text. It also checks that only the owner can access
+// these files and folders.
 func (w *world) holds(folder, text string) (found bool) {
 	w.Helper()
 	_ = filepath.Walk(filepath.Join(w.dir, folder), func(path string, info fs.FileInfo, err error) error {
@@ -79,11 +81,13 @@ func hangsOnB(more ...string) []string {
 	return append(runArgs("-j", "1", "--shell", "--command", program, "?.txt"), more...)
 }
 
-// stop signals the only run, once its finished batches are in its log.
+// stop sends a signal to the process of the only local run. It first waits until the run's finished batches are in
+// its log.
 func (w *world) stop(cmd *exec.Cmd, by os.Signal) {
 	w.Helper()
 	id := regexp.MustCompile(`\w{8}-1`).FindString(w.run("", "retry").stderr)
-	if got := w.run("", "get", id); !strings.Contains(got.stdout, "running") { // its answer waits for the log
+	// The coordinator answers this request only after the earlier batches are in the log.
+	if got := w.run("", "get", id); !strings.Contains(got.stdout, "running") {
 		w.Errorf("get prints %+v", got)
 	}
 	cmd.Process.Signal(by)
@@ -144,7 +148,7 @@ func TestASuccessInAStoreEndsEarlierAttempts(t *testing.T) {
 	w := newWorld(t, twoFiles)
 	args := w.words("run -j 1 --retries 0 --shell --command 'grep a || cat fixed' ?.txt -o out/ --append")
 	first, stored := w.run("", args...), w.run("", append(args, "--store", "s")...)
-	stored = w.run("", w.continuing(stored)...) // its advice names the store again
+	stored = w.run("", w.continuing(stored)...) // this retry fails too, and its advice must include --store again
 	w.write("fixed", "")
 	w.want(w.run("", w.continuing(stored)...), 0, "")
 	w.want(w.run("", w.continuing(first)...), 1, "", "has written its output since")
@@ -230,7 +234,8 @@ func (w *world) wantNoStaging() {
 	}
 }
 
-// Edited code applies to the remaining batches, both in a retry and in a repeated run with a key.
+// If the user edits the code, the remaining batches use the new code. This holds for `millrace retry`, and for
+// repeating the run with the same --key.
 func TestRetryAfterAChange(t *testing.T) {
 	python := []string{"--python", "f.py:f", "--batch", "1", "--output-format", "lines"}
 	script := []string{"--command", "sh f.sh"}
@@ -305,7 +310,7 @@ func TestARefusedRunKeepsTheSavedOne(t *testing.T) {
 	w := newWorld(t, nil)
 	args := runArgs("--command", "test {} = 1 -o -e fixed", "-o", "out/", ":::", "1", "2")
 	first := w.run("", args...)
-	w.run("", args...) // the folder is not empty
+	w.run("", args...) // this run is refused, because the output folder is not empty
 	w.write("fixed", "")
 	w.want(w.run("", w.continuing(first)...), 0, "")
 }
@@ -320,7 +325,8 @@ func TestARemovedRunLeavesNoFiles(t *testing.T) {
 	w.wantNoStaging()
 }
 
-// A signal from the terminal also ends the reader of standard output.
+// A signal from the terminal reaches the whole pipeline, so the reader of standard output exits too. The run must
+// still be saved for a retry.
 func TestASignalSavesARunInAPipeline(t *testing.T) {
 	for _, by := range []os.Signal{syscall.SIGINT, syscall.SIGHUP} {
 		if by == syscall.SIGHUP && signal.Ignored(by) {
@@ -334,9 +340,9 @@ func TestASignalSavesARunInAPipeline(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			stdout.Read(make([]byte, 1)) // the rest doesn't fit in the pipe
+			stdout.Read(make([]byte, 1)) // wait for the first output; the rest overfills the pipe, and so blocks the writer
 			cmd.Process.Signal(by)
-			fifo.Read(make([]byte, 1)) // the signal has arrived
+			fifo.Read(make([]byte, 1)) // wait until the job's program has received the signal
 			fifo.Close()
 			stdout.(*os.File).Close()
 			w.continuing(w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr))

@@ -12,7 +12,8 @@ import (
 
 var iterationSeeds = flag.Uint64("iterations", 3, "the jobs of TestRandomIterations")
 
-// keyedQueries read the tables $x and $y, by the same key or by different ones.
+// keyedQueries are queries over the tables $x and $y. Some use the same key for both tables, and some use
+// different keys.
 var keyedQueries = []string{
 	"SELECT k, max(n) AS n FROM $x GROUP BY k",
 	"SELECT k, (x.n + y.n) % 20 AS n FROM $x x LEFT JOIN (SELECT k, min(n) AS n FROM $y GROUP BY k) y USING (k)",

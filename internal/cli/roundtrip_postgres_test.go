@@ -22,8 +22,8 @@ var beyondPostgres = map[string]string{
 
 const earlyAndLate = "['4713-01-01 (BC) 00:00:00', '294247-01-10 04:00:54'][n]"
 
-// postgresTexts and duckDBTexts convert a column to a text that DuckDB can cast back. They are keyed by the
-// column's type in PostgreSQL.
+// postgresTexts and duckDBTexts map a PostgreSQL type to SQL that converts a column of that type. Together, they
+// produce a text that DuckDB can cast back to the original type.
 var (
 	postgresTexts = map[string]string{"bytea": "encode(%s, 'hex')"}
 	duckDBTexts   = map[string]string{
@@ -68,7 +68,8 @@ func TestRoundTripThroughPostgres(t *testing.T) {
 	r.exec("CREATE OR REPLACE TABLE original AS " + r.all)
 	r.wantNotes("postgres", r.query(r.all, "n.csv", "-o", url+"?table=new"))
 
-	// The existing table has domains, so that every value is compared with its conversion.
+	// Give each column of the existing table a domain type. The types then differ from those of the written
+	// columns, so Millrace checks that each value survives the conversion.
 	ask("CREATE TABLE existing ()")
 	var written, read []string
 	for i, c := range ask("SELECT attname, atttypid::regtype FROM pg_attribute WHERE attrelid = 'new'::regclass AND attnum > 0 ORDER BY attnum") {
@@ -79,7 +80,8 @@ func TestRoundTripThroughPostgres(t *testing.T) {
 		if i > 0 && kind == "bytea" && r.columns[i-1].GetType() != "BLOB" {
 			value = "ST_AsText(ST_GeomFromWKB(" + value + "))"
 		}
-		if name == `"nested_text"` { // DuckDB can't cast JSON to these types
+		// Read this struct's fields as text, because DuckDB can't cast JSON to their original types.
+		if name == `"nested_text"` {
 			value += "::STRUCT(b TEXT[], u TEXT, t TEXT, n TEXT)"
 		}
 		read = append(read, value+" AS "+name)

@@ -41,9 +41,10 @@ var storable = map[string][]string{
 const tripZone = "Europe/Vienna"
 
 var (
-	// asText are the columns that come back as their text, even in Millrace.
+	// asText lists the columns that are read back as text, even by Millrace itself.
 	asText = []string{"union", "variant", "nested_variant"}
-	// textForOthers are the columns that only Millrace restores from Parquet and Arrow.
+	// textForOthers lists the columns that Millrace reads back from Parquet and Arrow in their original type.
+	// Other tools read them as text.
 	textForOthers = []string{"uhugeint", "bignum", "time_tz", "bit", "nested_text", "nested_geometry"}
 	// notes lists, for each format, exactly the columns that must get a note.
 	notes = map[string][]string{
@@ -53,16 +54,17 @@ var (
 		"arrow":    slices.Concat(asText, textForOthers),
 		"parquet":  slices.Concat(asText, textForOthers, []string{"small_enum", "medium_enum", "large_enum", "nested_enum", "interval", "nested_native", "time_ns"}),
 	}
-	// uncarried are the columns that can't pass from one query to another, so partitioned output refuses them.
+	// uncarried lists the columns whose types can't be passed from one query to another. A job with partitioned
+	// output refuses such columns.
 	uncarried = append([]string{"geometry", "located", "nested_enum", "nested_geometry"}, asText...)
 )
 
-// trip has the files of a round trip, and a DuckDB that knows the right answers.
+// trip holds the files of a round-trip test, and a DuckDB instance that computes the expected answers.
 type trip struct {
 	*world
 	db      *duckdb.DB
-	all     string           // a query with a low value, a high value and NULL of each type, in the rows n = 1, 2 and 3
-	columns []*workpb.Column // the columns of the query all, without n
+	all     string           // a query with a column of each type; rows n = 1, 2, 3 hold a low value, a high value and NULL
+	columns []*workpb.Column // the columns of that query, except n
 }
 
 func newTrip(t *testing.T) *trip {
@@ -137,9 +139,9 @@ func (r *trip) wantNotes(format string, got outcome) {
 	}
 }
 
-// spelled returns a query for the type and the text of each value, as one JSON object per row. With cast, the
-// query first converts the values to their original types, as a reader must do for a format that lacks these
-// types.
+// spelled returns a query that gives the type and the text of each value, as one JSON object per row. If cast is
+// true, the query first converts the values to their original types. A reader must do the same for a format that
+// lacks these types.
 func spelled(columns []*workpb.Column, from string, cast bool) string {
 	var items []string
 	for _, c := range columns {
@@ -161,7 +163,8 @@ func (r *trip) inDuckDB(query string) (rows []string) {
 	return slices.Concat(answer...)
 }
 
-// compare compares the rows of spelled with the original's.
+// compare checks the rows that a query from spelled has returned. They must equal the rows that the same query
+// gives for the original data.
 func (r *trip) compare(what string, columns []*workpb.Column, rows []string) {
 	r.Helper()
 	wanted := r.inDuckDB(spelled(columns, "original", false))
@@ -196,7 +199,8 @@ func TestRoundTripThroughParquet(t *testing.T) {
 	r.wantNotes("parquet", r.query(r.all, "n.csv", "-o", "a.parquet"))
 	r.readBack(r.without(asText...), false, "a.parquet")
 	r.compare("DuckDB", r.without(asText...), r.inDuckDB(spelled(r.without(asText...), r.path("a.parquet"), true)))
-	// DuckDB reads these in wider types, as it does from its own files.
+	// DuckDB reads these columns back in wider types. It does the same for Parquet files that it has written
+	// itself.
 	wider := []string{"time_ns", "hugeint", "nested_native", "timestamp_s", "timestamp_ms", "infinite_s", "infinite_ms"}
 	same := slices.DeleteFunc(r.without(slices.Concat(wider, asText, textForOthers)...), func(c *workpb.Column) bool {
 		return strings.Contains(c.GetType(), "[3]") || strings.Contains(c.GetType(), "ENUM")
@@ -222,7 +226,8 @@ func TestRoundTripThroughJSON(t *testing.T) {
 	r := newTrip(t)
 	r.wantNotes("json", r.query(r.all, "n.csv", "-o", "a.json"))
 	columns := r.without(notes["json"]...)
-	// Our reader refuses a date before the year 1 or after 9999, so the query casts those.
+	// Millrace's JSON reader refuses dates before the year 1 or after 9999. So declare date and time columns as
+	// text, and let the query cast them.
 	declared := slices.Clone(columns)
 	for i, c := range columns {
 		if c.GetType() == "DATE" || strings.HasPrefix(c.GetType(), "TIME") {
@@ -290,16 +295,16 @@ func TestValuesThatAFormatLacksAreErrors(t *testing.T) {
 		0, "i,u\n3000000:00:00,170141183460469231731687303715884105728\n")
 }
 
-// The script reads our files with pyarrow and Polars, and saves the data again without Millrace's marks. It also
-// sends Arrow's own types through Millrace.
+// The Python script reads Millrace's files with pyarrow and Polars, and saves the data again without Millrace's
+// type metadata. It also sends Arrow's native types through Millrace.
 func TestRoundTripThroughPython(t *testing.T) {
 	longtest.Skip(t)
 	if exec.Command("python3", "-c", "import importlib.util as u; u.find_spec('polars') and u.find_spec('pyarrow') or exit(1)").Run() != nil {
 		t.Skip("SKIPPED: python3 has no pyarrow, or no Polars")
 	}
 	r := newTrip(t)
-	// Polars reads times in nanoseconds, and timestamps in seconds as milliseconds. It has no intervals, and no
-	// 24:00.
+	// Polars changes or lacks these columns' types. It reads times in nanoseconds, and converts timestamps from
+	// seconds to milliseconds. It supports neither intervals nor the time 24:00.
 	forPolars := []string{"interval", "nested_native", "time", "time_ns", "timestamp_s", "infinite_s"}
 	for _, format := range []string{"parquet", "arrow"} {
 		r.query(r.all, "n.csv", "-o", "pyarrow."+format)
@@ -317,7 +322,8 @@ func TestRoundTripThroughPython(t *testing.T) {
 	}
 	for _, format := range []string{"parquet", "arrow"} {
 		noted := notes[format]
-		if format == "parquet" { // Parquet stores seconds as milliseconds, which DuckDB can't cast back
+		// Parquet stores timestamps in seconds as milliseconds, and DuckDB can't cast them back.
+		if format == "parquet" {
 			noted = append(slices.Clone(noted), "timestamp_s", "infinite_s")
 		}
 		r.readBack(r.without(noted...), true, "pyarrow-"+format+".arrow")

@@ -62,7 +62,8 @@ func (a *app) serveRun(r *reporter) (stop func(), err error) {
 	server, link := a.webServer(r.page, at)
 	start := sync.OnceFunc(func() {
 		go server.Serve(at) //nolint:errcheck // a failure of the page must not stop the job
-		// The link holds a key, so it stays out of the --events file.
+		// Print the link directly instead of as a note. It contains a secret key, which must not end up in the
+		// --events file.
 		fmt.Fprintf(r.bar, "millrace: watch the job at %s\n", link)
 	})
 	r.observe = func(client *api.Client, id string) func() {

@@ -25,8 +25,8 @@ func addPKIFlag(f settings.Flags, folder *string) {
 	f.Text(folder, "pki", "folder", "", "the key folder from millrace admin certs; a client uses its operator certificate")
 }
 
-// usePKI fills in the TLS paths that are still empty. It uses the role's certificate and key, and the
-// CA certificate, from the --pki folder. The command `millrace admin certs` creates that folder.
+// usePKI fills in the TLS paths that are still empty. It takes them from the --pki folder, which `millrace admin
+// certs` creates. That folder has the CA certificate, and a certificate and key for each role.
 func usePKI(folder string, role identity.Role, files *identity.Files) error {
 	in := mtls.FilesIn(folder, string(role))
 	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}

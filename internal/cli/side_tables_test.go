@@ -50,7 +50,8 @@ func TestTablesBesideTheInput(t *testing.T) {
 		"a\nthe\nid;n\n2;0\n":       {"--shell", "--command", `cat "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS/land=DE/1.csv"`},
 		"[{1 AT} {2 DE}] [a the]\n": {"--function", "zipped"},
 	}
-	if python, err := exec.LookPath("/usr/bin/python3"); err == nil { // the sandbox hides other folders
+	// Use the system's Python, because the sandbox hides installations in other folders.
+	if python, err := exec.LookPath("/usr/bin/python3"); err == nil {
 		cases["line\nDE a+the\n"] = []string{"--python", "f.py:f", "--python-interpreter", python}
 	}
 	for want, args := range cases {
@@ -63,8 +64,8 @@ func TestTablesBesideTheInput(t *testing.T) {
 	w.want(w.run("", "run", "--function", "zipped", "in.txt"), 1, "", "--table users=FILE")
 }
 
-// A stream with groups gives its steps snapshots of their tables. Each run takes new snapshots of the current
-// tables.
+// In a stream with a GROUP BY, the steps read snapshots of the job's tables. Each run of the stream takes new
+// snapshots, and so sees the tables' current content.
 func TestTablesOfAStreamWithGroups(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)

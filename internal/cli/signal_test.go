@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// started starts a job, and waits until its program is running. It returns the process, with the rest
-// of its standard output and standard error.
+// started starts a job, and waits until its program is running. It returns the process, and the unread parts of
+// the process's standard output and standard error.
 func (w *world) started(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	w.Helper()
 	cmd := w.command(args...)
@@ -34,7 +34,7 @@ func (w *world) started(args ...string) (*exec.Cmd, io.Reader, *bytes.Buffer) {
 	if err := cmd.Start(); err != nil {
 		w.Fatal(err)
 	}
-	// Opening the fifo waits for the program that writes to it.
+	// Opening the fifo blocks until the job's program opens it for writing.
 	signal, err := os.Open(fifo)
 	if err != nil {
 		w.Fatal(err)
@@ -126,7 +126,7 @@ func TestClosedPipeEndsQuietly(t *testing.T) {
 	w.gone("yes")
 }
 
-// Only the reader of standard output may close its pipe. A bucket that closes its connection is an error.
+// A closed pipe is harmless only on standard output. If a bucket's server closes its connection, that is an error.
 func TestAnotherClosedPipeIsAnError(t *testing.T) {
 	r := &reporter{app: &app{stdout: os.Stdout}, options: &reportOptions{}}
 	if err := r.finish(&os.SyscallError{Syscall: "write", Err: syscall.EPIPE}, nil); err == nil {

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// meetings has functions whose calls for the records r and w end only when both run.
+// meetings is Python code for testing concurrent calls. The calls for the records r and w open the two ends of a
+// named pipe, so they return only if both run at the same time.
 const meetings = `import asyncio
 def plain(line):
     with open("calls", "a") as log:

@@ -43,7 +43,8 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 	}
 }
 
-// A join could reorder a delete after a later row that inserts the same key again.
+// A stream that deletes rows from a table refuses a join without ORDER BY. The join could move a delete behind a
+// later row that inserts the same key again.
 func TestDeletesNeedTheirOrder(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, nil)
@@ -70,7 +71,8 @@ func TestRunningTotalsSaySo(t *testing.T) {
 	w.follow(args, w.provoke(args, note.RunningTotals), 0, followed{stdout: "h,n\n0,2\n"})
 }
 
-// A time in the wrong unit lies in a year that strptime can't read.
+// A time in the wrong unit gives a date in the year 51969, which strptime can't parse. The stream must still group
+// by that date.
 func TestALabelOfAnAbsurdTime(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": "ms\n1577836800000\n1577836800000000\n1577923200000\n"})
@@ -84,8 +86,8 @@ func TestALabelOfAnAbsurdTime(t *testing.T) {
 	}
 }
 
-// A record that a function drops still advances the watermark and closes windows, unless the function itself
-// computes the record's time.
+// Even if a function drops a record, the record's time advances the watermark and can close windows. The exception
+// is a time that the function itself computes.
 func TestWindowsBehindFunctions(t *testing.T) {
 	needSQL(t)
 	const job = `{source: {stdin: true, format: json}, follow: {idle: 1h}, stages: [%s,
@@ -110,7 +112,7 @@ func TestWindowsBehindFunctions(t *testing.T) {
 	}
 }
 
-// A record without a valid time is bad only if it passes the filter.
+// A record without a valid time counts as a bad record only if it passes the query's filter.
 func TestAFilterDropsRecordsWithoutATime(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.log": "2020-01-01 00:00:00\n#comment\n2020-01-01 00:00:10\n2020-13\n"})

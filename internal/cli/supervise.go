@@ -24,8 +24,8 @@ import (
 // `millrace worker` is two processes. The supervisor reads the settings, and holds the worker's name,
 // certificate and ports. Its child runs the batches, and is replaced if it crashes.
 
-// childSettings are all settings of a worker's child. The child reads no flags and no config file, so
-// a crash never changes the settings.
+// childSettings holds all settings of the child process of `millrace worker`. The child reads no flags and no
+// config file, so a child that is restarted after a crash gets the same settings.
 type childSettings struct {
 	Worker    server.Config
 	Command   string
@@ -34,8 +34,8 @@ type childSettings struct {
 	JSON      bool
 }
 
-// memoryReserve is how far a worker's process may exceed --max-memory, in bytes. The reserve is for
-// Go's garbage, and for the memory that DuckDB doesn't count.
+// memoryReserve returns the number of bytes by which a worker's process may exceed --max-memory. The reserve
+// covers Go's uncollected garbage, and the allocations that DuckDB doesn't count against its limit.
 func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
 
 // superviseWorker runs `millrace worker`.
@@ -74,7 +74,7 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		}
 	}
 	if len(c.AllowCommands) > 0 || c.Owner != "" {
-		c.Programs.Group, _ = box.DivideGroup() // if this fails, the child prints a warning
+		c.Programs.Group, _ = box.DivideGroup() // ignore the error, because the child prints a warning about it
 	}
 	reserve := memoryReserve(c.MemoryBytes)
 	status, err := supervisor.Run(supervisor.Config{
@@ -85,7 +85,8 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
 	})
 	if err != nil {
-		temp.Clean(c.TempDir) // clean up here, because no further child will start
+		// Remove leftover temporary files now, because no further child will start and do so.
+		temp.Clean(c.TempDir)
 	}
 	switch {
 	case err != nil || a.stopNow.Err() != nil:
@@ -98,7 +99,9 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 
 // childMain runs the child of `millrace worker`, and returns its exit status.
 func (a *app) childMain(ctx context.Context) int {
-	ctx, _ = untilHangup(ctx) // until the process exits: a late SIGHUP must not look like a crash
+	// Keep handling SIGHUP until the process exits. Otherwise a late SIGHUP would kill the child, and the
+	// supervisor would take that for a crash.
+	ctx, _ = untilHangup(ctx)
 	var s childSettings
 	child, err := supervisor.Join(&s)
 	if err != nil {
@@ -110,19 +113,22 @@ func (a *app) childMain(ctx context.Context) int {
 		err = a.runChild(ctx, child, s)
 	}
 	a.flushTraces()
-	child.Exits() // not deferred: a panic is a crash
+	// Tell the supervisor that this exit is orderly. The call is not deferred, because a panic must count as a
+	// crash.
+	child.Exits()
 	return a.report(inOneLine(err))
 }
 
-// runChild runs the worker. It obeys both the supervisor and signals, because a terminal or a service
-// manager may signal either process, or both.
+// runChild runs the worker in the child process. The worker drains or stops when the supervisor tells it to, and
+// also on a signal. A terminal or a service manager may signal the supervisor, the child, or both.
 func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSettings) (err error) {
 	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	defer log.Close()
 	c := s.Worker
 	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
 	bucket.SetLogger(c.Logger)
-	if c.TempDir, err = filepath.Abs(c.TempDir); err != nil { // a host changes its working directory
+	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
+	if c.TempDir, err = filepath.Abs(c.TempDir); err != nil {
 		return failed(err)
 	}
 	bucket.SetDownloads(c.TempDir, c.TempBytes)
@@ -134,7 +140,9 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if err != nil {
 		return failed(err)
 	}
-	c.KeysRenewed = func(keys identity.Content) { // save the keys: the token may have expired when the next child starts
+	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
+	// by then.
+	c.KeysRenewed = func(keys identity.Content) {
 		next := s
 		next.Worker.Keys = keys
 		_ = child.Started(next) // can't fail: these settings were encoded before
@@ -147,7 +155,7 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	if err != nil {
 		return startError(ctx, err)
 	}
-	// Save the actual addresses, so that the next child reuses the ports that port 0 selected.
+	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
 	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()}
 	if err = child.Started(s); err == nil && child.Crash == nil {
 		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
@@ -167,7 +175,9 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 		w.Drain(0)
 		select {
 		case <-child.Stop:
-			stop(interrupted{os.Interrupt}) // the supervisor exits with the status of the real signal
+			// Any signal will do as the cause, because the supervisor sets the exit status from the signal that it
+			// received.
+			stop(interrupted{os.Interrupt})
 		case <-running.Done():
 		}
 	}()
@@ -189,7 +199,8 @@ func limitWorkerMemory(memoryBytes int64) {
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return
 	}
-	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory)) // a soft limit; DuckDB's memory comes on top
+	// This is a soft limit for Go's memory. It doesn't include the memory that DuckDB allocates.
+	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory))
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(workerGC)
 	}

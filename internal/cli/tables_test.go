@@ -117,7 +117,7 @@ func (w *world) feed(lines []string, names ...string) {
 		for _, name := range names {
 			pipe, err := os.OpenFile(filepath.Join(w.dir, name), os.O_WRONLY, 0)
 			if err != nil {
-				return // the command then waits, and the test fails
+				return // no need to report this: the command will hang, which fails the test
 			}
 			defer pipe.Close()
 			pipes = append(pipes, pipe)
@@ -140,7 +140,7 @@ func TestPipesAsInputAndTables(t *testing.T) {
 	w.feed([]string{"k,n", "a,2", "b,3", "c"}, "bad.csv")
 	w.want(w.run("", "run", "--sql", "SELECT sum(n) FROM input", "bad.csv"), 1, "", " bad.csv")
 	w.want(w.run("", "run", "--follow", "--sql", "FROM input", "bad.csv"), 2, "", "only as standard input")
-	// A shell passes <(…) as an open pipe with a name such as this.
+	// A shell passes a process substitution, <(…), as an open pipe with a name such as /dev/fd/N.
 	w.want(w.run("a b\n", "run", "--command", "cat", "/dev/fd/0"), 0, "a b\n")
 }
 

@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// everydayTask is a task of several steps that must take at most two commands. Its texts are shell scripts.
+// everydayTask is a common task of several steps, which a user must be able to do with at most two commands. Its
+// commands and checks are shell scripts.
 type everydayTask struct {
 	name     string
 	programs string // the programs that the task needs
@@ -169,13 +170,13 @@ func withNumpy(w *world) {
 	}
 }
 
-// withBucket sets $BUCKET.
+// withBucket creates a test bucket, and sets $BUCKET to its URL.
 func withBucket(w *world) {
 	b := storetest.NewBucket(w.T, "s3")
 	w.env = append(append(w.env, b.Env()...), "BUCKET="+strings.TrimSuffix(b.URL(""), "/"))
 }
 
-// withPostgres sets $DATABASE.
+// withPostgres provides a test database, and sets $DATABASE to its URL.
 func withPostgres(w *world) {
 	server, err := testservers.Postgres()
 	if errors.Is(err, testservers.ErrMissing) {

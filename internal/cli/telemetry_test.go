@@ -30,7 +30,8 @@ import (
 // metrics are a process's Prometheus metrics, by name.
 type metrics map[string]*dto.MetricFamily
 
-// scrape reads a process's metrics as Prometheus does, and checks their names against its conventions.
+// scrape reads a process's metrics as Prometheus does. It also checks that their names follow Prometheus's
+// conventions.
 func (p *process) scrape(tlsConfig *tls.Config) metrics {
 	p.Helper()
 	client := http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig}, Timeout: patience}
@@ -65,8 +66,8 @@ func (f metrics) value(t *testing.T, name string, values ...string) float64 {
 	return -1
 }
 
-// useTLS gives all processes of a test one certificate. It returns the TLS configuration of a scraper,
-// which has its own certificate.
+// useTLS gives all processes of a test the same certificate. It returns a TLS configuration for scraping their
+// metrics, which uses a separate certificate.
 func useTLS(t *testing.T) *tls.Config {
 	t.Helper()
 	dir := t.TempDir()
@@ -203,7 +204,8 @@ func TestTrace(t *testing.T) {
 
 	byID, count := map[string]*tracepb.Span{}, map[string]int{}
 	timeout := time.After(patience)
-	for count["submit"] < 1 || count["job"] < 1 || count["lease"] < 4 || count["write"] < 3 { // one lease plans, and three read a file each
+	// Expect four leases: one for planning, and one for each of the three files.
+	for count["submit"] < 1 || count["job"] < 1 || count["lease"] < 4 || count["write"] < 3 {
 		select {
 		case batch := <-received:
 			for _, s := range batch {

@@ -34,8 +34,8 @@ func openTerminal(t *testing.T) (screen, terminal *os.File) {
 	return screen, terminal
 }
 
-// onTerminal runs a process whose standard output is a terminal, and returns what the terminal shows. It calls
-// started once the process has emitted its first event.
+// onTerminal runs a process whose standard output is a terminal, and returns the text that the terminal shows. It
+// calls the given function once the process has emitted its first event.
 func (w *world) onTerminal(cmd *exec.Cmd, started func()) string {
 	w.Helper()
 	screen, terminal := openTerminal(w.T)

@@ -28,10 +28,10 @@ import (
 type topicWorld struct {
 	*world
 	broker, topic string
-	compact       func() // the real broker compacts by itself
+	compact       func() // compacts the fake broker's topics; does nothing for a real broker
 }
 
-// The full tests use a real broker.
+// This test uses a real Kafka broker when the full test suite runs, and a fake one otherwise.
 func TestTopicsAsInput(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -73,7 +73,8 @@ func (w *topicWorld) must(_ any, err error) {
 	}
 }
 
-// connect returns a new client, which knows no earlier topic.
+// connect returns a new Kafka client. Unlike an older client, it has no cached metadata about a topic that was
+// since replaced.
 func (w *topicWorld) connect(more ...kgo.Opt) *kgo.Client {
 	client, err := kgo.NewClient(append(more, kgo.SeedBrokers(w.broker), kgo.DefaultProduceTopic(w.topic),
 		kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond))...)
@@ -167,7 +168,8 @@ func topicJobs(w *topicWorld) {
 	w.wantContent("a.csv", "n\n0\n1\n")
 }
 
-// Aborted and open transactions, their markers, and tombstones have offsets, but are not records.
+// A topic has offsets that yield no record: the messages of aborted and open transactions, transaction markers,
+// and tombstones.
 func topicHoles(w *topicWorld) {
 	client := w.connect(kgo.TransactionalID(w.topic))
 	for _, value := range []string{"a,1", "aborted,2", "b,3", "aborted,4", "open,5"} {
@@ -207,7 +209,7 @@ func topicCompacted(w *topicWorld) {
 	}
 }
 
-// A retry reads the offsets of its job, although the topic has changed at both ends.
+// A retry reads the same range of offsets as the original job, even if the topic's start and end have moved since.
 func topicRetry(w *topicWorld) {
 	w.numbers(0, 1, 4)
 	w.write("f.sh", `[ $1 != 3 -o -e fixed ] && echo "{\"n\":$1}"`)

@@ -121,7 +121,8 @@ func TestTotalsAreNotSentAsMessages(t *testing.T) {
 	w.want(w.line("run 'SELECT count(*) FROM input' a.csv --incremental --key k -o out/"), 0, "")
 }
 
-// The program fails on the line "2" until it is fixed. It runs either before the totals, or after a DISTINCT.
+// The job's program fails on the line "2" until it is fixed. In some cases the program runs before the stage that
+// aggregates, and in one case it runs after a DISTINCT.
 func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
@@ -140,7 +141,8 @@ func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 		job := w.events("events").end().GetJob().GetId()
 		w.write("in/2.txt", "3\n")
 		w.want(w.line(run), 0, "")
-		if strings.HasPrefix(stages, program) { // the failed value now belongs to the second run
+		// In this case the second run has taken over the failed value, so retry that run instead of the first.
+		if strings.HasPrefix(stages, program) {
 			job = w.events("events").end().GetJob().GetId()
 		}
 		w.write("check.sh", "echo $1")

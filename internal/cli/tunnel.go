@@ -14,14 +14,15 @@ import (
 	"github.com/millrace/millrace/worker/server"
 )
 
-// workerTunnel is the supervisor's side of a worker's tunnel, with `run --ssh` or `up ssh`.
+// workerTunnel holds the supervisor's state for the ssh tunnel through which a worker reaches its coordinator.
+// Only workers of `run --ssh` and `up ssh` have a tunnel.
 type workerTunnel struct {
-	files []*os.File    // for the child
-	kill  chan struct{} // closed when the child's time to stop has run out
+	files []*os.File    // the files that the child process inherits
+	kill  chan struct{} // closed when the child has taken too long to stop
 }
 
-// openTunnel opens the worker's tunnel, if it has one. When the tunnel closes, the worker stops as after two
-// signals: both the returned context and a.stopNow are cancelled.
+// openTunnel opens the worker's ssh tunnel, if it has one. When the tunnel closes, the worker stops immediately,
+// without draining: both the returned context and a.stopNow are cancelled.
 func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
 	if !ssh.HasTunnel() {
 		return ctx, workerTunnel{}, nil
@@ -31,7 +32,8 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
 	}
 	c.Tunneled, c.Token, c.TunnelHost = true, tunnel.Token, ssh.LocalHost()
-	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{} // the host's config file may be for another cluster
+	// Discard these settings, because they may come from a config file that this host has for another cluster.
+	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{}
 	ctx, drain := context.WithCancelCause(ctx)
 	stopNow, stop := context.WithCancelCause(a.stopNow)
 	a.stopNow = stopNow

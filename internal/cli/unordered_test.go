@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// The first record's call ends only after a result has come.
+// The call for the first record blocks until the test has seen the second record's result. So the test passes only
+// if results can arrive out of order.
 func TestUnorderedResultsComeAsRunsEnd(t *testing.T) {
 	w := newWorld(t, map[string]string{
 		"in.txt": "gate\n/dev/null\n",

@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/store/open"
 )
 
-// withOwnCluster runs a coordinator for as long as the given function runs. The coordinator outlasts
-// ctx, because draining workers still report to it.
+// withOwnCluster runs a coordinator for as long as the given function runs. The coordinator keeps running after
+// ctx ends, because draining workers still report to it.
 func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, upCluster) error) error {
 	folder, unlock, err := lockCluster(o.name, a.typed)
 	if err != nil {
@@ -41,7 +41,7 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err != nil {
 		return err
 	}
-	end = clusterCrashed // assume a crash from here on, which also covers a panic
+	end = clusterCrashed // from here on, a panic or an early return counts as a crash
 	ctx, endPool := context.WithCancel(ctx)
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	served := make(chan error, 1)
@@ -78,7 +78,7 @@ func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string
 	return text + fmt.Sprintf("  state     %s\n  audit     %s\n", folder, folder.path(clusterLogFile))
 }
 
-// newOwnCoordinator makes the coordinator of `up`, on the first ports that are free.
+// newOwnCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
 func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
 	c := &o.coordinator.config
 	hasListen := c.Listen != ""
@@ -87,13 +87,16 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 		return nil, at, err
 	}
 	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
-	// Sharing the store is safe, because workers with the same home folder can read it anyway.
+	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
+	// folder can read the store anyway.
 	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true
 
-	host, port, _ := net.SplitHostPort(c.Listen) // finish has checked it
+	host, port, _ := net.SplitHostPort(c.Listen) // can't fail: the address is already validated
 	choices := [][2]string{{port, portOf(c.Gossip)}}
 	if !hasListen || port == "0" {
-		if last, err := folder.addresses(); err == nil { // reuse the last ports: workers and other users' logins still use them
+		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still
+		// use them.
+		if last, err := folder.addresses(); err == nil {
 			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
 		}
 		choices = append(choices, [2]string{"0", "0"})

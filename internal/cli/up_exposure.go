@@ -11,9 +11,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// exposure checks whether another user's job could gain the rights of the pool's user. That is possible if jobs
-// can read the given keys, the store or the temporary files, or can overwrite a program that the pool runs. The
-// result describes the exposed path, or is empty if there is none.
+// exposure checks whether another user's job could gain the rights of the user who runs the pool. A job could do
+// so by reading the given key files, the store or the temporary files. It could also overwrite a program that the
+// pool runs. The result describes the exposed path, or is empty if there is none.
 func (o *upOptions) exposure(keys ...string) string {
 	w := o.worker
 	private := slices.Concat(keys, []string{o.coordinator.config.Store, cmp.Or(w.TempDir, os.TempDir())})
@@ -37,8 +37,9 @@ func (o *upOptions) exposure(keys ...string) string {
 	return ""
 }
 
-// firstInFolder returns the first local path that equals the folder or lies below it, either by name or through
-// symbolic links. Neither the folder nor the paths need to exist on this machine.
+// firstInFolder returns the first of the given local paths that is the folder or is inside it. It compares the
+// paths both as written and with symbolic links resolved. Neither the folder nor the paths need to exist on this
+// machine.
 func firstInFolder(folder string, paths ...string) string {
 	for _, path := range paths {
 		if path == "" || location.IsURL(path) {

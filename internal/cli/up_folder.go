@@ -17,9 +17,10 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// clusterFolder holds the keys, the store and the addresses of a cluster that `up` runs. While the folder's lock
-// file exists, the user's other commands treat the folder as a login. So `up` never has to change the saved login.
-// An orderly stop removes the lock file. If the file exists but is not locked, the cluster has crashed.
+// clusterFolder is the folder that holds the keys, the store and the addresses of a cluster that `up` runs. While
+// the folder has a lock file, the user's other commands connect to this cluster with these keys. So `up` never has
+// to change the login that `millrace login` saved. An orderly stop removes the lock file. If the file exists but
+// is not locked, the cluster has crashed.
 type clusterFolder string
 
 // The files in a clusterFolder.
@@ -42,12 +43,12 @@ type clusterEnd int
 const (
 	clusterCrashed clusterEnd = iota
 	clusterStopped
-	clusterNotStarted // the cluster never started, so the state of an earlier crash is kept
+	clusterNotStarted // the cluster never started; a lock file from an earlier crash stays in place
 )
 
 // lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
-// taking it. This process must not call isUp, because closing the file there would release the lock. The argument
-// typed is the command line, which an error uses to suggest another command.
+// taking it. This process must not call isUp afterwards, because isUp closes the lock file, which would release
+// the lock. The last argument is the user's command line. It is used to suggest another command in an error.
 func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clusterEnd), err error) {
 	path, err := store.MakeStateFolder(upName, name)
 	if err != nil {
@@ -74,7 +75,8 @@ func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clus
 	}, nil
 }
 
-// secondPoolCommand turns the typed arguments of `up` into a command that adds a pool to a cluster.
+// secondPoolCommand rewrites the user's `up` command line into a command that adds a second pool to the running
+// cluster.
 func secondPoolCommand(typed []string, name, server string) string {
 	end := slices.Index(typed, "--")
 	if end < 0 {
@@ -113,7 +115,8 @@ func (f clusterFolder) isUp() bool {
 	return syscall.FcntlFlock(file.Fd(), syscall.F_GETLK, &lock) != nil || lock.Type != syscall.F_UNLCK
 }
 
-// makeKeys creates the keys that are missing, and a new operator's certificate in the owner's name.
+// makeKeys creates the cluster's keys if they are missing. It always issues a new certificate for the cluster's
+// owner, with the role of operator.
 func (f clusterFolder) makeKeys(owner string) error {
 	m := &keyMaker{folder: f.keys(), options: &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}}
 	m.authority()
@@ -124,7 +127,7 @@ func (f clusterFolder) makeKeys(owner string) error {
 		return m.err
 	}
 	operator := f.operator()
-	// Remove the old files first, in case the owner is named "operator".
+	// Remove the old files first. If the owner is named "operator", identity.Issue writes to these same paths.
 	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key)
 	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
 	if err != nil {
@@ -135,8 +138,8 @@ func (f clusterFolder) makeKeys(owner string) error {
 
 // clusterAddresses says where a cluster's coordinator runs, or ran last.
 type clusterAddresses struct {
-	Machine    string // its host name
-	Local      string // the HOST:PORT for clients on that machine
+	Machine    string // the host name of the coordinator's machine
+	Local      string // the HOST:PORT for clients on the coordinator's machine
 	Advertised string // the HOST:PORT for other machines, which may share the home folder
 	GossipPort string
 }
@@ -177,15 +180,16 @@ func (at clusterAddresses) matches(server string) bool {
 	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
 }
 
-// findOwnCluster returns the user's own cluster at the address of --server, or "" if there is none. Without
-// --server, it returns the cluster that started last, unless the user has logged in elsewhere since. It fails if
-// that cluster has crashed, so that its jobs are not sent to another cluster by accident.
+// findOwnCluster looks for a cluster that the user started with `up`, and returns its folder and address. The
+// folder is "" if there is no such cluster. With --server, it looks for the cluster at that address. Otherwise it
+// picks the cluster that started last, unless the user has logged in elsewhere since then. It fails if the cluster
+// has crashed, so that jobs are not sent to another cluster by accident.
 func findOwnCluster(server string) (found clusterFolder, address string, err error) {
 	state, err := store.StateFolder()
 	if err != nil {
 		return "", "", nil
 	}
-	entries, _ := os.ReadDir(filepath.Join(state, upName)) // missing before the first `up`
+	entries, _ := os.ReadDir(filepath.Join(state, upName)) // the folder is missing before the first `up`
 	latest := loginTime()
 	for _, entry := range entries {
 		folder := clusterFolder(filepath.Join(state, upName, entry.Name()))

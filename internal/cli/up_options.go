@@ -30,7 +30,8 @@ const (
 // poolName matches a valid --name. Its length limit leaves room for the rest of a worker's name in a DNS label.
 var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
 
-// These are the flags of `up`. Its worker and coordinator flags reuse the definitions from those commands.
+// These are the flags of `up`. Some of them reuse the flag definitions of `millrace worker` and `millrace
+// coordinator`.
 var (
 	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
 	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
@@ -59,12 +60,14 @@ type upOptions struct {
 	client      *clientOptions
 
 	// These fields have no flag.
-	hosts        []string // see pool.Config.Hosts
-	script       string   // the path of the user's launcher
-	keepsWorkers bool     // the workers keep running when the command ends, because a successor takes them over
+	hosts  []string // see pool.Config.Hosts
+	script string   // the path of the user's launcher
+	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them
+	// over.
+	keepsWorkers bool
 }
 
-// addUpFlags adds the shared flags to a launcher's command. The command already has its own flags.
+// addUpFlags adds the flags that all subcommands of `up` share. The subcommand must add its own flags first.
 func addUpFlags(cmd *cobra.Command) *upOptions {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
@@ -96,7 +99,8 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	return o
 }
 
-// describeDefault replaces the text about the default of a borrowed flag.
+// describeDefault replaces the "(default: ...)" part of a flag's help text. `up` uses it for flags that it takes
+// from other commands.
 func describeDefault(flag *pflag.Flag, text string) {
 	meaning, _, _ := strings.Cut(flag.Usage, " (default: ")
 	flag.Usage = meaning + " (default: " + text + ")"
@@ -138,7 +142,8 @@ func (o *upOptions) finish() error {
 // because the workers start in another folder or on another machine.
 var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
 
-// checkPublic refuses credentials in the options, which go into manifests and onto command lines.
+// checkPublic returns an error if the options contain credentials. The options end up in Kubernetes manifests and
+// on command lines, where others can read them.
 func (o *upOptions) checkPublic() error {
 	for _, root := range o.worker.DataRoots {
 		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
@@ -177,20 +182,21 @@ func (o *upOptions) makePathsAbsolute() (err error) {
 		}
 	}
 	for name, path := range w.PythonEnvs {
-		if strings.HasPrefix(path, ".") || strings.Contains(path, "/") { // a bare name may be on the worker's PATH
+		// Leave a name without a slash unchanged, because the worker may find it on its PATH.
+		if strings.HasPrefix(path, ".") || strings.Contains(path, "/") {
 			w.PythonEnvs[name] = absolute(path)
 		}
 	}
 	return err
 }
 
-// owner returns the name under which the user is logged in to a new cluster.
+// owner returns the user name that the current user gets in a cluster that `up` starts.
 func (o *upOptions) owner() string {
 	return cmp.Or(o.worker.Owner, strings.ReplaceAll(loginName(), `\`, "-"), "owner")
 }
 
-// trust lets the cluster's owner run any program, unless --allow-command lists the allowed programs. The workers
-// check each job's user, so users who are admitted later don't get this right.
+// trust lets the cluster's owner run any program, unless --allow-command lists the allowed programs. Only the
+// owner gets this right: the workers check which user submitted each job.
 func (o *upOptions) trust(owner string) {
 	if w := o.worker; len(w.AllowCommands) == 0 {
 		w.Owner = cmp.Or(w.Owner, owner)
@@ -207,15 +213,15 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 	return args
 }
 
-// workerArgs returns the workers' settings as arguments. The workers read no config file, because its worker
-// section could give jobs more access than `up` has announced.
+// workerArgs returns the workers' settings as command-line arguments. The arguments also tell the workers to read
+// no config file. A config file could give jobs more access than `up` has told the user about.
 func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
 
 func (o *upOptions) poolConfig(id string) pool.Config {
 	kind := &pb.WorkerKind{Labels: map[string]string{protocol.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
 	maps.Copy(kind.Labels, o.worker.Labels)
 	switch devices := o.worker.GPUDevices; devices {
-	case "", "all": // the coordinator learns the number from the first worker
+	case "", "all": // the number of GPUs is unknown until the first worker reports it
 	case "none":
 		kind.Gpus = new(uint32(0))
 	default:

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// valuesWorld is newWorld for a test that needs SQL and some Python modules.
+// valuesWorld is like newWorld, for a test that needs SQL and the given Python modules.
 func valuesWorld(t *testing.T, files map[string]string, modules ...string) *world {
 	needSQL(t)
 	const find = "import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))"
@@ -27,7 +27,7 @@ func TestFilesAsRecords(t *testing.T) {
 		return w.run("", append(append([]string{"run", "--slots", "1", "--format", "files"}, args...), "in")...)
 	}
 	const sizes = "path,size\nin/a.gz,3\nin/b.parquet,13\nin/empty,0\n"
-	// With this limit, reading b.parquet fails.
+	// With --max-record 5, reading the content of b.parquet fails.
 	w.want(run("--max-record", "5", "--sql", "SELECT md5(content) AS m FROM input ORDER BY m"), 1, "", "b.parquet has 13 bytes", "--max-record")
 	w.want(run("--max-record", "5", "--sql", "SELECT path, size FROM input"), 0, sizes)
 	w.want(run("--max-record", "5", "--sql", "SELECT hex(content) AS h FROM input WHERE size = 3"), 0, "h\n1F8BFF\n")
@@ -70,7 +70,7 @@ for t in pq.ParquetFile("a.parquet").read(), pa.ipc.open_file("b.arrow").read_al
 	w.want(w.finish(check), 0, strings.Repeat("True 1\n", 3))
 }
 
-// As arrays, these images would take over 1 GiB in DuckDB.
+// A query gets large tensors as lists, because these images would take over 1 GiB in DuckDB as fixed-size arrays.
 func TestLargeArraysAreListsInAQuery(t *testing.T) {
 	w := valuesWorld(t, map[string]string{
 		"n.txt": "1\n",
@@ -91,7 +91,7 @@ func TestAFunctionOfRecordsAfterOneOfArrays(t *testing.T) {
 	w.want(w.line("run n.csv --python f.py:double --python-batches=numpy --python f.py:double --python-batches=false"), 0, "n\n4\n")
 }
 
-// The calls of the second function get records from several calls of the first one.
+// Each call of the second function gets records that come from several calls of the first function.
 func TestTablesOfDifferentTypesPassThroughStages(t *testing.T) {
 	w := valuesWorld(t, map[string]string{
 		"f.py": `

@@ -10,16 +10,18 @@ import (
 // handshakeTimeout is the time that a new connection has to authenticate.
 const handshakeTimeout = 5 * time.Second
 
-// Listener limits unauthenticated and admitted connections separately, so that an
-// unauthenticated connection never displaces an admitted one.
+// Listener has two separate limits: one for connections that have not authenticated yet, and one for
+// connections that were admitted by Admit. So an unauthenticated connection never displaces an admitted one.
 //
-// Accept returns TCP connections unwrapped, because servers set socket options on them. A
-// connection is identified by the pointer that its RemoteAddr returns, which TLS and gRPC pass
-// on.
+// Accept doesn't wrap the TCP connections, because servers set socket options on them. Instead, the
+// Listener identifies a connection by the pointer that its RemoteAddr method returns. TLS and gRPC
+// preserve that pointer.
 type Listener struct {
 	net.Listener
 	handshakes, known *Pool
-	conns             sync.Map // maps a net.Addr to its *handshake, or after Admit to its release function
+	// conns maps a connection's net.Addr to its *handshake. After Admit, the value is the function that releases
+	// the connection.
+	conns sync.Map
 }
 
 type handshake struct {
@@ -28,7 +30,8 @@ type handshake struct {
 	release func()
 }
 
-// Listen wraps a TCP listener, and limits the number of open handshakes and the number of admitted connections.
+// Listen wraps a TCP listener. The two numbers limit the connections that are still in their handshake, and the
+// connections that were admitted, respectively.
 func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
 	limited := &Listener{
 		Listener:   l,
@@ -56,8 +59,8 @@ func (l *Listener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// Admit ends the handshake of a connection, and counts it for a peer until Closed is called.
-// It closes the connection if the peer already has limit connections.
+// Admit records that a connection has authenticated as the given peer. The connection counts against that peer's
+// limit until Closed is called. If the peer is already at its limit, Admit closes the connection.
 func (l *Listener) Admit(remote net.Addr, peer string, limit int) {
 	found, _ := l.conns.Load(remote)
 	if h, ok := found.(*handshake); ok && h.timeout.Stop() {

@@ -26,9 +26,10 @@ type fakeListener struct {
 
 func (l *fakeListener) Accept() (net.Conn, error) { return l.next, nil }
 
-// Each letter is a connection from that host. An upper-case letter also completes its handshake. A dot is a
-// connection that was closed. There is room for 3 handshakes and 4 admitted connections, at most 3 of them from
-// one peer.
+// In each case, the first string lists the arriving connections. The letter names the host, and upper case means
+// that the connection completes its handshake. The other two strings show the connections right afterwards and
+// after handshakeTimeout, with a dot for a closed one. The limits are 3 handshakes, 4 admitted connections, and 3
+// admitted connections per peer.
 func TestWhichConnectionIsClosed(t *testing.T) {
 	for _, c := range []struct{ arrive, open, later string }{
 		{"abbbb", "a..bb", "....."},

@@ -8,12 +8,13 @@ import (
 const (
 	// maxLogKeys limits the keys that a LogLimit remembers.
 	maxLogKeys = 1_000
-	// maxLogLines limits the total number of lines in each logEvery interval, because a peer can vary its key.
+	// maxLogLines limits the total number of lines in each logEvery interval. A limit per key is not enough,
+	// because a peer can cause events with many different keys.
 	maxLogLines = 100
 )
 
-// LogLimit limits the log lines about peers that keep retrying: each key gets one line a minute.
-// Its zero value is ready, and it is safe for concurrent use.
+// LogLimit rate-limits log lines, such as those about a peer that keeps retrying. It allows one line per minute
+// for each key. Its zero value is ready to use, and it is safe for concurrent use.
 type LogLimit struct {
 	mu    sync.Mutex
 	seen  map[string]logged
@@ -24,11 +25,11 @@ type LogLimit struct {
 // logged is the state of one key.
 type logged struct {
 	at         time.Time // the time of the last line
-	suppressed int       // events since then
+	suppressed int       // the number of events since the last line
 }
 
-// Allow counts an event. It reports whether to log it, and how many events with its key were
-// suppressed since the last line.
+// Allow records an event. It reports whether the caller should log the event. It also returns how many events with
+// the same key were suppressed since the last one that was logged.
 func (l *LogLimit) Allow(key string, now time.Time) (suppressed int, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// logEvery is how often the same warning is logged.
+// logEvery is the minimum time before the same warning is logged again.
 const logEvery = time.Minute
 
 // Pool holds a bounded number of connections. When the pool is full, it closes a connection of the peer with the
@@ -26,7 +26,7 @@ type Pool struct {
 	logged      rate.Sometimes
 
 	mu     sync.Mutex
-	peers  map[string][]*entry // oldest first
+	peers  map[string][]*entry // each peer's connections, oldest first
 	open   int
 	serial uint64 // the serial number of the newest entry
 }
@@ -37,14 +37,14 @@ type entry struct {
 	serial uint64
 }
 
-// NewPool returns a pool for short-lived connections: it closes the oldest first, and logs the
-// warning when it does.
+// NewPool returns a pool for short-lived connections. When the pool overflows, it closes the oldest connection of
+// the peer that has the most connections, and logs the given warning.
 func NewPool(size int, log *slog.Logger, warning string) *Pool {
 	return &Pool{size: size, log: log, warning: warning, logged: rate.Sometimes{Interval: logEvery}, peers: map[string][]*entry{}}
 }
 
-// Add counts a connection for the host that it comes from, until release is called. Release may
-// be called more than once.
+// Add adds a connection to the pool, and counts it against its remote host. The returned function removes the
+// connection from the pool, and may be called more than once.
 func (p *Pool) Add(c net.Conn) (release func()) { return p.add(c, Host(c.RemoteAddr()), p.size) }
 
 // add counts a connection against a peer's limit.
@@ -71,7 +71,8 @@ func (p *Pool) add(c net.Conn, peer string, limit int) (release func()) {
 	}
 }
 
-// victim returns the connection to close after a peer has added one, or nil.
+// victim chooses the connection to close, after the given peer has added a new connection. It returns nil if
+// neither the peer's limit nor the pool's size is exceeded.
 func (p *Pool) victim(peer string, limit int) *entry {
 	largest := p.peers[peer]
 	if len(largest) <= limit {

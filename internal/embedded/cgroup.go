@@ -20,11 +20,13 @@ func Cores() int {
 	if os.Getenv("GOMAXPROCS") != "" {
 		return runtime.GOMAXPROCS(0)
 	}
-	// GOMAXPROCS alone is not enough: Go ignores a parent cgroup's quota, and raises a smaller quota to 2.
+	// Check the cgroups too, because Go's default GOMAXPROCS ignores the quota of a parent cgroup, and is never
+	// less than 2 because of a quota.
 	return min(runtime.GOMAXPROCS(0), groupCores(system))
 }
 
-// groupCores returns the tightest CPU quota in cores, rounded up; math.MaxInt if there is none.
+// groupCores returns the lowest CPU quota of this process's cgroups, rounded up to whole cores. It returns
+// math.MaxInt if there is no quota.
 func groupCores(root fs.FS) int {
 	cores := math.MaxInt
 	for _, g := range groups(root, "cpu") {
@@ -36,8 +38,9 @@ func groupCores(root fs.FS) int {
 	return cores
 }
 
-// groupMemory returns how many more bytes this process may use before it reaches a cgroup's limit;
-// math.MaxInt64 if there is none. Cached files count as free, because the kernel drops them when needed.
+// groupMemory returns how many more bytes this process may use before it reaches a cgroup's memory limit. It
+// returns math.MaxInt64 if there is no limit. The page cache counts as free memory, because the kernel drops it
+// when needed.
 func groupMemory(root fs.FS) int64 {
 	left := int64(math.MaxInt64)
 	for _, g := range groups(root, "memory") {
@@ -46,7 +49,7 @@ func groupMemory(root fs.FS) int64 {
 		used := max(number(g.words("memory.current", "memory.usage_in_bytes"), 0)-cached, 0)
 		for _, limit := range []int64{
 			number(g.words("memory.max", "memory.limit_in_bytes"), 0), number(g.words("memory.high"), 0),
-			field(stat, "hierarchical_memory_limit"), // includes the parents that a container can't see
+			field(stat, "hierarchical_memory_limit"), // covers parent cgroups that a container can't see
 		} {
 			if limit > 0 {
 				left = min(left, max(limit-used, 0))
@@ -56,13 +59,14 @@ func groupMemory(root fs.FS) int64 {
 	return left
 }
 
-// group is the folder of a cgroup. Versions 1 and 2 have different files there.
+// group is the folder of a cgroup. The files in the folder differ between cgroup v1 and v2.
 type group struct {
 	root   fs.FS
 	folder string
 }
 
-// groups returns this process's cgroup for a controller, and its visible parents.
+// groups returns this process's cgroup for a controller such as "memory". It also returns all parent cgroups that
+// the process can see.
 func groups(root fs.FS, controller string) (all []group) {
 	own, kind := ownGroup(root, controller)
 	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
@@ -72,7 +76,9 @@ func groups(root fs.FS, controller string) (all []group) {
 		if len(mount) < 5 || len(source) < 3 || source[0] != kind {
 			continue
 		}
-		top, point := mount[3], mount[4] // a container may mount only a part of the hierarchy
+		// A container may mount only a subtree of the cgroup hierarchy, so get both the subtree's root and its
+		// mount point.
+		top, point := mount[3], mount[4]
 		below, visible := strings.CutPrefix(own+"/", strings.TrimSuffix(top, "/")+"/")
 		if !visible || kind == "cgroup" && !listed(source[2], controller) {
 			continue
@@ -85,7 +91,8 @@ func groups(root fs.FS, controller string) (all []group) {
 	return all
 }
 
-// ownGroup returns the path of this process's cgroup for a controller, and the type of its file system.
+// ownGroup returns the path of this process's cgroup for a controller. It also returns the type of the cgroup's
+// file system: "cgroup" or "cgroup2".
 func ownGroup(root fs.FS, controller string) (own, kind string) {
 	text, _ := fs.ReadFile(root, "proc/self/cgroup")
 	for line := range strings.Lines(string(text)) {
@@ -119,7 +126,7 @@ func number(words []string, i int) (n int64) {
 	return n
 }
 
-// field returns the number after a name, or 0.
+// field returns the number that follows the given name in a list of words. It returns 0 if the name is missing.
 func field(words []string, name string) int64 {
 	if i := slices.Index(words, name); i >= 0 {
 		return number(words, i+1)

@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// rotting is a store that changes one byte in the middle of each output of a stage.
+// rotting is a store that corrupts the outputs of one stage. It changes one byte in the middle of each output.
 type rotting struct {
 	store.Store
 	stage string // the stage's folder; empty to change nothing
@@ -47,7 +47,8 @@ func (r *rotting) Create(ctx context.Context, name string, content io.Reader) er
 	return r.Store.Create(ctx, name, bytes.NewReader(data))
 }
 
-// run runs a job on a new cluster, and returns it when it has ended. FOLDER in the job file is a new folder.
+// run runs a job on a new cluster, and returns the job's final status. The word FOLDER in the job file is replaced
+// by the path of a new folder.
 func (r *rotting) run(t *testing.T, file string) (job *pb.Job) {
 	r.Store, r.stages = store.NewMemory(), map[string]bool{}
 	functions, err := function.NewRegistry()
@@ -79,8 +80,8 @@ func (r *rotting) run(t *testing.T, file string) (job *pb.Job) {
 	return job
 }
 
-// Each job has a reader that could mistake a read error for the end of its input, or for a bad
-// record. Its result is small, so every stored output is read by a later stage.
+// Each job reads stored outputs with code that could mistake a read error for the end of the input, or for a bad
+// record. The jobs' results are too small to be stored, so every damaged output is one that a later stage reads.
 func TestDamageFailsEveryReader(t *testing.T) {
 	longtest.Skip(t)
 	if !duckdb.Built {

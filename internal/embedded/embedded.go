@@ -44,9 +44,9 @@ const (
 	windowBytes = 4 << 20
 )
 
-// The temporary store keeps the outputs of batches in memory until it reaches a limit. Further outputs
-// go to a folder. The limit is the worker's memory divided by storeShare, but at most maxStoreMemory
-// bytes. It is low because Go's heap grows to three times its live data before a garbage collection.
+// The temporary store keeps the outputs of batches in memory up to a limit, and writes further outputs to a
+// folder. The limit is the worker's memory divided by storeShare, but at most maxStoreMemory bytes. The limit is
+// low because Go's heap grows to three times its live data before a garbage collection.
 const (
 	storeShare     = 8
 	maxStoreMemory = 16 << 20
@@ -67,13 +67,13 @@ type Config struct {
 	// Folder holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
 	// caller removes it.
 	Folder string
-	// Store holds the job's objects. If it is nil, they are in memory and in Folder.
+	// Store holds the job's objects. If Store is nil, the objects are kept in memory and spill to Folder.
 	Store store.Store
-	// Bookmarks is the store whose bookmarks the cluster uses. If it is nil, they are in Store.
+	// Bookmarks is the store that holds the bookmarks. If it is nil, Store is used.
 	Bookmarks store.Store
 	// Logged keeps the coordinator's log in Store, so that another process can continue the job.
 	Logged bool
-	// Shows is passed on as coordinator.Config.Shows.
+	// Shows is a stored job that the coordinator starts with, or nil. See coordinator.Config.Shows.
 	Shows *coordinator.Stored
 	// JobID is the ID of the cluster's only job, and must end in "-1". It may be empty. If it is set, the caller
 	// must make sure that no other cluster writes to Store.
@@ -89,13 +89,15 @@ type Config struct {
 	Resumable bool
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// RetainBytes is passed on as coordinator.Config.RetainBytes.
+	// RetainBytes is the size up to which a result stays in Store after it was read, so that a retry can use it.
+	// See coordinator.Config.RetainBytes.
 	RetainBytes int64
-	// ReadsEdited and OwnFolders are passed on to agent.Config.
+	// ReadsEdited lets the worker read input files that have changed since the job was planned. OwnFolders are the
+	// folders of this process's store, which an incremental job leaves out of its input.
 	ReadsEdited bool
 	OwnFolders  []string
-	// Hosts is the number of hosts that the worker plans for. If Origin is set, the cluster starts these hosts,
-	// and the worker in this process only plans and commits.
+	// Hosts is the number of remote machines that the job is planned for. If Origin is set, the cluster starts
+	// workers on these machines. The worker in this process then only plans and commits the job.
 	Hosts  int
 	Origin *origin.Config
 	// Labels are the worker's labels. They should include every label that the job requires.
@@ -133,10 +135,10 @@ type Cluster struct {
 	cancel   context.CancelCauseFunc
 	leads    chan struct{} // closed once the coordinator is the leader and accepts jobs
 	ended    chan error    // receives the result of each goroutine: coordinator, server and worker
-	parts    int           // the number of goroutines that send to the ended channel
+	parts    int           // the number of goroutines that send their result to c.ended
 }
 
-// errClosed is the cause with which Close cancels the cluster.
+// errClosed is the cause of the cluster's cancelled context after a call to Close.
 var errClosed = errors.New("the embedded cluster is closed")
 
 // Alive returns a context that ends when the cluster stops. Its cause says why: Close or Cancel was
@@ -167,12 +169,15 @@ func Start(config Config) (*Cluster, error) {
 	coordinatorConfig := coordinator.Config{
 		Logger: config.Logger, LoneWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
 		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor,
-		// A coordinator takes over at once from a previous leader that had the same address.
+		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
+		// previous leader, and so can take over without waiting.
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
 	}
 	if config.Origin != nil {
 		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
-		keys := [][]byte{[]byte(rand.Text())} // seal the leases, or a host could forge the outcome of the commit
+		// Protect the leases with a random key. Otherwise a remote host could forge the outcome of the job's
+		// commit.
+		keys := [][]byte{[]byte(rand.Text())}
 		coordinatorConfig.LeaseKeys = func() [][]byte { return keys }
 	}
 	if config.Logged {
@@ -219,12 +224,14 @@ func (c *Cluster) listen(socket string) {
 	}
 }
 
-// Stored returns the job of a closed cluster, or nil. The job's objects may be in Config.Folder.
+// Stored returns the job that remains after the cluster was closed, or nil if there is none. Some of the job's
+// objects may be in Config.Folder.
 func (c *Cluster) Stored() *coordinator.Stored { return c.coordinator.Stored() }
 
-// keepsFiles reports whether the worker, which is stopping, must leave the job's uncommitted output.
+// keepsFiles reports whether the worker must leave the job's uncommitted output files in place when it stops.
 func (c *Cluster) keepsFiles() bool {
-	if !errors.Is(context.Cause(c.alive), errClosed) { // the job's state is unknown
+	// If the cluster didn't stop through Close, the job's state is unknown, so keep the files.
+	if !errors.Is(context.Cause(c.alive), errClosed) {
 		return true
 	}
 	stored := c.Stored()
@@ -237,7 +244,8 @@ const KeepFor = 10 * 365 * 24 * time.Hour
 // workerName names the worker in this process.
 const workerName = "embedded"
 
-// hostLease is how long a host may be silent. It is long, because ssh reports a lost host anyway.
+// hostLease is how long a remote host may be silent before its leases expire. It can be long, because the ssh
+// connection reports a lost host anyway.
 const hostLease = 30 * time.Second
 
 // startHosts starts the hosts of config.Origin, if there are any.
@@ -252,7 +260,8 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	c.hostLogs = joblog.New(workerName, c.store, config.Logger)
 	hosts := *config.Origin
 	hosts.Output = func(entry *pb.LogEntry) {
-		if c.hostLogs.Relay(1, entry); config.ProgramOutput != nil { // hosts run only one job
+		// The job's number is always 1, because this cluster runs only one job.
+		if c.hostLogs.Relay(1, entry); config.ProgramOutput != nil {
 			config.ProgramOutput(entry)
 		}
 	}
@@ -326,7 +335,8 @@ func (c *Cluster) join(config Config) error {
 
 func (c *Cluster) dial() (*grpc.ClientConn, error) { return Dial(c.listener.DialContext) }
 
-// Dial returns a connection to an embedded coordinator, over the connections that a function opens.
+// Dial returns a gRPC connection to an embedded coordinator. It calls the given function whenever it needs a
+// network connection.
 func Dial(open func(context.Context) (net.Conn, error)) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///embedded",
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return open(ctx) }),
@@ -352,7 +362,8 @@ func (c *Cluster) start(name string, part func() error) {
 // Close stops the cluster, and waits for its goroutines. It returns their errors, except those that the
 // shutdown itself causes.
 func (c *Cluster) Close() error {
-	if c.hosts != nil { // stop the hosts first, because the worker may remove the staging folder
+	// Stop the hosts first, because the local worker may remove the staging folder that they write to.
+	if c.hosts != nil {
 		c.hosts.Close()
 		c.hostLogs.Close()
 	}

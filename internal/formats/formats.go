@@ -17,18 +17,18 @@ type Row struct {
 	// Title is the format's name in a sentence.
 	Title string
 
-	// Extensions name the format's files, in lower case. Messages suggest the first.
+	// Extensions are the format's file name extensions, in lower case. Messages to the user suggest the first one.
 	Extensions []string
-	// Magic is the bytes that begin the format's files, or "" if there are none. It takes precedence over a file's
-	// name.
+	// Magic is the byte sequence with which the format's files begin, or "" if there is none. For detecting a
+	// file's format, it takes precedence over the file's name.
 	Magic string
-	// Begins recognizes the first bytes of a file that lacks Magic; may be nil.
+	// Begins recognizes the format from the first bytes of a file that doesn't start with Magic. It may be nil.
 	Begins func(start []byte) bool
-	// Functions are the table functions with which SQL names such files. Messages suggest the first.
+	// Functions are the SQL table functions that read this format. Messages to the user suggest the first one.
 	Functions []string
 
-	// Text means that the format can be split at any byte, followed, given inline, and printed by a stream. Other
-	// formats are split by row numbers.
+	// Text marks a text format. Such input can be split at any byte, followed as it grows, or given inline in a
+	// job, and a stream can print its results in this format. Files in other formats are split by row number.
 	Text bool
 	// Types says where the columns and their types come from.
 	Types Types
@@ -36,16 +36,17 @@ type Row struct {
 	ReadsCompressed, WritesCompressed bool
 	// Scanned means that DuckDB reads the files itself, and fetches only the bytes that it needs.
 	Scanned bool
-	// Piped means that programs read and write the format, and that each batch can write its own
-	// piece of a result. A result in another format has one writer.
+	// Piped means that external programs can read and write the format through pipes, and that each batch can
+	// write its own piece of a result. A result in any other format is produced by a single writer.
 	Piped bool
 
 	// InputOnly means that no encoder writes the format. The format "files" has no encoder either; a special step
 	// writes it to folders.
 	InputOnly bool
-	// Metadata means that a file can hold keys and values beside its records.
+	// Metadata means that a file can store key-value metadata in addition to its records.
 	Metadata bool
-	// PartExtension is the extension of the files in an output folder. Add defaults it to the first of Extensions.
+	// PartExtension is the extension of the files in an output folder. If it is empty, Add sets it to the first of
+	// Extensions.
 	PartExtension string
 }
 
@@ -54,8 +55,8 @@ type Types int
 
 // The values of Row.Types.
 const (
-	Untyped Types = iota // a record is one text
-	Guessed              // from a sample, unless the job declares them
+	Untyped Types = iota // no columns: each record is a single string
+	Guessed              // inferred from a sample, unless the job declares the columns
 	Stored               // each file has a schema
 	Fixed                // every input has the same columns
 )
@@ -105,14 +106,16 @@ func isArrowStream(b []byte) bool {
 }
 
 var (
-	// unspecified describes bytes that are passed on unchanged.
+	// unspecified is the row for FORMAT_UNSPECIFIED: raw bytes that are passed on unchanged.
 	unspecified = &Row{Title: "bytes", ReadsCompressed: true, WritesCompressed: true, Piped: true}
-	// unlinked stands for an added format in a program without the engine, such as a Go client.
+	// unlinked is the fallback row for formats that are registered with Add. It is used in programs that don't
+	// link the engine, such as a Go client.
 	unlinked = &Row{Title: "an unknown format", Types: Stored}
 )
 
-// Add adds the row of a format that a codec converts to and from Arrow. Only format.Register calls it. Clients
-// check jobs without the added rows, so Add panics if a row claims abilities that such a client would not assume.
+// Add registers a format that a codec converts to and from Arrow. Only format.Register calls it. Clients validate
+// jobs without seeing the added rows, and assume that an unknown format is binary and has stored types. Add panics
+// if the row contradicts these assumptions.
 func Add(r Row) {
 	needsEngine := r.Text || r.Piped || r.Scanned
 	if Of(r.ID) != unlinked || r.Types != Stored || needsEngine {
@@ -137,7 +140,7 @@ func Of(f pb.Format) *Row {
 	return unlinked
 }
 
-// Find returns the first format whose row matches; unspecified if there is none.
+// Find returns the first format whose row matches, or FORMAT_UNSPECIFIED if there is none.
 func Find(matches func(*Row) bool) pb.Format {
 	if i := slices.IndexFunc(rows, matches); i >= 0 {
 		return rows[i].ID

@@ -9,19 +9,19 @@ import (
 // Text selects the text formats.
 func Text(r *Row) bool { return r.Text }
 
-// Piped selects the formats of programs.
+// Piped selects the formats that external programs can read and write.
 func Piped(r *Row) bool { return r.Piped }
 
 // Lake selects the formats of tables, which are folders with a log.
 func Lake(r *Row) bool { return r.ID == pb.Format_FORMAT_DELTA || r.ID == pb.Format_FORMAT_ICEBERG }
 
-// Writable selects the formats of results that can be one file.
+// Writable selects the formats in which a result can be written as a single file.
 func Writable(r *Row) bool { return !r.InputOnly && !Lake(r) }
 
-// WritesColumns selects the formats of results that keep their columns.
+// WritesColumns selects the Writable formats that preserve a result's columns.
 func WritesColumns(r *Row) bool { return Writable(r) && r.HasColumns() }
 
-// List has one word for each of several formats, for help, completion and messages.
+// List holds one word per format, such as its name or extension, for help texts, shell completion and messages.
 type List []string
 
 // Or returns the list as "a, b or c".

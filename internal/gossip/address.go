@@ -16,8 +16,8 @@ const resolveTimeout = 3 * time.Second
 // Resolver looks up the IP addresses of a host.
 type Resolver func(ctx context.Context, host string) ([]netip.Addr, error)
 
-// Resolve looks up a host within resolveTimeout. A nil Resolver uses the system's. An IP
-// address resolves to itself.
+// Resolve looks up a host within resolveTimeout. A nil Resolver uses the system's resolver. An IP address resolves
+// to itself.
 func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
 	if a, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{a.Unmap()}, nil
@@ -49,7 +49,8 @@ func splitAddress(address string) (host string, port uint16, err error) {
 	return host, uint16(n), nil
 }
 
-// splitAdvertise parses "host:port" or "host". Port 0 means the listening port.
+// splitAdvertise parses "host:port" or "host". Without a port it returns port 0, which stands for the listening
+// port.
 func splitAdvertise(advertise string) (host string, port uint16, err error) {
 	if HostOf(advertise) == advertise {
 		return advertise, 0, nil
@@ -57,10 +58,13 @@ func splitAdvertise(advertise string) (host string, port uint16, err error) {
 	return splitAddress(advertise)
 }
 
-// AdvertisedHost returns the host at which other machines reach a server that listens on bind
-// ("host:port"). It takes the first of these that exists: the host of advertise ("host" or
-// "host:port"); the host of bind, unless it is a wildcard; the local address of the route to a
-// join address; the best address of this machine.
+// AdvertisedHost returns the host at which other machines can reach a server that listens on the "host:port"
+// address bind. It returns the first of these that exists:
+//
+//  1. the host in the argument advertise, which is "host" or "host:port"
+//  2. the host in the argument bind, unless it is a wildcard
+//  3. the local address of the route to one of the join addresses
+//  4. this machine's best address (see bestAddress)
 //
 // It resolves names but sends no packet to a member. It skips a join address that doesn't
 // resolve, because the name may appear later.
@@ -95,12 +99,12 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 	return bestAddress(own).String(), nil
 }
 
-// AdvertisedAddresses returns the "host:port" addresses of a server that listens on bind, best
-// first. The address bind must have the actual port, not 0.
+// AdvertisedAddresses returns the "host:port" addresses at which other machines can reach a server, best first.
+// The argument bind is the server's listening address, and must have the actual port, not 0.
 //
-// The first host is AdvertisedHost. If the server listens on both IPv4 and IPv6, a routable
-// address of the other family follows, for peers that have only that family. The port comes
-// from advertise if it has one, and otherwise from bind.
+// The first host is the result of AdvertisedHost. If the server listens on both IPv4 and IPv6, a routable address
+// of the other family follows, for peers that have only that family. The port is taken from the argument advertise
+// if that includes a port, and otherwise from the listening address.
 func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string, error) {
 	hosts, err := advertisedHosts(ctx, advertise, bind, ownAddresses())
 	if err != nil {
@@ -181,9 +185,9 @@ func ownAddresses() (own []netip.Addr) {
 	return own
 }
 
-// bestAddress picks the address at which other machines most likely reach this one. It prefers
-// IPv4 to IPv6, because few fleets are IPv6-only, and then private to public addresses. It
-// falls back to loopback.
+// bestAddress picks the address at which other machines are most likely to reach this machine. It prefers IPv4 to
+// IPv6, because few fleets are IPv6-only. Within a family, it prefers private addresses to public ones. It falls
+// back to loopback.
 func bestAddress(own []netip.Addr) netip.Addr {
 	best := netip.AddrFrom4([4]byte{127, 0, 0, 1})
 	for _, a := range own {
@@ -208,7 +212,7 @@ func rank(a netip.Addr) int {
 	return n
 }
 
-// resolveOne returns one address of a host, of the same IP family as bind if possible.
+// resolveOne returns one of a host's addresses. It prefers the IP family of the bind address.
 func (r Resolver) resolveOne(ctx context.Context, host string, bind netip.Addr) (netip.Addr, error) {
 	found, err := r.Resolve(ctx, host)
 	if err != nil {

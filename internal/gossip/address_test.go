@@ -101,7 +101,8 @@ func TestAdvertisedHostsCoverIPv4AndIPv6(t *testing.T) {
 	}
 }
 
-// The port is the advertised one, or the listening port if that is absent or 0.
+// The advertised addresses use the port from the advertise argument. If that port is absent or 0, they use the
+// listening port.
 func TestAdvertisedAddresses(t *testing.T) {
 	for _, c := range []struct{ advertise, bind, want string }{
 		{"example.org", "[::]:70", "example.org:70"},

@@ -20,13 +20,14 @@ type Config struct {
 	// Bind is the "host:port" to listen on, for both UDP and TCP. Port 0 picks a free port. An
 	// empty host means all addresses.
 	Bind string
-	// Ports are the open ports at Bind. If they are nil, Start opens them. The member closes them at its end.
+	// Ports are sockets that are already bound to the Bind address. If Ports is nil, Start opens them. The member
+	// closes them when it shuts down.
 	Ports *Ports
 	// Advertise is the address that other members use: "host:port", or "host" for the
 	// listening port. If it is empty, AdvertisedHost chooses one.
 	Advertise string
-	// Join lists the seed members as "host:port". A name means all addresses that it resolves
-	// to, and is resolved again periodically.
+	// Join lists the seed members as "host:port". A host name stands for all addresses that it resolves to, and is
+	// resolved again periodically.
 	Join []string
 	// Optional means that the member also works without gossip. Unreachable seeds are then logged only once.
 	Optional bool
@@ -35,8 +36,8 @@ type Config struct {
 	KeyFile string
 	// ReadKeys supplies keys from memory if KeyFile is empty. It may be nil.
 	ReadKeys func() ([]byte, error)
-	// SameUser refuses TCP connections with other Unix users, so their members can't join. Only keys protect
-	// UDP, because any user can forge the source of a packet.
+	// SameUser refuses TCP connections to and from other Unix users, so that their members can't join. It doesn't
+	// protect UDP, because any user can forge a packet's source; that takes a gossip key.
 	SameUser bool
 	// Profile is "lan", "wan" or "local". The default is "local" if the advertised address is
 	// loopback, and "lan" otherwise.
@@ -78,8 +79,8 @@ func (c Config) member(term uint64, log LogName) Member {
 	return Member{Role: c.Role, Term: term, Log: log, Addresses: c.Addresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
 }
 
-// addresses resolves Bind and Advertise. The zero Addr in bind means all addresses. Port 0 means
-// any free port in bind, and the bound port in advertised.
+// addresses resolves c.Bind and c.Advertise. In the bind address, the zero Addr means all addresses, and port 0
+// means any free port. In the advertised address, port 0 means the port that is actually bound.
 func (c Config) addresses(ctx context.Context) (bind, advertised netip.AddrPort, err error) {
 	host, port, err := splitAddress(c.Bind)
 	if err != nil {
@@ -98,6 +99,6 @@ func (c Config) addresses(ctx context.Context) (bind, advertised netip.AddrPort,
 	if ip, err = c.Resolve.resolveOne(ctx, host, ip); err != nil {
 		return bind, advertised, fmt.Errorf("advertise %s: %w", host, err)
 	}
-	_, port, _ = splitAdvertise(c.Advertise) // advertisedHost has checked it
+	_, port, _ = splitAdvertise(c.Advertise) // this can't fail, because advertisedHost has already parsed the address
 	return bind, netip.AddrPortFrom(ip, port), nil
 }

@@ -49,14 +49,14 @@ type Gossip struct {
 	changed    chan struct{}    // signals that a member joined, left or changed
 	ended      chan struct{}    // signals that a member died or left
 
-	alive context.Context // when it ends, Run stops and outgoing connections are closed
+	alive context.Context // when this context ends, Run stops and outgoing connections are closed
 	end   context.CancelFunc
 
-	mu     sync.Mutex // held while list is read, updated, left or shut down
+	mu     sync.Mutex // held while the memberlist is read, updated, left or shut down
 	closed bool
 }
 
-// Start binds the ports and answers other members. Run joins the cluster.
+// Start binds the ports and begins to answer other members. Call Run to join the cluster.
 func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err := c.check(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
@@ -107,7 +107,7 @@ func (g *Gossip) start(ctx context.Context) error {
 	c.Transport = t
 	c.BindPort = int(port)
 	c.AdvertiseAddr, c.AdvertisePort = advertised.Addr().String(), int(advertised.Port())
-	c.EnableCompression = false // it costs more than it saves on packets this small
+	c.EnableCompression = false // compression costs more than it saves on packets this small
 	c.Delegate, c.Events = delegate{g}, delegate{g}
 	if g.keys != nil {
 		c.Keyring = g.keys.ring
@@ -129,7 +129,7 @@ func (g *Gossip) start(ctx context.Context) error {
 func (g *Gossip) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, g.end)()
 	j := &joiner{Gossip: g, answered: make(map[netip.AddrPort]time.Time)}
-	j.targets, _ = parseTargets(g.config.Join) // Start has checked it
+	j.targets, _ = parseTargets(g.config.Join) // this can't fail, because Start has validated the addresses
 	var work sync.WaitGroup
 	work.Go(func() { j.run(g.alive) })
 	if g.keys != nil {
@@ -140,8 +140,8 @@ func (g *Gossip) Run(ctx context.Context) error {
 	return g.close()
 }
 
-// watchList refreshes the table until the membership ends. It does so after each memberlist
-// event, and periodically, because suspicions have no event.
+// watchList keeps the member table up to date until gossip stops. It refreshes the table after each memberlist
+// event. It also refreshes periodically, because memberlist sends no event when a member becomes suspect.
 func (g *Gossip) watchList() {
 	for {
 		select {
@@ -154,8 +154,8 @@ func (g *Gossip) watchList() {
 	}
 }
 
-// refreshInterval is short enough to see a suspicion before it ends. Like the suspicion
-// timeout, it grows with the size of the cluster.
+// refreshInterval returns the time between refreshes of the member table, which is short enough not to miss a
+// suspicion. Like the suspicion timeout, it grows with the size of the cluster.
 func (g *Gossip) refreshInterval() time.Duration {
 	scale := max(1, math.Log10(float64(g.list.NumMembers())))
 	return time.Duration(scale * float64(g.profile.base.ProbeInterval))
@@ -178,7 +178,7 @@ func (g *Gossip) refresh() {
 	}
 }
 
-// decode returns memberlist's nodes by gossipName, except this process. It skips nodes with
+// decode converts memberlist's nodes to Members, keyed by gossipName. It skips this process, and nodes with
 // invalid metadata.
 func (g *Gossip) decode(nodes []*memberlist.Node) map[string]Member {
 	members := make(map[string]Member, len(nodes))
@@ -193,7 +193,7 @@ func (g *Gossip) decode(nodes []*memberlist.Node) map[string]Member {
 	return members
 }
 
-// pushPull exchanges member lists with the member at a.
+// pushPull exchanges member lists with the member at the given address.
 func (g *Gossip) pushPull(a netip.AddrPort) error {
 	if _, err := g.list.Join([]string{a.String()}); err != nil {
 		if one := errors.Unwrap(err); one != nil {
@@ -201,7 +201,7 @@ func (g *Gossip) pushPull(a netip.AddrPort) error {
 		}
 		return err
 	}
-	g.refresh() // the joiner reads the table next
+	g.refresh() // refresh now, because the joiner reads the table right after this call
 	return nil
 }
 
@@ -209,20 +209,22 @@ func (g *Gossip) pushPull(a netip.AddrPort) error {
 // or left stay in the list for some time.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
-// Watch calls f for every known member now, and for every change later, one call at a time.
-// When gossip forgets a member that died or left, f gets it with the opinion Unknown. f must
-// not block or call methods of g.
+// Watch calls f once for every known member, and later for every change, one call at a time. When gossip forgets a
+// member that died or left, f is called with that member's Opinion set to Unknown. f must not block or call
+// methods of g.
 func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 
 // Addr returns this member's advertised gossip address as "host:port".
 func (g *Gossip) Addr() string { return g.own[0].String() }
 
-// Lead announces that this coordinator leads a log in a term. Term 0 announces that it is not the leader. Lead
-// doesn't wait for other members to learn this.
+// Lead announces that this coordinator is the leader of the given log in the given term. Term 0 announces that it
+// is not the leader. Lead doesn't wait for other members to learn this.
 func (g *Gossip) Lead(term uint64, log LogName) {
 	meta, err := encodeMeta(g.config.member(term, log))
 	if err != nil {
-		panic("gossip: " + err.Error()) // both have fixed sizes, and Start has checked that they fit
+		// This can't happen: the term and the log name have fixed sizes, and Start has checked that the metadata
+		// fits.
+		panic("gossip: " + err.Error())
 	}
 	g.meta.Store(&meta)
 	g.mu.Lock()
@@ -261,8 +263,8 @@ func (g *Gossip) close() error {
 	return g.list.Shutdown()
 }
 
-// delegate gives memberlist the metadata and takes its events. Memberlist holds its lock during
-// an event, so the event only wakes watchList.
+// delegate supplies this member's metadata to memberlist, and receives memberlist's events. Memberlist holds its
+// lock during an event, so the handlers do nothing but wake watchList.
 type delegate struct{ g *Gossip }
 
 // NodeMeta returns this member's encoded metadata.

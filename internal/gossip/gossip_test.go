@@ -29,8 +29,8 @@ type node struct {
 	stop    func()
 }
 
-// start starts a member on a free loopback port until the test ends. The function change may
-// edit its configuration.
+// start starts a member on a free loopback port, and stops it when the test ends. The callback `change` may edit
+// the member's configuration.
 func start(t *testing.T, name string, change func(*Config)) *node {
 	t.Helper()
 	c := Config{Name: name, Incarnation: 1, Role: Worker, Bind: "127.0.0.1:0", Version: "test", Logger: testLog(t, nil).With("at", name)}
@@ -211,7 +211,7 @@ func TestCrashAndLeave(t *testing.T) {
 	}
 }
 
-// A member finds its coordinator by name, also if that starts later, moves or restarts.
+// A member finds its coordinator by host name, even if the coordinator starts later, moves or restarts.
 func TestSeedsAreResolvedAgain(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
@@ -239,7 +239,7 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 	second := start(t, "c2", func(c *Config) { c.Bind = "127.0.0.2:" + port })
 
 	a := start(t, "a", func(c *Config) { c.Join, c.Resolve = []string{"fleet.example:" + port}, resolve })
-	for range 3 { // while the name doesn't resolve
+	for range 3 { // wait for three lookups that fail
 		<-asked
 	}
 	resolveTo("127.0.0.1", "127.0.0.2")
@@ -254,7 +254,7 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 	third.awaitOpinion("a", Alive)
 }
 
-// A member rejoins a seed that was declared dead and has restarted.
+// A seed is declared dead and then restarts. The other member joins it again.
 func TestRestartedSeedIsRejoined(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
@@ -320,7 +320,8 @@ func TestKeysRotate(t *testing.T) {
 	for _, f := range files {
 		writeKeys(t, f, old)
 	}
-	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) }) // "local" would declare a slow member dead
+	// Use the "lan" profile, because "local" would declare a slow member dead.
+	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) })
 	b := start(t, "b", func(c *Config) {
 		c.Profile, c.KeyFile, c.Logger, c.Join = "lan", files[1], testLog(t, logs[1]), []string{a.Addr()}
 	})
@@ -342,7 +343,7 @@ func TestKeysRotate(t *testing.T) {
 	writeKeys(t, fresh, next)
 	start(t, "fresh", func(c *Config) { c.Profile, c.KeyFile, c.Join = "lan", fresh, []string{a.Addr()} })
 	a.await("fresh is alive", func(m Member) bool {
-		if m.Opinion > Suspect { // a slow member may be Suspect
+		if m.Opinion > Suspect { // a slow member may be Suspect, but must not be declared dead
 			t.Errorf("%s is %v", m.Name, m.Opinion)
 		}
 		return m.Name == "fresh"
@@ -363,7 +364,7 @@ func (l *logBuffer) clear() {
 	l.lines = nil
 }
 
-// Both sides log a key mismatch, also if only one has a key.
+// Both sides log a key mismatch, even if only one side has a key.
 func TestWrongKeysAreLogged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -400,7 +401,7 @@ func TestInvalidKeyFileKeepsTheOldKeys(t *testing.T) {
 	writeKeys(t, file, "not a key!")
 	log.await(t, "gossip keys not changed")
 	start(t, "b", func(c *Config) { c.Join = []string{a.Addr()} })
-	log.await(t, "gossip refused") // a still has its key
+	log.await(t, "gossip refused") // member a still uses its old key, so it refuses b
 }
 
 func TestIPv6(t *testing.T) {

@@ -14,8 +14,8 @@ import (
 // that callers without the key can take.
 const (
 	maxStreams       = 256      // incoming TCP connections at a time
-	smallStreamBytes = 32 << 10 // enough to join, or for the list of about 150 members
-	maxLargeStreams  = 4        // connections at a time that have sent more than smallStreamBytes
+	smallStreamBytes = 32 << 10 // enough for a join, or for a member list with about 150 entries
+	maxLargeStreams  = 4        // the limit on concurrent connections that have sent more than smallStreamBytes
 	maxStreamBytes   = 7 << 20  // enough for the list of 10,000 members with the largest metadata
 )
 
@@ -57,8 +57,9 @@ func (t *transport) acceptStreams(stop <-chan struct{}, log *slog.Logger) {
 	}
 }
 
-// isSameUser reports whether an accepted connection comes from the same Unix user. It logs a rejection only if the
-// other user is known, because a coordinator's probe closes its connection at once, and then no user can be found.
+// isSameUser reports whether an accepted connection comes from the same Unix user. A rejection is logged only if
+// the connection is known to come from another user. The coordinator's probes would otherwise fill the log: they
+// close their connection at once, so their user can't be determined.
 func isSameUser(c net.Conn, log *slog.Logger, limit *connlimit.LogLimit) bool {
 	err := sameuser.Check(c)
 	if errors.Is(err, sameuser.ErrOther) {
@@ -69,11 +70,11 @@ func isSameUser(c net.Conn, log *slog.Logger, limit *connlimit.LogLimit) bool {
 	return err == nil
 }
 
-// incoming is an accepted connection. One goroutine of memberlist reads and closes it.
+// incoming is an accepted connection. A single goroutine in memberlist reads from it and closes it.
 type incoming struct {
 	net.Conn
 	large    *connlimit.Pool
-	read     int // bytes
+	read     int // the number of bytes read so far
 	releases []func()
 }
 
@@ -90,7 +91,7 @@ func (c *incoming) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Close closes the connection and removes it from the pools.
+// Close closes the connection, so that it no longer counts toward the connection limits.
 func (c *incoming) Close() error {
 	for _, release := range c.releases {
 		release()

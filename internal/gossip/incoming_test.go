@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// The test reads connections as memberlist does before it checks the key.
+// Incoming connections are limited even for a caller without the key. The test reads from them as memberlist does
+// before it checks the key.
 func TestIncomingStreamsAreLimited(t *testing.T) {
 	host := netip.MustParseAddr("127.0.0.1")
 	ports, err := bindPorts(netip.AddrPortFrom(host, 0))

@@ -18,18 +18,18 @@ const (
 	maxConcurrentJoins = 16                    // addresses that are contacted at a time
 )
 
-// joiner contacts the seed addresses (Config.Join) whenever no live member is known there. An
-// isolated member retries quickly. A connected member resolves the seeds again periodically,
-// which heals partitions and finds a seed that moved.
+// joiner contacts each seed address (Config.Join) at which no live member is known. An isolated member retries
+// quickly. A connected member resolves the seeds again periodically, which heals network partitions and finds
+// seeds that have moved.
 //
-// The joiner also contacts dead members until gossip forgets them. A member that was wrongly
-// declared dead may not have noticed a short partition. The contact lets it refute its death.
+// The joiner also contacts dead members until gossip forgets them. After a short network partition, a member may
+// not know that it was declared dead. Being contacted gives it the chance to refute that.
 type joiner struct {
 	*Gossip
 	targets  []target
 	answered map[netip.AddrPort]time.Time
 	pause    time.Duration // the previous backoff
-	noted    bool          // an optional member has logged a failure
+	noted    bool          // a failed join has been logged; used only with Config.Optional
 }
 
 // target is a parsed entry of Config.Join.
@@ -55,7 +55,7 @@ func parseTargets(join []string) ([]target, error) {
 	return targets, errors.Join(errs...)
 }
 
-// run repeats round until ctx is done. The next round starts early if a member dies or leaves.
+// run calls j.round repeatedly until ctx is done. The next round starts early if a member dies or leaves.
 func (j *joiner) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
@@ -85,15 +85,15 @@ func (j *joiner) round(ctx context.Context) time.Duration {
 	return jitter(j.pause)
 }
 
-// deadToContact returns a random sample of the dead members that matter to this one. It omits
-// the seeds, which are contacted anyway.
+// deadToContact returns a random sample of the dead members that this member should contact (see
+// table.deadAddresses). It omits the seeds, which are contacted anyway.
 func (j *joiner) deadToContact(seeds []netip.AddrPort) []netip.AddrPort {
 	dead := slices.DeleteFunc(j.table.deadAddresses(j.config.Role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
 	rand.Shuffle(len(dead), func(i, k int) { dead[i], dead[k] = dead[k], dead[i] })
 	return dead[:min(len(dead), maxConcurrentJoins)]
 }
 
-// jitter keeps members from contacting a seed all at the same moment.
+// jitter randomizes a delay, so that members don't all contact a seed at the same moment.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 
 // resolveSeeds returns the current addresses of the seeds, except this member's own. It also
@@ -116,9 +116,9 @@ func (j *joiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, reso
 	return seeds, resolved
 }
 
-// due returns the seeds to contact now: those where no live member is known. A seed that
-// answered recently is skipped, because a member behind NAT answers at an address that never
-// appears in the list.
+// due returns the seeds to contact now, which are the seed addresses without a known live member. It skips a seed
+// that answered recently, because a seed behind NAT is alive although its seed address never appears in the member
+// list.
 func (j *joiner) due(seeds []netip.AddrPort) []netip.AddrPort {
 	alive := j.table.aliveByAddress()
 	alone := !slices.Contains(slices.Collect(maps.Values(alive)), true)
@@ -128,16 +128,16 @@ func (j *joiner) due(seeds []netip.AddrPort) []netip.AddrPort {
 	})
 }
 
-// missing reports whether a seed needs a quick retry: it didn't answer, or the list still
-// shows it as dead or left, which the next exchange corrects.
+// missing reports whether a seed needs a quick retry. That is the case if the seed didn't answer. It is also the
+// case if the member list still shows the seed as dead or left, because another exchange of lists corrects that.
 func (j *joiner) missing(a netip.AddrPort, alive map[string]bool) bool {
 	isAlive, known := alive[a.String()]
 	_, answered := j.answered[a]
 	return !isAlive && (known || !answered)
 }
 
-// contactAll exchanges lists with the addresses, several at a time. If warn is set, it logs
-// the failures.
+// contactAll exchanges member lists with the given addresses, several at a time. If warn is true, it logs the
+// failures.
 func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool) {
 	errs := make([]error, len(due))
 	var group errgroup.Group

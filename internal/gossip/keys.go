@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	maxKeys          = 16 // in a file
+	maxKeys          = 16 // the maximum number of keys in a key file
 	keyCheckInterval = time.Second
 )
 
@@ -96,8 +96,7 @@ func openKeys(purpose, path string, read func() ([]byte, error), log *slog.Logge
 	return f, nil
 }
 
-// Keys returns the current keys, starting with the file's first. Any goroutine may
-// call it.
+// Keys returns the current keys. The first key in the file comes first. Keys is safe for concurrent use.
 func (f *KeyFile) Keys() [][]byte { return f.ring.GetKeys() }
 
 // Follow reloads the file whenever it changes, until ctx ends.
@@ -117,7 +116,7 @@ func (f *KeyFile) Follow(ctx context.Context) {
 // refresh reloads the file. If the file is invalid, the old keys stay in use.
 func (f *KeyFile) refresh() {
 	if info, err := os.Stat(f.path); err == nil && !info.Mode().IsRegular() {
-		return // a pipe can be read only once
+		return // don't reload from a pipe, which can be read only once
 	}
 	switch changed, err := f.load(); {
 	case changed && err != nil:
@@ -127,8 +126,8 @@ func (f *KeyFile) refresh() {
 	}
 }
 
-// load installs the file's keys if its content has changed. It compares the content, because
-// reordering the keys changes neither the size nor, on some file systems, the time.
+// load installs the file's keys if the file has changed. It detects changes by comparing the content, because
+// reordering the keys doesn't change the size, and on some file systems may not change the modification time.
 func (f *KeyFile) load() (changed bool, err error) {
 	text, err := f.read()
 	read := fmt.Sprint(string(text), err)
@@ -145,17 +144,17 @@ func (f *KeyFile) load() (changed bool, err error) {
 	return true, f.install(keys)
 }
 
-// install replaces the keys in the ring, and makes the first one primary. It adds before it
-// removes, so that no valid packet is rejected meanwhile.
+// install replaces the keys in the keyring, and makes keys[0] the primary key. It adds the new keys before it
+// removes the old ones, so that no valid packet is rejected in between.
 func (f *KeyFile) install(keys [][]byte) error {
 	for _, key := range keys {
 		if err := f.ring.AddKey(key); err != nil {
 			return err
 		}
 	}
-	// RemoveKey shifts the ring in place, which races with decryption unless it removes the
-	// last key. UseKey moves a key to the front, so move the wanted keys there first, ending
-	// with the primary.
+	// RemoveKey shifts the keyring in place, which races with decryption unless the removed key is the last one.
+	// So first push the obsolete keys to the end, by moving the wanted keys to the front with UseKey. The primary
+	// key is moved last.
 	for _, key := range slices.Backward(f.keysToMove(keys)) {
 		if err := f.ring.UseKey(key); err != nil {
 			return err
@@ -169,8 +168,8 @@ func (f *KeyFile) install(keys [][]byte) error {
 	return nil
 }
 
-// keysToMove returns the keys that install must move to the front. That is only the primary if
-// the obsolete keys are already at the end of the ring.
+// keysToMove returns the keys that install must move to the front of the keyring. If the obsolete keys are already
+// at the end, only the primary key has to move.
 func (f *KeyFile) keysToMove(keys [][]byte) [][]byte {
 	after := slices.DeleteFunc(slices.Clone(f.ring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
 	for i, key := range after {

@@ -62,7 +62,8 @@ func freshKeys(n int) (keys []string) {
 	return keys
 }
 
-// After any change, the ring has exactly the file's keys, and the first one is primary.
+// After any change to the key file, the keyring has exactly the file's keys, and the file's first key is the
+// primary key.
 func TestKeyringFollowsItsFile(t *testing.T) {
 	all := freshKeys(5)
 	file := filepath.Join(t.TempDir(), "keys")
@@ -71,7 +72,8 @@ func TestKeyringFollowsItsFile(t *testing.T) {
 			keys := rapid.Permutation(all).Draw(r, "keys")
 			keys = keys[:rapid.IntRange(1, len(keys)).Draw(r, "how many")]
 			writeKeys(t, file, keys...)
-			if err := os.Chtimes(file, time.Time{}, time.Unix(1, 0)); err != nil { // as with coarse timestamps
+			// Keep the modification time the same, as a file system with coarse timestamps would.
+			if err := os.Chtimes(file, time.Time{}, time.Unix(1, 0)); err != nil {
 				r.Fatal(err)
 			}
 			return keys

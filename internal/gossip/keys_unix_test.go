@@ -10,7 +10,8 @@ import (
 	"testing"
 )
 
-// A shell passes a secret as <(command), which is a pipe. A second read would block or find no keys.
+// A key file given as <(command) in a shell is a pipe. It must be read only once, because a second read would
+// block or find no keys.
 func TestAKeyFileThatIsAPipeIsReadOnce(t *testing.T) {
 	t.Parallel()
 	pipe := filepath.Join(t.TempDir(), "keys")
@@ -25,7 +26,7 @@ func TestAKeyFileThatIsAPipeIsReadOnce(t *testing.T) {
 	}
 
 	first, second := string(file.Keys()[0]), NewKey()
-	go func() { written <- os.WriteFile(pipe, []byte(second), 0o600) }() // it waits for a reader
+	go func() { written <- os.WriteFile(pipe, []byte(second), 0o600) }() // the write blocks until someone reads the pipe
 	if file.refresh(); string(file.Keys()[0]) != first {
 		t.Fatal("the pipe was read again")
 	}

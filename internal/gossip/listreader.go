@@ -12,14 +12,15 @@ import (
 )
 
 // Memberlist's API reports joins and leaves. It doesn't expose suspicions, or whether a member left or died. But
-// the list that it sends to a joining member has this information. So each member runs a second memberlist, the
-// listReader, which joins the first over an in-process pipe to get that list. The reader is marked as left before
-// its first join. Memberlist ignores an unknown member that has left, so the reader never appears in the cluster.
+// the list that memberlist sends to a joining member has this information. So each process runs a second
+// memberlist instance, the listReader, which gets that list by joining the main instance over an in-process pipe.
+// The reader marks itself as having left before its first join. Memberlist ignores an unknown member that has
+// left, so the reader never appears in the cluster.
 
 // fromPipe appears in memberlist's log lines about the listReader's connections.
 const fromPipe = "from=pipe"
 
-// listReader reads this member's own list, with the state of each member.
+// listReader reads this process's member list, including the state of each member.
 type listReader struct {
 	list *memberlist.Memberlist
 	seen []*memberlist.Node
@@ -30,7 +31,7 @@ var (
 	errUnseen = errors.New("no answer")
 )
 
-// newListReader returns a reader of the member that uses the given transport and keys.
+// newListReader returns a listReader for the local member, given that member's transport and keys.
 func newListReader(to *transport, keys *memberlist.Keyring) (*listReader, error) {
 	l := &listReader{}
 	c := memberlist.DefaultLANConfig()
@@ -41,7 +42,7 @@ func newListReader(to *transport, keys *memberlist.Keyring) (*listReader, error)
 	c.Merge = l
 	c.EnableCompression = false
 	c.ProbeInterval, c.GossipInterval, c.PushPullInterval = 0, 0, 0
-	c.Logger = log.New(io.Discard, "", 0) // every join fails with errSeen
+	c.Logger = log.New(io.Discard, "", 0) // discard the log, because every join fails on purpose with errSeen
 	list, err := memberlist.Create(c)
 	if err != nil {
 		return nil, err

@@ -17,7 +17,7 @@ func (l libraryLog) Write(line []byte) (int, error) {
 		text = after
 	}
 	if strings.Contains(text, fromPipe) {
-		return len(line), nil // about our own listReader
+		return len(line), nil // ignore log lines about this process's own listReader
 	}
 	if why := explainKeyError(text); why != "" {
 		l.warn(why, "from", sender(text))

@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A member's metadata travels in gossip packets, so it must be small. It is one format byte
-// followed by a workpb.MemberMetadata, whose unknown fields are ignored. The member's name and
-// incarnation are in its memberlist name instead.
+// A member's metadata travels in gossip packets, so it must be small. It is one format byte followed by a
+// workpb.MemberMetadata, whose unknown fields are ignored. The member's name and incarnation are not in the
+// metadata, because they are part of the memberlist node name (see gossipName).
 const (
 	metaFormat = 1
 	// maxMetaBytes limits the encoded metadata.
@@ -32,7 +32,9 @@ var errMeta = errors.New("invalid member metadata")
 // encodeMeta encodes a member's metadata. It fails if the result is too large.
 func encodeMeta(m Member) ([]byte, error) {
 	meta := &workpb.MemberMetadata{Role: string(m.Role), Addresses: m.Addresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
-	if m.Role == Coordinator { // fixed size, so that every later term fits
+	// Always encode the term and the log name, even when they are zero. The size then stays the same when the
+	// coordinator becomes the leader, so the metadata still fits.
+	if m.Role == Coordinator {
 		meta.Term, meta.Log = &m.Term, m.Log[:]
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metaFormat}, meta)

@@ -136,7 +136,7 @@ func TestPartitionHealsWithoutSeeds(t *testing.T) {
 	c.awaitOpinion("w", Dead)
 	w.awaitOpinion("c", Dead)
 	for _, p := range proxies {
-		for range 5 { // until the death is no longer gossiped
+		for range 5 { // wait until the members have stopped gossiping about the death
 			await(t, p.dropped)
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"strconv"
 )
 
-// Ports are a member's sockets, which have the same port number. A supervisor keeps them open while it
-// restarts a worker, because a refused connection tells the coordinator that the worker is gone.
+// Ports are a member's TCP and UDP sockets, which share one port number. A supervisor keeps them open while it
+// restarts a worker, because a refused connection would make the coordinator conclude that the worker is gone.
 type Ports struct {
 	tcp *net.TCPListener
 	udp *net.UDPConn
@@ -20,7 +20,7 @@ type Ports struct {
 const (
 	// bindTries is the number of attempts to pick a port that is free for both TCP and UDP.
 	bindTries = 20
-	// packetBuffer is the size in bytes of the kernel's queue of packets, if the system allows it.
+	// packetBuffer is the requested size of the UDP receive buffer, in bytes. The system may grant less.
 	packetBuffer = 2 << 20
 )
 
@@ -33,7 +33,7 @@ func Bind(ctx context.Context, c Config) (*Ports, error) {
 	return bindPorts(bind)
 }
 
-// bindPorts binds to an address, or to all addresses if it is the zero Addr.
+// bindPorts binds a TCP and a UDP socket to an address. The zero Addr stands for all addresses.
 func bindPorts(at netip.AddrPort) (_ *Ports, err error) {
 	host, ip, tries := "", net.IP(at.Addr().AsSlice()), 1
 	if at.Addr().IsValid() {
@@ -65,7 +65,7 @@ func (p *Ports) Files() ([]*os.File, error) {
 	return []*os.File{tcp, udp}, errors.Join(tcpErr, udpErr)
 }
 
-// Inherit rebuilds Ports from the result of Files, and closes the files.
+// Inherit rebuilds a Ports from the files that Ports.Files returned, and closes these files.
 func Inherit(files []*os.File) (*Ports, error) {
 	defer files[0].Close()
 	defer files[1].Close()
@@ -77,7 +77,7 @@ func Inherit(files []*os.File) (*Ports, error) {
 	return &Ports{tcp.(*net.TCPListener), udp.(*net.UDPConn)}, nil
 }
 
-// Close closes the sockets. It may be called again.
+// Close closes the sockets. Calling it more than once is safe.
 func (p *Ports) Close() {
 	p.tcp.Close()
 	p.udp.Close()

@@ -13,12 +13,13 @@ type profile struct {
 	base *memberlist.Config
 	// maxRetry is the longest backoff between attempts to reach a seed.
 	maxRetry time.Duration
-	// rejoin is how often a connected member resolves the seeds again and contacts the absent
-	// ones, to heal partitions.
+	// rejoin is how often a connected member resolves the seeds again and contacts any seed that is not in the
+	// member list. This heals network partitions.
 	rejoin time.Duration
 }
 
-// profileOf returns the named profile. For an empty name, the advertised address decides.
+// profileOf returns the named profile. An empty name selects "local" if the advertised address is loopback, and
+// "lan" otherwise.
 func profileOf(name string, advertised net.IP) (profile, error) {
 	if name == "" && advertised.IsLoopback() {
 		name = "local"
@@ -36,8 +37,9 @@ func profileOf(name string, advertised net.IP) (profile, error) {
 	return profile{}, fmt.Errorf("gossip profile %q: it is lan, wan or local", name)
 }
 
-// local is the profile for one machine, where a packet takes microseconds and only a starved
-// process is slow. A suspicion doesn't wait for confirmation by other members.
+// local returns the profile for a cluster on one machine. Packets take microseconds there, so a member is slow
+// only if it is starved of CPU. A suspect member is declared dead without waiting for other members to confirm the
+// suspicion.
 func local() profile {
 	c := memberlist.DefaultLocalConfig()
 	c.ProbeInterval = 200 * time.Millisecond

@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// table holds the known members and the watchers of their changes.
+// table holds the known members, and the callbacks that watch them for changes.
 type table struct {
 	mu       sync.Mutex        // also held while watchers are called
 	members  map[string]Member // by gossipName
@@ -109,8 +109,8 @@ func (t *table) aliveByAddress() map[string]bool {
 	return alive
 }
 
-// deadAddresses returns the gossip addresses of the dead members that a member of this role
-// should contact. A coordinator contacts all members, and a worker only coordinators.
+// deadAddresses returns the gossip addresses of the dead members that a member with the given role should contact.
+// A coordinator contacts all dead members. A worker contacts only dead coordinators.
 func (t *table) deadAddresses(role Role) (dead []netip.AddrPort) {
 	alive := t.aliveByAddress()
 	t.mu.Lock()

@@ -24,7 +24,7 @@ type transport struct {
 	packets  chan *memberlist.Packet
 	streams  chan net.Conn // incoming connections that are within the limits
 
-	stop      context.CancelFunc // ends the receivers
+	stop      context.CancelFunc // stops the goroutines that receive packets and connections
 	receivers sync.WaitGroup
 }
 

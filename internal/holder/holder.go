@@ -24,7 +24,8 @@ import (
 )
 
 const (
-	// pauseFor is how long a worker writes its outputs to the store after it was unreachable or ran out of room.
+	// pauseFor is how long a worker stops holding outputs after it was unreachable or ran out of disk space.
+	// During that time, it writes them to the store.
 	pauseFor = 10 * time.Minute
 	// uploads is how many outputs are moved to the store at once.
 	uploads = 4
@@ -37,18 +38,18 @@ type Config struct {
 	Worker string
 	// Store is the cluster's store.
 	Store store.Store
-	// Folder holds the outputs, and MaxBytes limits their total size. The outputs also must leave as many bytes
-	// free on the disk as they take, because their readers need room to sort.
+	// Folder holds the outputs, and MaxBytes limits their total size. The total also may not exceed the disk's
+	// remaining free space, because the attempts that read the outputs need room to sort them.
 	Folder   string
 	MaxBytes int64
 	// Free returns the free bytes of the folder's disk.
 	Free func() int64
-	// Wanted reports whether holding outputs saves traffic, which it does if the store is reached through the
-	// coordinator.
+	// Wanted reports whether holding outputs saves network traffic. It does if this worker reaches the store
+	// through the coordinator.
 	Wanted func() bool
 	// CheckReader asks the coordinator whether a worker may read an output.
 	CheckReader remote.CheckReader
-	// Changed is called when the answer of Holds may have changed.
+	// Changed is called when the result of Holder.Holds may have changed.
 	Changed func()
 	Logger  *slog.Logger
 }
@@ -63,27 +64,27 @@ type Holder struct {
 	port      *port            // nil while there is no file
 	jobs      map[uint64]*job
 	leaving   bool
-	holdAgain time.Time // see pauseFor
+	holdAgain time.Time // no new outputs are held before this time; see pauseFor
 }
 
 // file is an output on the worker's disk.
 type file struct {
 	object string
-	lease  *workpb.LeaseProof // the writing attempt's lease, which authorizes the upload
+	lease  *workpb.LeaseProof // the lease of the attempt that wrote the file; it authorizes a later upload
 	path   string
 	bytes  int64
 	whole  bool
 	moving sync.Mutex
 }
 
-// job is the state that ends with a job.
+// job is the holder's state for one job.
 type job struct {
-	handedOver bool                 // its outputs go to the store
+	handedOver bool                 // HandOver was called, so the job's outputs go to the store
 	peers      map[string]*peer     // by address
 	readers    map[string]time.Time // when the coordinator allowed each reader's lease
 }
 
-// New returns a holder without outputs. It has no port yet.
+// New returns a holder without outputs. It opens its port only when it holds an output.
 func New(config Config) *Holder {
 	return &Holder{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
 }
@@ -103,7 +104,7 @@ func (h *Holder) Holds() bool {
 	return len(h.files) > 0
 }
 
-// mayKeep reports whether an object may stay. The caller holds the mutex.
+// mayKeep reports whether an output may stay on this worker's disk. The caller holds the mutex.
 func (h *Holder) mayKeep(object string) bool {
 	return !h.leaving && !h.job(output.JobOf(object)).handedOver
 }
@@ -132,7 +133,8 @@ func (h *Holder) create(ctx context.Context, object string, content io.Reader) (
 	return "", h.config.Store.Create(ctx, object, io.MultiReader(parts...))
 }
 
-// add begins a file, and opens the port. It returns nil if the output must go to the store.
+// add creates the local file for an output, and opens the port for other workers if necessary. It returns nil if
+// the output must go to the store.
 func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -140,7 +142,8 @@ func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os
 		return nil, nil, ""
 	}
 	disk, err := os.CreateTemp(h.config.Folder, "held-")
-	if err != nil { // if the attempt needs the broken folder, it reports the error itself
+	// Fall back to the store. If the attempt needs this folder for anything else, it will report the error itself.
+	if err != nil {
 		return nil, nil, ""
 	}
 	if h.port == nil {
@@ -155,7 +158,7 @@ func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os
 	return h.files[object], disk, h.port.address
 }
 
-// fill copies content to a file. If the disk has no room, it also returns the rest of the content.
+// fill copies content to a file. If it runs out of disk space, it also returns a reader for the unwritten content.
 func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
 	buffer := make([]byte, output.FlushBytes)
 	for {
@@ -177,7 +180,8 @@ func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64
 	}
 }
 
-// reserve counts more bytes of a file, and reports whether they are within the limit.
+// reserve adds n bytes to a file's size, and reports whether the total size of all files is still within the
+// limit.
 func (h *Holder) reserve(f *file, n int) bool {
 	most := min(h.config.MaxBytes, h.config.Free())
 	h.mu.Lock()
@@ -216,7 +220,8 @@ func (h *Holder) open(_ context.Context, object string, offset, length int64) (i
 	}{io.NewSectionReader(disk, offset, length), disk}, nil
 }
 
-// Drop deletes outputs from the disk. It ignores other objects. The port closes with the last output.
+// Drop deletes outputs from the disk, and ignores objects that this worker doesn't hold. It closes the port when
+// no output is left.
 func (h *Holder) Drop(objects ...string) {
 	var paths []string
 	h.mu.Lock()
@@ -232,7 +237,7 @@ func (h *Holder) Drop(objects ...string) {
 	}
 	h.mu.Unlock()
 	for _, path := range paths {
-		_ = os.Remove(path) // the folder is removed with the worker
+		_ = os.Remove(path) // if this fails, the file is removed with the worker's folder
 	}
 	if len(paths) > 0 {
 		h.config.Changed()
@@ -250,12 +255,14 @@ func (h *Holder) wholeFiles(job uint64) (list []*file) {
 }
 
 // HandOver moves a job's outputs to the store, because another worker can't reach this worker. The job's later
-// outputs go to the store too. So do the outputs of other jobs, for a while.
+// outputs go to the store too. New outputs of other jobs also go there for a while (see pauseFor).
 func (h *Holder) HandOver(ctx context.Context, job uint64) {
 	h.mu.Lock()
 	h.job(job).handedOver = true
 	files := h.wholeFiles(job)
-	if len(files) > 0 { // no files means that they were lost with the worker's previous process
+	// Pause only if this worker has the files. Otherwise they were lost with the worker's previous process, and
+	// this process may well be reachable.
+	if len(files) > 0 {
 		h.holdAgain = time.Now().Add(pauseFor)
 	}
 	h.mu.Unlock()
@@ -263,7 +270,7 @@ func (h *Holder) HandOver(ctx context.Context, job uint64) {
 }
 
 // MakeRoom moves all outputs to the store, because the disk is full. For a while, new outputs go there too. It
-// reports whether there were any outputs to move.
+// returns true if there were outputs and all of them were moved.
 func (h *Holder) MakeRoom(ctx context.Context) bool {
 	h.mu.Lock()
 	files := h.wholeFiles(0)
@@ -274,7 +281,7 @@ func (h *Holder) MakeRoom(ctx context.Context) bool {
 	return h.move(ctx, files) && len(files) > 0
 }
 
-// Leave moves all outputs to the store, and sends all later ones there.
+// Leave moves all outputs to the store, and makes all later outputs go there too.
 func (h *Holder) Leave(ctx context.Context) {
 	h.mu.Lock()
 	h.leaving = true
@@ -283,8 +290,8 @@ func (h *Holder) Leave(ctx context.Context) {
 	h.move(ctx, files)
 }
 
-// move uploads files, and reports whether all have left the disk. Each file is still served until the store has
-// it.
+// move uploads files to the store and deletes the local copies. It reports whether it has moved all of them. Each
+// file is still served until its upload is complete.
 func (h *Holder) move(ctx context.Context, files []*file) bool {
 	var group errgroup.Group
 	group.SetLimit(uploads)
@@ -306,7 +313,9 @@ func (h *Holder) move(ctx context.Context, files []*file) bool {
 
 func (h *Holder) upload(ctx context.Context, f *file) error {
 	content, err := h.open(ctx, f.object, 0, -1)
-	if err != nil { // it was dropped meanwhile, or its reader will report the loss
+	// There is nothing to upload. Either the file was dropped in the meantime, or it is lost and its reader will
+	// report that.
+	if err != nil {
 		return nil
 	}
 	defer content.Close()

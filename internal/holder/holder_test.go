@@ -21,7 +21,7 @@ import (
 
 const object = "jobs/1/stage-1/a"
 
-// content is larger than what gRPC sends ahead of its reader.
+// content is test data that is too large for gRPC to buffer ahead of the reader.
 var content = func() []byte {
 	data := make([]byte, 20<<20)
 	rand.NewChaCha8([32]byte{}).Read(data)
@@ -35,7 +35,7 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// site has workers with one store and one authority.
+// site creates test workers that share one store and one certificate authority.
 type site struct {
 	*testing.T
 	store     store.Store
@@ -64,7 +64,7 @@ func (s site) worker(name string, maxBytes int) *Holder {
 	return h
 }
 
-// write returns the output of an attempt on a worker, as the coordinator logs it.
+// write writes an attempt's output on a worker, and returns its description as the coordinator would log it.
 func (s site) write(h *Holder, name string) *workpb.Output {
 	outputs, written := h.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}}), &workpb.Output{Object: name}
 	if err := outputs.Create(s.Context(), name, bytes.NewReader(content)); err != nil {

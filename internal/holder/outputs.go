@@ -26,8 +26,8 @@ type Outputs struct {
 	address string // where the attempt's output is served; empty if it is in the store
 }
 
-// For returns the store for a lease, and begins to connect to the holders of its inputs. It returns nil if the
-// attempt needs only the cluster's store.
+// For returns the store through which a lease's attempt reads and writes. It also starts to connect to the workers
+// that hold the attempt's inputs. It returns nil if the attempt needs only the cluster's store.
 func (h *Holder) For(lease *workpb.Lease) *Outputs {
 	keeps, inputs := lease.GetMayHold() && h.config.Wanted(), heldInputs(lease)
 	if !keeps && len(inputs) == 0 {
@@ -42,7 +42,8 @@ func (h *Holder) For(lease *workpb.Lease) *Outputs {
 	return o
 }
 
-// heldInputs maps each of a lease's input objects that a worker holds to its holder.
+// heldInputs maps the names of a lease's input objects to the workers that hold them. It omits objects that have
+// no holder.
 func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
 	note := func(outputs []*workpb.Output) {
 		for _, o := range outputs {
@@ -61,7 +62,8 @@ func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
 	return held
 }
 
-// CrossesNetwork reports whether the attempt's output is worth compressing.
+// CrossesNetwork reports whether the attempt's output may be sent to another machine, which makes it worth
+// compressing.
 func (o *Outputs) CrossesNetwork() bool {
 	return store.CrossesNetwork(o.Store) || o.keeps && o.holder.config.isDistant()
 }
@@ -78,7 +80,7 @@ func (o *Outputs) Create(ctx context.Context, name string, content io.Reader) (e
 // Delete removes the attempt's output.
 func (o *Outputs) Delete(ctx context.Context, name string) error {
 	o.holder.Drop(name)
-	return o.Store.Delete(ctx, name) // the output may have been moved to the store
+	return o.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
 }
 
 // Mark names this worker as the holder of the attempt's finished output, if the output stayed on this worker.
@@ -88,7 +90,7 @@ func (o *Outputs) Mark(finished *workpb.Output) {
 	}
 }
 
-// Read reads from an object's holder. If that fails, the read continues in the store.
+// Read reads an object from the worker that holds it, and falls back to the store if that fails.
 func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	from := o.inputs[name]
 	if from == nil {
@@ -133,13 +135,14 @@ func (r *reader) Read(into []byte) (int, error) {
 	return r.Read(into)
 }
 
-// turnToStore continues in the store, after an error of the holder.
+// turnToStore continues the read from the store, after reading from the holder has failed.
 func (r *reader) turnToStore(cause error) error {
 	if err := r.ctx.Err(); err != nil {
 		return err
 	}
 	stored, err := r.outputs.Store.Read(r.ctx, r.object, r.offset, r.left)
-	if errors.Is(err, store.ErrMissing) { // hide ErrMissing, which callers would mistake for damage
+	// Don't pass on ErrMissing, because callers would conclude that the store is damaged.
+	if errors.Is(err, store.ErrMissing) {
 		from := r.outputs.inputs[r.object]
 		if r.outputs.missed.CompareAndSwap(nil, from) {
 			r.outputs.holder.config.Logger.Info("an output can't be fetched", "holder", from.GetWorker(), "address", from.GetAddress(), "error", cause)
@@ -158,16 +161,18 @@ func (r *reader) turnToStore(cause error) error {
 
 func (r *reader) Close() error { return r.from.Close() }
 
-// NoteDamage treats a damaged object as missing if a worker held it, because then the store is not at fault.
+// NoteDamage records that an input object is damaged. If a worker held the object, it is treated as missing,
+// because the store is not at fault.
 func (o *Outputs) NoteDamage(object string) {
 	if from := o.inputs[object]; from != nil && o.missed.CompareAndSwap(nil, from) {
 		o.holder.config.Logger.Warn("an output is damaged: check its holder's disk", "holder", from.GetWorker(), "object", object)
 	}
 }
 
-// Unreachable returns the value of Outcome.unreachable_holders, or nil if no output was missing. Callers can't
-// rely on a read's error, because DuckDB may reword it. The list has all holders that have failed, so that the job
-// waits only once.
+// Unreachable returns the holders that the attempt couldn't read from, for Outcome.unreachable_holders. It returns
+// nil if no input was missing. Callers can't get this from a read's error, because DuckDB may reword errors. The
+// list includes every holder that has failed, so that the job waits for all of them at once and not for one after
+// another.
 func (o *Outputs) Unreachable(ctx context.Context) []string {
 	missed := o.missed.Load()
 	if missed == nil {

@@ -31,9 +31,9 @@ const (
 
 // peer is a job's connection to another holder.
 type peer struct {
-	conn    *grpc.ClientConn // nil if this worker can't connect to other holders
+	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other holder
 	isLocal bool
-	failed  atomic.Bool // the job's later reads go to the store
+	failed  atomic.Bool // the holder is unreachable, so the job's later reads go to the store
 }
 
 // peer returns a job's connection to an address. A new connection starts to connect at once.
@@ -46,7 +46,7 @@ func (h *Holder) peer(job uint64, address string) *peer {
 	}
 	p := &peer{isLocal: identity.IsLocal(address)}
 	if peers[address] = p; h.config.Client != nil {
-		// After an error, p.conn is nil.
+		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
 		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
@@ -64,7 +64,8 @@ func (p *peer) close() {
 	}
 }
 
-// unreachable waits for the end of an attempt to connect, and reports whether the holder has failed.
+// unreachable reports whether the holder can't be reached. If a connection attempt is in progress, it waits for
+// the result.
 func (p *peer) unreachable(ctx context.Context) bool {
 	if p.failed.Load() {
 		return true
@@ -85,7 +86,8 @@ func (p *peer) open(ctx context.Context, object string, offset, length int64) (i
 		request.Length = &length
 	}
 	if p.isLocal {
-		ctx = linkwait.With(ctx, new(linkwait.Meter)) // a local read doesn't count as waiting for a link
+		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
+		ctx = linkwait.With(ctx, new(linkwait.Meter))
 	}
 	d := &download{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
@@ -120,7 +122,8 @@ func (d *download) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// check remembers a holder that can't be reached, so that later reads don't wait for it again.
+// check marks the holder as failed if err shows that it is unreachable, so that later reads don't wait for it
+// again. It returns err.
 func (d *download) check(err error) error {
 	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
 		d.peer.failed.Store(true)

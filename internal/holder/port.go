@@ -26,21 +26,24 @@ import (
 
 // Network says how workers reach each other. With its zero value, a worker reads only from the store.
 type Network struct {
-	// Listen is the HOST:PORT of the port for other workers. If it is empty, the worker holds no output.
+	// Listen is the HOST:PORT on which this worker serves its outputs to other workers. If it is empty, the worker
+	// holds no outputs.
 	Listen string
-	// Advertise is the IP address under which the others reach that port. Default: the host of Listen.
+	// Advertise is the IP address at which other workers reach this worker. The default is the host in the Listen
+	// address.
 	Advertise netip.Addr
-	// Server protects the port, and Client the connections to the ports of others.
+	// Server holds the credentials for incoming connections from other workers. Client holds the credentials for
+	// outgoing connections.
 	Server, Client credentials.TransportCredentials
 }
 
 // isDistant reports whether the readers may be on other machines.
 func (n Network) isDistant() bool { return n.Listen != "" && !identity.IsLocal(n.Listen) }
 
-// NoPort is the setting that forbids the port.
+// NoPort is the value of --exchange-port that keeps a worker from opening a port for other workers.
 const NoPort = "none"
 
-// CheckPort returns an error unless a setting is a port's number, NoPort, or empty for any free port.
+// CheckPort validates a value of --exchange-port. It must be a port number, NoPort, or empty for any free port.
 func CheckPort(setting string) error {
 	if _, err := strconv.ParseUint(setting, 10, 16); err != nil && setting != "" && setting != NoPort {
 		return fmt.Errorf("--exchange-port %.20q: give a number up to 65535, or %s", setting, NoPort)
@@ -48,7 +51,7 @@ func CheckPort(setting string) error {
 	return nil
 }
 
-// Address returns Network.Listen for a host and a port setting that has passed CheckPort.
+// Address returns the value for Network.Listen, given a host and a port setting that CheckPort has accepted.
 func Address(host, setting string) string {
 	if setting == NoPort {
 		return ""
@@ -67,13 +70,14 @@ const (
 	maxReads = 64
 	// maxRequestBytes leaves room for an object's name and a lease.
 	maxRequestBytes = 16 << 10
-	// allowedFor is how long the coordinator's answer about a reader is cached. A ban takes effect after this
-	// time.
+	// allowedFor is how long the coordinator's permission for a reader is cached. A ban can take this long to have
+	// an effect.
 	allowedFor = time.Minute
 )
 
-// askWithin limits the wait for the coordinator's answer about a reader, and is long enough for a failover.
-// Readers have no timeout of their own as long as the holder answers their pings. Tests shorten it.
+// askWithin is how long a holder waits for the coordinator to authorize a reader. It is long enough for a
+// failover. The limit is needed because readers wait indefinitely while the holder answers their pings. Tests
+// shorten it.
 var askWithin = 20 * time.Second
 
 // port serves the outputs to other workers.
@@ -108,8 +112,8 @@ func (p *port) close() {
 	go p.server.Stop()
 }
 
-// permit lets a worker read the outputs of the job for which it has a lease. Only the coordinator can check a
-// lease's seal.
+// permit authorizes another worker to read an output. That worker needs a lease for the output's job. permit asks
+// the coordinator and caches the answer, because only the coordinator can verify that a lease is authentic.
 func (h *Holder) permit(ctx context.Context, _ remote.Op, object string, lease *workpb.LeaseProof) error {
 	if err := identity.Require(ctx, identity.Worker); err != nil {
 		return err
@@ -140,7 +144,7 @@ func (h *Holder) permit(ctx context.Context, _ remote.Op, object string, lease *
 	return err
 }
 
-// maxAllowed limits the answers that are remembered for one job.
+// maxAllowed limits how many reader permissions are cached per job.
 const maxAllowed = 10_000
 
 // connections reports to the listener when gRPC has finished a handshake or closed a connection.

@@ -19,8 +19,8 @@ type Bans struct {
 	conns map[*trackedConn]bool
 }
 
-// Set replaces the banned names, which must be sorted. It closes the connections
-// of banned peers and returns their number.
+// Set replaces the banned names, which must be sorted. It closes the connections of banned peers, and returns how
+// many connections it closed.
 func (b *Bans) Set(names []string) (closed int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -32,7 +32,7 @@ func (b *Bans) Set(names []string) (closed int) {
 		if b.check(c.peer) != nil {
 			delete(b.conns, c)
 			closed++
-			go c.Close() // closing TLS writes to the peer, which can block
+			go c.Close() // close in the background, because a TLS close writes to the peer and can block
 		}
 	}
 	return closed
@@ -47,7 +47,8 @@ func (b *Bans) Check(p Peer) error {
 
 func (b *Bans) check(p Peer) error {
 	if slices.Equal(p.Roles, []Role{Coordinator}) {
-		return nil // never ban a coordinator: a standby that can't reach the leader would depose it
+		// A coordinator is never banned. A banned standby couldn't reach the leader, and would take over from it.
+		return nil
 	}
 	for _, name := range p.Names() {
 		if _, banned := slices.BinarySearch(b.names, name); banned {
@@ -57,8 +58,7 @@ func (b *Bans) check(p Peer) error {
 	return nil
 }
 
-// Guard rejects the HTTPS requests of banned peers, also on connections that are older than
-// the ban.
+// Guard rejects the HTTPS requests of banned peers, even on connections that were opened before the ban.
 func (b *Bans) Guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := b.Check(mtls.PeerOf(r.TLS.PeerCertificates[0])); err != nil {

@@ -14,8 +14,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A token's ban covers the workers that joined with it, also after they have renewed.
-// Another token can't be used to take a banned name.
+// Banning a token also bans the workers that joined with it, even after they have renewed their certificates. A
+// banned name can't be obtained with another token.
 func TestTokenBanCoversItsWorkers(t *testing.T) {
 	dir := newCA(t)
 	address, server := startSigner(t, dir, time.Hour)
@@ -54,7 +54,9 @@ func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 			creds := afterHandshake{k.ServerCredentials(), func(c net.Conn) {
 				if moment == "after the handshake" {
 					k.Bans().Set([]string{"anna"})
-					c.Close() // Set closes it too, but may do so after gRPC has begun
+					// Set closes the connection too, but in the background. Close it here, so that it is closed
+					// before gRPC starts to use it.
+					c.Close()
 				}
 			}}
 			server := grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {

@@ -7,17 +7,18 @@ import (
 )
 
 const (
-	// WarnBefore is how long before its certificate expires a keeper starts to warn.
+	// WarnBefore is how long before a certificate's expiry the Keeper starts to log warnings.
 	WarnBefore = 24 * time.Hour
-	// expiryCheckInterval is how often the keeper checks, and repeats the warning.
+	// expiryCheckInterval is how often the Keeper checks its certificate's expiry and repeats the warning.
 	expiryCheckInterval = time.Hour
 )
 
 // Expires returns when the keeper's certificate expires.
 func (k *Keeper) Expires() time.Time { return k.current().Cert.Leaf.NotAfter }
 
-// checkExpiry runs on a timer. Checking during handshakes would be too late: connections can
-// stay open for months, and the first handshake after the expiry fails.
+// checkExpiry reloads the certificate and warns if it expires soon. It runs on a timer, because checking during
+// handshakes could be too late: connections can stay open for months, and the first handshake after the expiry
+// fails.
 func (k *Keeper) checkExpiry() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -38,7 +39,7 @@ func (k *Keeper) warnExpiry(now time.Time) {
 	switch {
 	case left <= 0:
 		warn("own certificate has expired, and new connections fail")
-	case left <= WarnBefore && !mtls.PeerOf(own).Has(Newcomer): // a token is about to be exchanged anyway
+	case left <= WarnBefore && !mtls.PeerOf(own).Has(Newcomer): // don't warn about a token, which is about to be exchanged for a certificate
 		warn("own certificate expires soon")
 		next = min(next, left+time.Second)
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// The keeper warns from shortly before the expiry until the certificate is replaced, and not
-// earlier.
+// The keeper starts to warn shortly before the certificate expires, and not earlier. It stops when the certificate
+// is replaced.
 func TestExpiryWarnings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := newCA(t)

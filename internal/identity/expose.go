@@ -9,9 +9,9 @@ import (
 	"strings"
 )
 
-// CheckExposure checks that a Coordinator or Worker can safely listen on the "host:port"
-// addresses. That requires loopback addresses, or both TLS and a gossip key. Setting insecure
-// accepts the risk. The error describes the risk and the flags that remove it.
+// CheckExposure checks that a Coordinator or Worker can safely listen on the given "host:port" addresses. That
+// requires loopback addresses, or both TLS and a gossip key. If insecure is true, the risk is accepted. The error
+// describes the risk and the flags that remove it.
 func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string) error {
 	for _, listen := range addresses {
 		if _, _, err := net.SplitHostPort(listen); err != nil {
@@ -41,8 +41,8 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(fix, " and "), instead)
 }
 
-// Exposure describes what an attacker could do at the first address that isn't loopback. It
-// returns "" if all addresses are loopback, or with both TLS and a gossip key.
+// Exposure describes what an attacker could do at the first address that isn't loopback. It returns "" if all
+// addresses are loopback, or if both TLS and a gossip key are in use.
 func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	i := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopback(hostOf(listen)) })
 	if hasTLS && hasKey || i < 0 {
@@ -71,8 +71,8 @@ func hostOf(listen string) string {
 	return host
 }
 
-// IsLocal reports whether a "host:port" address is loopback. Of a comma-separated list, it
-// checks the first address.
+// IsLocal reports whether a "host:port" address is loopback. Given a comma-separated list, it checks only the
+// first address.
 func IsLocal(addresses string) bool {
 	first, _, _ := strings.Cut(addresses, ",")
 	return isLoopback(hostOf(first))

@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// ServerCredentials returns the configuration of Server for gRPC. Rejected connections are
-// logged with the reason. A plaintext client gets an error that explains how to use TLS.
+// ServerCredentials wraps the TLS configuration from k.Server as gRPC credentials. Rejected connections are logged
+// with the reason. A plaintext client gets an error that explains how to use TLS.
 func (k *Keeper) ServerCredentials() credentials.TransportCredentials {
 	return &serverCredentials{credentials.NewTLS(k.Server()), k}
 }
 
-// ClientCredentials returns the configuration of Client for gRPC.
+// ClientCredentials wraps the TLS configuration from k.Client as gRPC credentials.
 func (k *Keeper) ClientCredentials(want ...Role) credentials.TransportCredentials {
 	return mtls.ClientCredentials(k.Client(want...))
 }
@@ -44,7 +44,7 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	if err == nil {
 		secured, err = s.keeper.bans.track(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // EOF is a port scan or a health check
+	if err != nil && !errors.Is(err, io.EOF) { // EOF comes from a port scan or a health check, so don't log it
 		s.keeper.logRejection(c.RemoteAddr(), err)
 		lingerClose(tcp)
 	}
@@ -117,9 +117,10 @@ const (
 	plaintextPrefix = "PRI *"
 	// plaintextHint is the error message for a client without TLS.
 	plaintextHint = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
-	// maxPlaintextFrames is how many frames are read while waiting for its first request.
+	// maxPlaintextFrames is how many HTTP/2 frames are read while waiting for a plaintext client's first request.
 	maxPlaintextFrames = 20
-	// maxPlaintextFrameBytes is the lowest limit that HTTP/2 allows.
+	// maxPlaintextFrameBytes limits the size of a plaintext client's frames. It is the lowest limit that HTTP/2
+	// allows.
 	maxPlaintextFrameBytes = 16 << 10
 )
 

@@ -57,7 +57,7 @@ func open(t *testing.T, f Files) *Keeper {
 	return k
 }
 
-// syncBuffer is a log that a test reads while it is written.
+// syncBuffer is a log buffer that can be read while another goroutine writes to it.
 type syncBuffer struct {
 	mu     sync.Mutex
 	b      bytes.Buffer
@@ -79,8 +79,8 @@ func (s *syncBuffer) read() (text string, change <-chan struct{}) {
 	return s.b.String(), s.change
 }
 
-// await waits until the log contains all words. The client may get its error before the server
-// logs.
+// await waits until the log contains all the given words. Waiting is necessary because the client may get its
+// error before the server logs it.
 func (s *syncBuffer) await(t *testing.T, words ...string) {
 	t.Helper()
 	deadline := time.After(30 * time.Second)
@@ -101,8 +101,8 @@ func captureLog(k *Keeper) *syncBuffer {
 	return b
 }
 
-// serve starts a server whose calls require one of the roles, and returns its address. It
-// passes each caller to seen.
+// serve starts a server whose calls require one of the roles, and returns its address. The callback `seen`
+// receives each caller's identity.
 func serve(t *testing.T, creds credentials.TransportCredentials, seen func(Peer), roles ...Role) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -226,7 +226,7 @@ func TestOtherCAsAreRejectedOnBothSides(t *testing.T) {
 	stranger := issue(t, theirs, "stranger", Client)
 	wantError(t, call(t, address, open(t, stranger).ClientCredentials(Coordinator)), `c was signed by`, stranger.CA, "one CA")
 	trusting := open(t, stranger)
-	trusting.loaded.CAs = server.loaded.CAs // it trusts the server, but the server doesn't trust it
+	trusting.loaded.CAs = server.loaded.CAs // this client trusts the server, but the server doesn't trust the client
 	wantError(t, call(t, address, trusting.ClientCredentials(Coordinator)), "tls: bad certificate")
 	log.await(t, "connection refused", "the certificate of stranger was signed by")
 	anonymous := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})

@@ -1,9 +1,8 @@
-// Package identity issues, renews and bans certificates, and authenticates the callers of a
-// server. Package mtls decides whether a certificate is valid and what it grants. Each service
-// decides which roles its calls require.
+// Package identity issues, renews and bans certificates, and authenticates the callers of a server. Package mtls
+// decides whether a certificate is valid and what it grants. Each service decides which roles its calls require.
 //
-// A token is a certificate bundled with its key. It only permits requesting a regular
-// certificate, with the roles that the token promises.
+// A token is a certificate bundled with its key. Its only use is to request a regular certificate. The token lists
+// the roles that this certificate will have, called the promised roles.
 package identity
 
 import (
@@ -64,9 +63,9 @@ func Require(ctx context.Context, roles ...Role) error {
 		p.Name, p.DescribeRoles(), mtls.JoinRoles(roles, " or "))
 }
 
-// RequireName checks that the peer of a gRPC call may use a name. A peer that joined with a
-// token must use the name in its certificate, so that an operator can ban the name that is
-// displayed. The error is an *api.Error with the code Forbidden.
+// RequireName checks that the peer of a gRPC call may use a name. A peer that joined with a token must use the
+// name in its certificate. This ensures that banning the name that an operator sees does ban the peer. The error
+// is an *api.Error with the code Forbidden.
 func RequireName(ctx context.Context, name string) error {
 	if p, _ := PeerOf(ctx); p.Token != "" && p.Name != name {
 		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)

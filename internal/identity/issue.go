@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// caKey is the name of the CA's private key in its folder.
+// caKey is the file name of the CA's private key in the CA's folder.
 const caKey = "ca.key"
 
 // Authority has the paths of a CA's certificate and key.
@@ -32,15 +32,16 @@ func AuthorityIn(dir string) Authority {
 	return Authority{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey)}
 }
 
-// maxNameBytes limits the name of a certificate and of each of its groups.
+// maxNameBytes limits the length of a certificate's name and of its group names.
 const maxNameBytes = 63
 
 // backdate is how far in the past a new certificate's validity starts, to allow for clock
 // skew.
 const backdate = time.Hour
 
-// caExpirySlack is how far a requested validity may exceed the CA's. The certificate then
-// expires with the CA. This allows creating both with the same validity, one after the other.
+// caExpirySlack is how far a requested certificate may outlast its CA without an error. Such a certificate is
+// shortened to expire with the CA. The slack lets a user create a CA and then a certificate with the same validity
+// period.
 const caExpirySlack = 24 * time.Hour
 
 // MakeCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
@@ -56,7 +57,7 @@ func MakeCA(dir string, validity time.Duration) error {
 	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
 }
 
-// newAuthority returns the certificate, in DER, and the key of a new authority.
+// newAuthority creates a CA, and returns its DER-encoded certificate and its private key.
 func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -72,9 +73,8 @@ func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	return der, key, err
 }
 
-// Issue creates name.crt and name.key in dir, signed by the CA in dir. It never overwrites a
-// file. Hosts become subject alternative names, for other programs that check them; Millrace
-// doesn't.
+// Issue creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file. The
+// hosts become subject alternative names. Millrace doesn't check these names, but other programs may.
 func Issue(dir, name string, roles []Role, hosts []string, validity time.Duration, groups ...string) (Files, error) {
 	c, err := newCertificate(name, roles, groups, validity)
 	if err != nil {
@@ -90,7 +90,8 @@ func Issue(dir, name string, roles []Role, hosts []string, validity time.Duratio
 	return sign(dir, c)
 }
 
-// sign signs a certificate for a new key, and writes both into the CA's folder.
+// sign generates a key and signs the certificate c for it. It writes the key and the certificate into the CA's
+// folder.
 func sign(dir string, c *x509.Certificate) (Files, error) {
 	name := c.Subject.CommonName
 	f := mtls.FilesIn(dir, name)
@@ -113,7 +114,8 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 	return f, writePair(f.Cert, f.Key, der, key)
 }
 
-// newCertificate returns an unsigned certificate, or all errors in the arguments.
+// newCertificate returns an unsigned certificate. If the arguments are invalid, the error lists all their
+// problems.
 func newCertificate(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
 	c, err := template(name, validity)
 	errs := []error{err, checkName(name)}
@@ -143,8 +145,8 @@ func newCertificate(name string, roles []Role, groups []string, validity time.Du
 	return c, nil
 }
 
-// setKeyUsage allows client authentication, and server authentication for the roles that
-// serve.
+// setKeyUsage allows a certificate to authenticate a client. For a worker or a coordinator, it also allows server
+// authentication.
 func setKeyUsage(c *x509.Certificate, roles []Role) {
 	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if slices.Contains(roles, Worker) || slices.Contains(roles, Coordinator) {
@@ -154,7 +156,7 @@ func setKeyUsage(c *x509.Certificate, roles []Role) {
 
 // checkName rejects names that can't be typed or used as a file name in the CA's folder.
 func checkName(name string) error {
-	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type it to ban it
+	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type such a name in order to ban it
 		return fmt.Errorf("the name %.100q has a control character", name)
 	}
 	if name == "" || len(name) > maxNameBytes || strings.ContainsAny(name, `/\`) || name == "ca" {

@@ -19,7 +19,7 @@ type Keeper struct {
 
 	mu     sync.Mutex
 	log    *slog.Logger
-	stamps stamps // of the files last read, even if they were invalid
+	stamps stamps // the files' state at the last read, even if their content was invalid
 	loaded *mtls.Keys
 	timer  *time.Timer // for checkExpiry; nil before LogTo
 
@@ -27,7 +27,8 @@ type Keeper struct {
 	bans       Bans
 }
 
-// stamps detect changes of the three files. An entry is nil if the file is missing.
+// stamps holds the file info of the certificate, key and CA files, for detecting changes. An entry is nil if the
+// file is missing.
 type stamps [3]os.FileInfo
 
 // same reports whether the files are unchanged. It also compares file identity, because a
@@ -58,8 +59,8 @@ func Open(f Files) (*Keeper, error) {
 	return k, nil
 }
 
-// LogTo sets the logger for reloads and rejected connections, which is slog's default until
-// then. It also starts the hourly warnings about the certificate's expiry.
+// LogTo sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
+// LogTo also starts the hourly check that warns about the certificate's expiry.
 func (k *Keeper) LogTo(log *slog.Logger) {
 	k.mu.Lock()
 	defer k.mu.Unlock()

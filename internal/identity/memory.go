@@ -7,7 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// Content is the content of an Own's files, by name. It includes private keys, and is never modified.
+// Content maps the names of the files in an Own folder to their bytes. It includes private keys, and is never
+// modified.
 type Content map[string][]byte
 
 // Content returns the initial content for OwnInMemory. It fails if the token has expired.
@@ -25,15 +26,15 @@ func (c Content) parse(names Files) (*mtls.Keys, error) {
 	return names.Parse(c[ownPair], c[ownPair], c[mtls.CAFile])
 }
 
-// memory replaces the folder of an Own.
+// memory holds the files of an Own that has no folder on disk.
 type memory struct {
 	keeper  *Keeper
 	content Content // guarded by the keeper's mutex
 	renewed func(Content)
 }
 
-// OwnInMemory returns an Own that uses no file, and the keeper of its certificate. The function renewed,
-// which may be nil, gets the content after each renewal.
+// OwnInMemory returns an Own that keeps its files in memory, and a Keeper for its certificate. The optional
+// callback `renewed` receives the new content after each renewal.
 func OwnInMemory(c Content, renewed func(Content)) (*Own, *Keeper, error) {
 	o := &Own{}
 	keys, err := c.parse(o.Files())

@@ -44,17 +44,17 @@ type Conn interface {
 	Close() error
 }
 
-// Own is a folder with a process's own certificate, which is obtained with a token and then
-// renewed regularly. The certificate's private keys are generated locally and never sent.
+// Own is a folder with a process's own certificate. The certificate is obtained with a token and then renewed
+// regularly. Its private key is generated locally and never leaves the machine.
 type Own struct {
 	dir    string
-	memory *memory    // replaces the folder; see OwnInMemory
+	memory *memory    // if set, the files are kept here instead of in dir; see OwnInMemory
 	mu     sync.Mutex // serializes Refresh
 }
 
-// OpenOwn opens the certificate in a folder, and creates the folder if necessary. A token,
-// which may be nil, replaces the folder's certificate. An unexpired certificate is kept if the
-// token has expired, or if the same cluster issued the certificate after the token.
+// OpenOwn opens the certificate in a folder, and creates the folder if necessary. If a token is given, it normally
+// replaces the folder's certificate. But an unexpired certificate is kept in two cases: if the token has expired,
+// or if the certificate is from the same cluster and newer than the token.
 func OpenOwn(dir string, token *Token) (*Own, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -90,7 +90,7 @@ func (o *Own) GossipKeyFile() string {
 
 // Servers are the coordinators' addresses at the last renewal, each as HOST:PORT.
 func (o *Own) Servers() []string {
-	text, _ := o.read(ownServers) // missing before the first renewal
+	text, _ := o.read(ownServers) // ignore the error, because the file doesn't exist before the first renewal
 	return strings.Fields(string(text))
 }
 
@@ -113,10 +113,10 @@ func (o *Own) leaf() (*x509.Certificate, error) {
 	return pair.Leaf, err
 }
 
-// Refresh requests a new certificate from a coordinator if the current one is still a token,
-// or if two thirds of its lifetime are over. The name is used only to exchange a worker's
-// token. If the request fails while the current certificate is still usable, Refresh logs the
-// error and returns nil.
+// Refresh requests a new certificate from a coordinator if the current one is still a token, or if two thirds of
+// its lifetime have passed. The name matters only when a worker's token is exchanged: it becomes the new
+// certificate's name. If the request fails while the current certificate is still usable, Refresh logs the error
+// and returns nil.
 func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial func() (Conn, error)) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -182,7 +182,8 @@ func contentOf(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) (Con
 	return Content{ownPair: pair, mtls.CAFile: authorities, ownKeys: gossipKeys}, nil
 }
 
-// save validates and writes the files, the certificate last. It removes a file without content.
+// save validates the content and writes its files. The certificate is written last. A file whose new content is
+// empty is removed.
 func (o *Own) save(c Content) error {
 	keys, err := c.parse(o.Files())
 	if err != nil {

@@ -30,7 +30,9 @@ func tryRefresh(t *testing.T, o *Own, address, name string) error {
 // after two thirds of its lifetime.
 func TestRefreshRenewsWhenDue(t *testing.T) {
 	dir := newCA(t)
-	short, _ := startSigner(t, dir, time.Minute) // due at once, because it is backdated by an hour
+	// This signer's certificates are due for renewal at once, because their lifetime includes an hour of
+	// backdating.
+	short, _ := startSigner(t, dir, time.Minute)
 	long, _ := startSigner(t, dir, 24*time.Hour)
 	o := ownWithToken(t, dir, "token-1", nil, Worker)
 	serial := func() string {
@@ -59,7 +61,7 @@ func TestRefreshRenewsWhenDue(t *testing.T) {
 	}
 }
 
-// A certificate outlives its token, and a newer token replaces it.
+// A certificate stays in use after its token has expired. A newer token replaces the certificate.
 func TestExpiredToken(t *testing.T) {
 	dir := newCA(t)
 	address, _ := startSigner(t, dir, 24*time.Hour)
@@ -101,7 +103,8 @@ func TestExpiredToken(t *testing.T) {
 	wantError(t, tryRefresh(t, o, address, ""), "was signed by", "use certificates of one CA")
 }
 
-// A failed renewal is an error for a token, but not for a valid certificate.
+// If renewal fails, Refresh returns an error for a process that has only a token, but not for a process whose
+// certificate is still valid.
 func TestRenewalWithoutACoordinator(t *testing.T) {
 	dir := newCA(t)
 	short, _ := startSigner(t, dir, time.Minute)

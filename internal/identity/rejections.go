@@ -9,12 +9,12 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// maxReasonBytes limits a logged reason. It may contain the name in a client's certificate, which
-// can have any length.
+// maxReasonBytes limits the length of a logged rejection reason. The reason may quote the name in a client's
+// certificate, and that name can have any length.
 const maxReasonBytes = 500
 
-// rejectionKey groups the rejections of one host for one reason. A process with a wrong certificate
-// retries every second.
+// rejectionKey returns the key by which the logging of rejections is rate-limited: the host and the reason. The
+// limit is needed because a process with a wrong certificate retries every second.
 func rejectionKey(from net.Addr, err error) string { return hostOf(addrText(from)) + " " + reason(err) }
 
 // reason returns an error's text without the parts that vary: ports and the current time.

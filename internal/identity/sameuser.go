@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/sameuser"
 )
 
-// SameUser returns gRPC credentials without TLS, for a client or a server. They accept only a peer of this
-// process's Unix user.
+// SameUser returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs as
+// the same Unix user as this process.
 func SameUser() credentials.TransportCredentials { return sameUser{insecure.NewCredentials()} }
 
 type sameUser struct {
@@ -29,13 +29,14 @@ func (s sameUser) ClientHandshake(ctx context.Context, authority string, c net.C
 	return s.TransportCredentials.ClientHandshake(ctx, authority, c)
 }
 
-// ServerHandshake checks the client, and tells it why it is rejected.
+// ServerHandshake checks that the client runs as the same Unix user. A rejected client is told the reason.
 func (s sameUser) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	err := sameuser.Check(c)
 	if err == nil {
 		return s.TransportCredentials.ServerHandshake(c)
 	}
-	code := codes.Unavailable // the process may be out of file descriptors
+	// The check itself may have failed, for example for lack of file descriptors, so the client may retry.
+	code := codes.Unavailable
 	if errors.Is(err, sameuser.ErrOther) {
 		code = codes.Unauthenticated
 	}

@@ -61,7 +61,7 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 	return nil, fmt.Errorf("the key %s belongs to no CA in %s: %w", keyFile, caFile, err)
 }
 
-// sign signs a certificate for a key. It expires with the CA at the latest.
+// sign signs a certificate for a key. The certificate expires no later than the CA.
 func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
 	if c.NotAfter.After(a.cert.NotAfter) {
 		c.NotAfter = a.cert.NotAfter
@@ -86,9 +86,10 @@ func (k *Keeper) Signer(keyFile string, valid time.Duration) (*Signer, error) {
 	return &Signer{k, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
 }
 
-// Renew issues a certificate for the key in a signing request (PKCS #10, in DER), and returns
-// it with its owner. The certificate has the caller's roles and groups. If the caller uses a
-// token, it has the promised roles. Errors about the request are *api.Error values.
+// Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
+// its owner's identity. The certificate has the same roles and groups as the caller. If the caller authenticated
+// with a token, the certificate gets the roles that the token promises. Errors about the request are *api.Error
+// values.
 func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error) {
 	p, _ := peer.FromContext(ctx)
 	info, secured := p.AuthInfo.(credentials.TLSInfo)
@@ -97,7 +98,8 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	}
 	chain := info.State.PeerCertificates
 	if err := s.keeper.accept(chain); err != nil {
-		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err) // expired or banned since the handshake
+		// The caller's certificate has expired or been banned since the handshake.
+		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
 	}
 	if !s.limit.Allow() {
 		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
@@ -126,9 +128,9 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	return der, owner, err
 }
 
-// RenewOwn extends the certificate in f.Cert when two thirds of its lifetime are
-// over, also after it has expired. The key and the length of the lifetime stay the
-// same. caKeyFile holds the key of the CA that signed the certificate.
+// RenewOwn renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
+// expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
+// CA that signed the certificate.
 func RenewOwn(f Files, caKeyFile string) error {
 	own, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 	if err != nil || !dueForRenewal(own.Leaf, time.Now()) {
@@ -153,7 +155,8 @@ func RenewOwn(f Files, caKeyFile string) error {
 	if err != nil {
 		return err
 	}
-	var text []byte // the file may also hold the key
+	// Replace only the certificate's PEM block, because the file may also hold the key.
+	var text []byte
 	for block, rest := pem.Decode(old); block != nil; block, rest = pem.Decode(rest) {
 		if bytes.Equal(block.Bytes, own.Leaf.Raw) {
 			block.Bytes = der
@@ -184,8 +187,9 @@ func readRequest(der []byte) (*x509.CertificateRequest, error) {
 	return nil, fmt.Errorf("a key of %v: it must be one of ECDSA or Ed25519", r.PublicKeyAlgorithm)
 }
 
-// successor returns an unsigned certificate with the identity of old and a new validity. A
-// token's promised roles become real roles. The name is used only if old is a worker's token.
+// successor returns an unsigned certificate with the same identity as the old certificate and a new validity
+// period. If the old one is a token, the roles that it promises become real roles. The argument `name` is used
+// only for a worker's token; otherwise the old name is kept.
 func successor(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
 	oldName := old.Subject.CommonName
 	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {

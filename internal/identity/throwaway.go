@@ -9,13 +9,13 @@ import (
 	"time"
 )
 
-// throwawayValidity outlasts any run.
+// throwawayValidity is how long a Throwaway's certificates are valid. It is longer than any run takes.
 const throwawayValidity = 365 * 24 * time.Hour
 
 // Throwaway is a certificate authority whose key exists only in this process.
 type Throwaway struct{ issuer }
 
-// NewThrowaway makes an authority.
+// NewThrowaway creates a certificate authority in memory.
 func NewThrowaway() (*Throwaway, error) {
 	der, key, err := newAuthority(throwawayValidity)
 	if err != nil {

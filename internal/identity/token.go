@@ -24,8 +24,8 @@ const (
 	maxTokenBytes = 16 << 10
 )
 
-// Token lets a worker or a person join a cluster. It holds a certificate and key that are
-// exchanged for the holder's own certificate, and the cluster's CAs, gossip keys and addresses.
+// Token lets a worker or a person join a cluster. It contains a certificate and a key, which its user exchanges
+// for a certificate of their own. It also contains the cluster's CAs, gossip keys and addresses.
 type Token struct {
 	cert tls.Certificate
 	cas  []*x509.Certificate
@@ -48,15 +48,15 @@ type encodedToken struct {
 
 // TokenSpec describes a token.
 type TokenSpec struct {
-	// Name is the person's name. In a token for workers it names the token, and each worker
-	// chooses its own name.
+	// Name is the name of the person who gets the token. A token for workers has a name only to identify the
+	// token, and each worker chooses its own name.
 	Name string
 	// Roles and Groups go into the certificate that the token is exchanged for.
 	Roles  []Role
 	Groups []string
 	// Valid is how long the token can be used.
 	Valid time.Duration
-	// GossipKeys is the content of the gossip key file. Only tokens for workers get it.
+	// GossipKeys is the content of the gossip key file. It is included only in tokens for workers.
 	GossipKeys []byte
 	// Addresses may be empty.
 	Addresses Addresses
@@ -105,7 +105,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	return token, nil
 }
 
-// ReadToken parses a token. It accepts an expired one.
+// ReadToken parses a token. It doesn't check whether the token has expired.
 func ReadToken(text string) (*Token, error) {
 	text = strings.TrimSpace(text)
 	encoded, begins := strings.CutPrefix(text, TokenPrefix)
@@ -162,8 +162,7 @@ func (t *Token) signed(c *x509.Certificate) bool {
 	})
 }
 
-// predates reports whether the token's cluster issued certificate c, and did so no earlier than it issued the
-// token.
+// predates reports whether the certificate c comes from the token's cluster and is at least as new as the token.
 func (t *Token) predates(c *x509.Certificate) bool {
 	return t.signed(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }
@@ -175,7 +174,7 @@ func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
 // in a token that was created without a coordinator.
 func (t *Token) Addresses() Addresses { return t.addresses }
 
-// For checks that the token promises one of the roles.
+// For returns an error unless the token can be exchanged for a certificate with one of the given roles.
 func (t *Token) For(roles ...Role) error {
 	promised := mtls.RolesIn(t.cert.Leaf, mtls.PromisePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {

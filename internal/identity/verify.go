@@ -14,8 +14,8 @@ import (
 func (k *Keeper) Server() *tls.Config {
 	c := &tls.Config{
 		MinVersion:             tls.VersionTLS13,
-		ClientAuth:             tls.RequireAnyClientCert, // checked in VerifyConnection
-		SessionTicketsDisabled: true,                     // a resumed session could outlive its CA
+		ClientAuth:             tls.RequireAnyClientCert, // the certificate is verified in VerifyConnection
+		SessionTicketsDisabled: true,                     // a resumed session could stay valid after its CA is removed
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 			return &k.current().Cert, nil
 		},
@@ -35,8 +35,8 @@ func (k *Keeper) accept(chain []*x509.Certificate) error {
 	return k.bans.Check(peer)
 }
 
-// Client returns a client's TLS configuration. It accepts a server that has one of the roles and
-// is not banned, under any host name.
+// Client returns a client's TLS configuration. It accepts a server that has one of the given roles and is not
+// banned. The server's host name is not checked.
 func (k *Keeper) Client(want ...Role) *tls.Config {
 	c := mtls.ClientConfig(k.current, want...)
 	verify := c.VerifyConnection

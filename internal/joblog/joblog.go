@@ -32,7 +32,8 @@ const (
 	// The flush delay is the age of the job's log divided by ageShare, and at least soonest. The
 	// delay grows so that long jobs write few objects.
 	soonest, ageShare = time.Second, 20
-	// maxWriting is the most bytes in flight to the store. Further pages are dropped.
+	// maxWriting limits how many bytes are being written to the store at once. A log page that would exceed the
+	// limit is dropped.
 	maxWriting = 16 << 20
 	// writeWithin is the timeout of one write, and closeWithin the timeout of Close.
 	writeWithin, closeWithin = 30 * time.Second, 2 * time.Second
@@ -48,25 +49,25 @@ type Writer struct {
 	store  store.Store
 	log    *slog.Logger
 
-	ctx  context.Context // for all writes
+	ctx  context.Context // the context of all writes to the store
 	stop context.CancelFunc
 
 	mu      sync.Mutex
 	jobs    map[uint64]*jobLog // nil after Close
-	bytes   int                // in flight to the store
+	bytes   int                // the number of bytes that are being written to the store
 	writing sync.WaitGroup
 }
 
 // jobLog is the log of one job.
 type jobLog struct {
 	job     uint64
-	lease   *workpb.LeaseProof // the latest; it authorizes the writes
+	lease   *workpb.LeaseProof // the job's latest lease, which authorizes the writes
 	began   time.Time
 	kept    int
 	waiting *pb.LogPage
-	text    strings.Builder // of the last entry in waiting
+	text    strings.Builder // the text of the last entry in the waiting page
 	size    int
-	lost    *pb.LogEntry // the notice of a gap; it starts the next page
+	lost    *pb.LogEntry // a notice that text was lost, to put at the start of the next page
 	due     *time.Timer
 }
 
@@ -84,7 +85,7 @@ func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, at
 	}
 }
 
-// Relay logs an entry of another worker. It works only with a store that requires no lease.
+// Relay logs an entry on behalf of another worker. It works only if the store accepts writes without a lease.
 func (w *Writer) Relay(job uint64, e *pb.LogEntry) {
 	w.append(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
 }
@@ -166,7 +167,7 @@ func (w *Writer) Close() {
 	}
 	w.mu.Lock()
 	for job, c := range w.jobs {
-		delete(w.jobs, job) // so that lose schedules no flush
+		delete(w.jobs, job) // remove the job first, so that w.lose doesn't schedule another flush
 		w.write(c)
 	}
 	w.jobs = nil
@@ -214,9 +215,9 @@ func (w *Writer) write(c *jobLog) {
 	})
 }
 
-// lose replaces a page that could not be stored with a notice. The notice has the time and the batch of the page's
-// first entry. It is retried until the job ends, and once more after that. If hasText is false, the page held only
-// an earlier notice. The caller holds mu.
+// lose handles a log page that could not be stored, by logging a notice about the gap in its place. The notice has
+// the time and the batch of the page's first entry. Writing the notice is retried until the job ends, and once
+// more after that. If hasText is false, the lost page held only an earlier notice. The caller holds mu.
 func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
 	if hasText {
 		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)

@@ -44,7 +44,7 @@ func said(t *testing.T, in store.Store, job uint64) (text string, objects int) {
 	return all.String(), objects
 }
 
-// All output of programs reaches the store soon, in few objects.
+// All output of programs reaches the store promptly, and is combined into a small number of objects.
 func TestWhatProgramsSay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := store.NewMemory()
@@ -92,7 +92,7 @@ func TestWhoSpeaksTooMuch(t *testing.T) {
 
 func leaseOf(job uint64) *workpb.LeaseProof { return &workpb.LeaseProof{Range: &pb.Range{Job: job}} }
 
-// The log has one notice for an outage, even if the program writes nothing afterwards.
+// A store outage leaves exactly one notice in the log, even if the program writes nothing afterwards.
 func TestLostOutputLeavesANotice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
@@ -120,7 +120,7 @@ func TestLostOutputLeavesANotice(t *testing.T) {
 	})
 }
 
-// failing is a store that fails a number of writes.
+// failing is a store that fails a given number of writes.
 type failing struct {
 	store.Store
 	left atomic.Int64

@@ -15,7 +15,8 @@ func HasBookmark(spec *pb.JobSpec) bool {
 	return !spec.GetSource().GetStdin() && findsBookmark(spec)
 }
 
-// findsBookmark reports whether a job names a bookmark, or has an output that can hold a marker.
+// findsBookmark reports whether a job has a way to locate its bookmark. It either names the bookmark, or writes to
+// an output that can store a marker.
 func findsBookmark(spec *pb.JobSpec) bool {
 	return spec.GetBookmark() != "" || !GoesToClient(spec.GetSink()) && spec.GetSink().GetWebhook() == nil
 }
@@ -25,26 +26,28 @@ func StartsOver(spec *pb.JobSpec) bool {
 	return spec.GetStartOver() || IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE
 }
 
-// SameBookmark reports whether two jobs of one user seem to share a bookmark. It is only an optimization: it
-// doesn't notice an output that has moved, and in that case the commit refuses one of the jobs.
+// SameBookmark reports whether two jobs of the same user appear to share a bookmark. The result serves only as an
+// optimization, and is wrongly false if the output has moved. In that case, one of the two jobs is refused when it
+// commits.
 func SameBookmark(a, b *workpb.JobIdentity) bool {
 	return a.GetBookmark() != 0 && a.GetBookmark() == b.GetBookmark()
 }
 
-// Continues reports whether a new job should first retry an earlier job that failed after finishing some batches.
-// That is pointless if the new job replaces the output, or if the earlier job's result was meant for a client.
+// Continues reports whether a new job should first retry an earlier job, which failed after finishing some
+// batches. It returns false if the new job overwrites the output, or if the result goes to a client, because a
+// retry would then be pointless.
 func Continues(earlier, job *workpb.JobIdentity) bool {
 	adds := job.GetIncremental() && job.GetOutput() != 0 && !job.GetOverwrites()
 	return adds && SameBookmark(earlier, job) && len(Compare(earlier, job)) == 0
 }
 
-// IsHopeless reports whether a continued job has failed because its input, its bookmark or its staged output has
-// changed. The new job then takes its place.
+// IsHopeless reports whether a retried earlier job (see Continues) has failed for good, because its input, its
+// bookmark or its staged output has changed. The new job then runs in its place.
 func IsHopeless(class pb.OutcomeClass) bool {
 	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 }
 
-// incremental refuses the inputs and outputs that can't be continued from run to run.
+// incremental rejects the inputs and outputs that an incremental job can't use.
 func (c *checker) incremental(spec *pb.JobSpec) {
 	if !spec.GetIncremental() {
 		return
@@ -75,8 +78,8 @@ func (c *checker) ifChanged(spec *pb.JobSpec) {
 	}
 }
 
-// bookmark refuses a job that needs a bookmark and can't find one. The command line may name the bookmark of a
-// job file, so only CheckSubmitted has this rule.
+// bookmark rejects a job that needs a bookmark but has no way to locate one. Only CheckSubmitted applies this
+// rule, because a job file may leave it to the command line to name the bookmark.
 func (c *checker) bookmark(spec *pb.JobSpec) {
 	const lacksName = "needs a name for the runs, because this output can't hold their marker"
 	const addName = "add --key NAME, or write to a folder, a table or a topic"

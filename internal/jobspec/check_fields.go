@@ -14,10 +14,10 @@ import (
 // checker collects the faults of a job.
 type checker struct {
 	faults Faults
-	site   site // of the field that is being checked
+	site   site // where in the job the field being checked is located
 }
 
-// maxCheckFaults limits the memory for the faults of one job.
+// maxCheckFaults limits how many faults are collected for one job, to bound memory use.
 const maxCheckFaults = MaxFiles
 
 func (c *checker) add(path, problem, hint string) {
@@ -30,7 +30,8 @@ func (c *checker) addFault(f Fault) {
 	}
 }
 
-// message recursively checks the fields that are set against their scopes and bounds.
+// message recursively checks each field that is set in m. The field must apply to this kind of job, and its value
+// must be within bounds.
 func (c *checker) message(path string, m protoreflect.Message) {
 	fields, outer := m.Descriptor().Fields(), c.site
 	for i := range fields.Len() {
@@ -80,8 +81,8 @@ func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value 
 	case int32, int64:
 		c.number(path, float64(value.Int()), value, limit)
 	case uint32, uint64:
-		// The value must fit an int64. A float64 can't distinguish values near that limit, so
-		// lower the bound.
+		// The value must fit into an int64. The check uses float64, which rounds a value just above that limit
+		// down to the limit itself. Lower the bound, so that such a value is still rejected.
 		if value.Uint() > math.MaxInt64 {
 			limit.max = min(limit.max, inf-2048)
 		}
@@ -124,7 +125,7 @@ func (c *checker) text(path, v string, limit bound) {
 	}
 }
 
-// maxQuotedBytes limits the part of a value that a fault quotes.
+// maxQuotedBytes limits how much of a value is quoted in a fault's message.
 const maxQuotedBytes = 60
 
 func quoted(v string) string {

@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// stageLabels rejects a label of a stage that contradicts the job's.
+// stageLabels rejects a label that has one value in a stage and a different value in the job.
 func (c *checker) stageLabels(spec *pb.JobSpec) {
 	for _, stage := range Stages(spec) {
 		for _, name := range slices.Sorted(maps.Keys(stage.GetLabels())) {

@@ -7,7 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// registries checks the schema registries of a source and a sink, and the options that their schemas replace.
+// registries checks the schema registry settings of a source and a sink. It also rejects options such as the
+// format, which a registry's schemas already determine.
 func (c *checker) registries(s *pb.Source, to *pb.Sink) {
 	const byRegistry = "leave the format out, and add ?registry=URL to the topic's URL"
 	if k := s.GetKafka(); k != nil && k.GetRegistry() == "" && s.GetFormat() == pb.Format_FORMAT_AVRO {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// rules runs the checks that the scopes and bounds of single fields can't express.
+// rules runs the checks that go beyond whether a single field applies to the job and is within bounds.
 func (c *checker) rules(spec *pb.JobSpec) {
 	c.source(spec)
 	c.tables(spec)
@@ -65,7 +65,8 @@ func (c *checker) source(spec *pb.JobSpec) {
 	if lacking {
 		c.add("source", "is empty", sourceHint)
 	}
-	if topics := kinds[len(kinds)-1]; kinds[0].set && topics.set { // files and kafka can be combined: the topics follow the files
+	// A source may have both files and Kafka topics. The files are read first.
+	if topics := kinds[len(kinds)-1]; kinds[0].set && topics.set {
 		kinds = kinds[:len(kinds)-1]
 	}
 	c.exclusive("keep one", kinds...)
@@ -87,7 +88,7 @@ func (c *checker) finiteTopics(s *pb.Source) {
 	switch f := s.GetFormat(); {
 	case len(s.GetFiles()) > 0:
 		c.add("source.files", "can come before a topic only in a stream", "name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
-	case f == pb.Format_FORMAT_AVRO: // see registries
+	case f == pb.Format_FORMAT_AVRO: // checker.registries reports this case
 	case f != pb.Format_FORMAT_UNSPECIFIED && !formats.Of(f).Text:
 		c.add("source.format", "is "+ShortName(f), "the messages of a topic are lines, csv or json")
 	case s.GetCsv().GetHeader(), s.GetCsv().GetSkip() > 0:
@@ -206,7 +207,7 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 	}
 }
 
-// blank rejects text that is only whitespace. The field's bound rejects empty text.
+// blank rejects text that is only whitespace. Empty text is left to the check of the field's length.
 func (c *checker) blank(at, text string) {
 	if text != "" && strings.TrimSpace(text) == "" {
 		c.add(at, "is blank", "give it a value")
@@ -229,7 +230,7 @@ func (c *checker) commandLine(at, line string, options *pb.CommandOptions) {
 func (c *checker) command(at string, options *pb.CommandOptions) {
 	at += ".command_options"
 	statuses := options.GetOkExit()
-	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // a longer list has its own fault
+	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // a list that is too long is reported by the length check
 		if status > MaxExitStatus {
 			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}

@@ -15,7 +15,7 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 	const field = "sink.files.partition_by"
 	files := spec.GetSink().GetFiles()
 	columns := files.GetPartitionBy()
-	if len(columns) == 0 || len(columns) > maxPartitionColumns { // too many columns are reported elsewhere
+	if len(columns) == 0 || len(columns) > maxPartitionColumns { // a list that is too long is reported by the length check
 		return
 	}
 	for _, other := range []presence{{"sink.files.single", files.GetSingle()}, {"sink.files.name", files.GetName() != ""}} {
@@ -34,8 +34,9 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 	}
 }
 
-// validInFolderName reports whether readers can recognize a column in a folder's name. Readers don't unescape the
-// column's name, skip hidden folders, and reserve the column `filename`.
+// validInFolderName reports whether a column's name can be used in partition folders such as "year=2013". Tools
+// that read these folders have three limitations: they don't unescape column names, they skip hidden folders, and
+// they reserve the column name `filename`.
 func validInFolderName(column string) bool {
 	return !strings.ContainsAny(column, `/\=%?`) && !strings.ContainsFunc(column, unicode.IsControl) &&
 		column[0] != '_' && column[0] != '.' && !sqlname.Equal(column, "filename")

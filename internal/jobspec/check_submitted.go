@@ -41,8 +41,9 @@ var (
 	shellOperator = regexp.MustCompile("[;&|<>]+|`|\\$\\(")
 )
 
-// CheckOperators returns a fault for each command that has an unquoted shell operator but no shell. Its
-// program would get the operator as an argument. The parameter list is the path of the stages in the job.
+// CheckOperators returns a fault for each command that contains an unquoted shell operator but doesn't run in a
+// shell. The program would receive the operator as an ordinary argument. The parameter `list` is the field path of
+// the stages, such as "stages".
 func CheckOperators(list string, stages []*pb.Stage) (faults Faults) {
 	for i, stage := range firstStages(stages) {
 		at := fmt.Sprintf("%s[%d]", list, i)

@@ -6,8 +6,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// TableFormat returns Delta or Iceberg if a sink explicitly names such a table. A folder may also be a table
-// although the sink doesn't say so.
+// TableFormat returns the Delta or Iceberg format if a sink explicitly names such a table, and FORMAT_UNSPECIFIED
+// otherwise. In the latter case, the sink's folder may still turn out to hold a table.
 func TableFormat(to *pb.Sink) pb.Format {
 	switch {
 	case location.IsCatalog(to.GetFiles().GetFolder()):
@@ -32,7 +32,7 @@ func TableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy st
 		return "sink.files.extension", "can't name the files of " + title, "name only the table"
 	case replaces && table == pb.Format_FORMAT_ICEBERG:
 		remedy = "use --append, or write to a new table or a Delta table"
-		if spec.GetIncremental() || spec.GetFollow() != nil { // such a job appends anyway
+		if spec.GetIncremental() || spec.GetFollow() != nil { // such a job already appends, so don't suggest --append
 			remedy = "to start over, drop the table or write to a new one"
 		}
 		return "sink.files.if_exists", "can't replace rows of an Iceberg table, to which Millrace only appends", remedy

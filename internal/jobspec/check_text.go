@@ -48,11 +48,11 @@ func (c *checker) csv(s *pb.Source) {
 	}
 }
 
-// recordStart checks the pattern for records of several lines.
+// recordStart checks source.record_start, the regular expression that marks the start of a multi-line record.
 func (c *checker) recordStart(s *pb.Source) {
 	const at = "source.record_start"
 	pattern := s.GetRecordStart()
-	if pattern == "" || len(pattern) > maxRegexpBytes { // the bound reports a long one
+	if pattern == "" || len(pattern) > maxRegexpBytes { // a pattern that is too long is reported by the length check
 		return
 	}
 	_, err := syntax.Parse(pattern, syntax.Perl)

@@ -20,8 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// IdentityOf returns the identity of a submission whose source.folder and output are absolute. A stream has
-// no retries, so all of its options count.
+// IdentityOf returns the hashes by which a submitted job is compared with other jobs. The job's source.folder and
+// output must be absolute paths. The identity omits the options that a retry may change. A stream can't be
+// retried, so its identity includes all options.
 func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	realPath := func(path string) string { return cmp.Or(r.GetRealPaths()[path], path) }
 	spec, isStream := resolved(r.GetSpec(), realPath), r.GetSpec().GetFollow() != nil
@@ -52,7 +53,7 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	return id
 }
 
-// SetOutputFile records in an identity the file to which the client writes the result. The path must be absolute.
+// SetOutputFile adds the client's output file to a job's identity. The path must be absolute.
 func SetOutputFile(id *workpb.JobIdentity, path string) {
 	id.Output, id.Overwrites = hash(realPath(filepath.Clean(path))), true
 	id.Fields["output"] = id.Output
@@ -66,11 +67,15 @@ func Compare(earlier, job *workpb.JobIdentity) []string {
 	})
 }
 
-// Supersedes reports whether other makes a retry of job stale. The other job has committed a result since job was
-// submitted or last committed. The argument later means that other was submitted after job. The argument committed
-// means that job already has a result in its output.
+// Supersedes reports whether a retry of `job` is stale because of `other`, a job that has committed a result since
+// `job` was submitted or last committed.
+//
+// The argument `later` is true if `other` was submitted after `job`. The argument `committed` is true if `job`
+// already has a result in its output.
 func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
-	if SameBookmark(other, job) { // a later run reads an unfinished job's input, but not the records that were set aside
+	// A later run reads the input of a job that never committed, so that job is superseded. But it doesn't read
+	// the records that a committed job has set aside, so retrying that job is still useful.
+	if SameBookmark(other, job) {
 		return later && (other.GetStartsOver() || !committed)
 	}
 	if job.GetOutput() == 0 || job.GetOutput() != other.GetOutput() {
@@ -83,7 +88,8 @@ func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	return hasRowsOf(job, other) && hasRowsOf(other, job)
 }
 
-// hasRowsOf reports whether job has the same value for each option of other that affects the result's rows.
+// hasRowsOf reports whether two jobs agree on the options that affect the result's rows. It checks only the
+// options that are set in the second job.
 func hasRowsOf(job, other *workpb.JobIdentity) bool {
 	for path, sum := range other.GetFields() {
 		decidesRows := path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
@@ -94,13 +100,14 @@ func hasRowsOf(job, other *workpb.JobIdentity) bool {
 	return true
 }
 
-// mayChange reports whether a job stays the same when an option changes.
+// mayChange reports whether an option can change without making the job a different job.
 func mayChange(field protoreflect.FieldDescriptor) bool {
 	class := ClassOf(field)
 	return class == pb.OptionClass_OPTION_CLASS_LIMIT || class == pb.OptionClass_OPTION_CLASS_LABEL || field.Name() == "env" || field.Name() == "module"
 }
 
-// isGroup reports whether a field holds options. Other messages, such as a rate, are one value.
+// isGroup reports whether a field is a message that groups several options. Some messages, such as a rate, count
+// as a single value instead.
 func isGroup(field protoreflect.FieldDescriptor) bool {
 	if field.IsMap() {
 		field = field.MapValue()
@@ -109,7 +116,8 @@ func isGroup(field protoreflect.FieldDescriptor) bool {
 	return field.Message() != nil && !slices.Contains(values, field.Message().Name())
 }
 
-// eachOption visits the options that are set in a message, each with its path and the message that holds it.
+// eachOption calls visit for each option that is set in m, at any depth. It passes the option's path, the
+// enclosing message and the field.
 func eachOption(path string, m protoreflect.Message, visit func(string, protoreflect.Message, protoreflect.FieldDescriptor)) {
 	for field, v := range m.Range {
 		switch at := join(path, string(field.Name())); {
@@ -129,7 +137,8 @@ func eachOption(path string, m protoreflect.Message, visit func(string, protoref
 	}
 }
 
-// hashOptions returns a hash of each wanted option that is set, by path.
+// hashOptions maps the path of each option that is set to a hash of its value. It includes only the fields for
+// which `wanted` returns true.
 func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) map[string]uint64 {
 	sums := map[string]uint64{}
 	eachOption("", spec.ProtoReflect(), func(path string, m protoreflect.Message, field protoreflect.FieldDescriptor) {
@@ -138,15 +147,16 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 		}
 		alone := m.New()
 		alone.Set(field, m.Get(field))
-		encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(alone.Interface()) // Check refuses invalid text
+		// Marshal fails only on invalid UTF-8, which Check has already rejected.
+		encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(alone.Interface())
 		sums[path] += hash(path, string(encoded))
 	})
 	return sums
 }
 
-// entryOf returns the key under which an identity stores an option. To bound the identity's size, all tables share
-// one key, and so do all stages after the first five. The hashes under one key are summed, which is easy to forge,
-// so an identity must not be used for access control.
+// entryOf returns the key under which a JobIdentity stores an option's hash. To bound the identity's size, all
+// table options share one key, and all stages after the first five share another. Hashes with the same key are
+// added up. A sum is easy to forge, so an identity must not be used for access control.
 func entryOf(path string) string {
 	const namedStages = "01234"
 	if strings.HasPrefix(path, "table_options.") {
@@ -171,7 +181,8 @@ func hash(parts ...any) uint64 {
 	return binary.BigEndian.Uint64(sum[:])
 }
 
-// outputOf returns a hash of a resolved sink's folder, table, topic or webhook, or 0.
+// outputOf returns a hash of a sink's folder, table, topic or webhook, or 0 if the result goes to the client. The
+// sink's paths must already be resolved.
 func outputOf(to *pb.Sink) uint64 {
 	if GoesToClient(to) {
 		return 0
@@ -188,7 +199,8 @@ var relativeFile = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?i)\b(from|join|read_\w+|\w+_scan)[\s(\[]*['"][^/:'"][^:'"]*['"]|,\s*'[^/:'][^:']*\.[a-z]\w+'`)
 })
 
-// resolved returns a copy of a spec whose paths don't depend on their spelling or on the working directory.
+// resolved returns a copy of a spec with canonical paths, which don't depend on how the user wrote them or on the
+// working directory.
 func resolved(spec *pb.JobSpec, realPath func(string) string) *pb.JobSpec {
 	spec, folder := proto.CloneOf(spec), spec.GetSource().GetFolder()
 	resolve := func(path string) string {
@@ -226,10 +238,12 @@ func resolved(spec *pb.JobSpec, realPath func(string) string) *pb.JobSpec {
 	return spec
 }
 
-// maxRealPaths is how many paths of a job RealPaths looks at. The others are compared as they are written.
+// maxRealPaths is how many of a job's paths RealPaths resolves. Further paths are compared without resolving
+// symbolic links.
 const maxRealPaths = 1_000
 
-// RealPaths looks at this machine's files, and returns the value of SubmitJobRequest.real_paths.
+// RealPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path. The
+// result is the value for SubmitJobRequest.real_paths.
 func RealPaths(spec *pb.JobSpec) map[string]string {
 	found, left := map[string]string{}, maxRealPaths
 	resolved(spec, func(path string) string {

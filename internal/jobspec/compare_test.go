@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// identityWith returns the identity of one submission, after replacements in its text.
+// identityWith returns the identity of a fixed example job, after applying the given old/new string replacements
+// to the job's text.
 func identityWith(t *testing.T, pairs ...string) *workpb.JobIdentity {
 	const base = `spec {time_zone:"UTC" source{folder:"/w" files:"in/*"} stages{command:"cat"} stages{sql:"FROM input"}
 		sink{files{folder:"/w/out" if_exists:IF_EXISTS_APPEND}}}`
@@ -29,7 +30,7 @@ func TestCompare(t *testing.T) {
 	if err := os.Symlink("/", root); err != nil {
 		t.Fatal(err)
 	}
-	for _, c := range [][]string{ // the differences, then the replacements
+	for _, c := range [][]string{ // each row: the expected differences, then the replacements for identityWith
 		{"", `"/w"`, `"/w/sub"`, "in/*", "../in/./*", "/w/out", "/w//out/"},
 		{"", `"/w`, `"` + root + "/w"},
 		{"", `"UTC"`, `"UTC" name:"x" retries:0 limits{rate{calls:1}}`, `"cat"`, `"cat" cpus:2 command_options{env{key:"A" value:"1"}}`},

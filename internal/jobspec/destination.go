@@ -6,13 +6,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// SendsMessages reports whether a sink is a topic or a webhook. Neither can stage a result, or take it back.
+// SendsMessages reports whether a sink is a topic or a webhook. Such a sink can't stage a result before a commit,
+// and can't take back messages.
 func SendsMessages(to *pb.Sink) bool { return to.GetKafka() != nil || to.GetWebhook() != nil }
 
 const (
 	tablePrefix = "the table "
 	topicPrefix = "the topic "
-	webhookName = "the webhook" // its address may be a secret
+	webhookName = "the webhook" // the URL is not shown, because it may be a secret
 )
 
 // Destination returns the name of a sink's folder, table, topic or webhook, for use in messages and summaries. It
@@ -29,7 +30,8 @@ func Destination(to *pb.Sink) string {
 	return to.GetFiles().GetFolder()
 }
 
-// TakesRows reports whether a Destination is anything but a folder.
+// TakesRows reports whether a name returned by Destination stands for a table, a topic or a webhook, as opposed to
+// a folder.
 func TakesRows(destination string) bool {
 	return strings.HasPrefix(destination, tablePrefix) || strings.HasPrefix(destination, topicPrefix) || destination == webhookName
 }

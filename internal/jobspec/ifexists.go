@@ -9,7 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// IfExistsOf returns what a sink does with the data in its folder or table.
+// IfExistsOf returns a sink's if_exists setting, which says what to do with data that is already in its folder or
+// table.
 func IfExistsOf(to *pb.Sink) pb.IfExists {
 	return cmp.Or(to.GetFiles().GetIfExists(), to.GetPostgres().GetIfExists())
 }
@@ -40,8 +41,8 @@ func (c *checker) ifExists(spec *pb.JobSpec) {
 
 const ifExistsField = "if_exists"
 
-// shorthands returns the booleans that a job file may have in place of a message's if_exists:
-// `append: true` is `if_exists: append`.
+// shorthands returns the names of the boolean keys that a job file may use in place of a message's if_exists
+// field. For example, `append: true` is short for `if_exists: append`.
 func shorthands(m protoreflect.MessageDescriptor) []string {
 	if field := m.Fields().ByName(ifExistsField); field != nil {
 		return ShortNames(field.Enum())

@@ -20,13 +20,13 @@ const MaxJobFileBytes = 8 << 20
 // maxFileFaults limits the faults that ParseJob reports. A longer list usually has a single cause.
 const maxFileFaults = 100
 
-// ParseJob parses and checks a job file in YAML or JSON. It has the fields of JobSpec.
-// Enums are short lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes
-// may look like "64MiB". Relative paths are left unchanged. A cluster needs absolute paths, so
-// before you submit the job, set Source.Folder or make its paths absolute.
+// ParseJob parses and checks a job file in YAML or JSON. The file has the fields of JobSpec. Enums are short
+// lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes may look like "64MiB". Relative
+// paths are left unchanged. A cluster needs absolute paths, so before you submit the job, set Source.Folder or
+// make its paths absolute.
 //
-// The error has the type Faults. Each fault has the given file name and a position. The functions
-// in more look for further faults, as Check does. They may get a job that is not valid.
+// The error has the type Faults. Each fault has the given file name and a position. The optional functions are
+// additional checks that run after Check. They may be called with an invalid job.
 func ParseJob(data []byte, name string, more ...func(*pb.JobSpec) Faults) (*pb.JobSpec, error) {
 	d := &decoder{file: name, more: more, positions: map[string]position{"": {1, 1}}, anchors: map[string]ast.Node{}}
 	spec := d.job(data)
@@ -81,7 +81,8 @@ func (d *decoder) job(data []byte) *pb.JobSpec {
 	return spec
 }
 
-// check adds the faults that Check and d.more find. It skips a fault that only follows from a decoding fault.
+// check adds the faults that Check and the additional checks in d.more find. It skips faults that are merely a
+// consequence of an earlier decoding error.
 func (d *decoder) check(spec *pb.JobSpec) {
 	if slices.Contains(d.undecoded, "") {
 		return
@@ -111,7 +112,8 @@ func (d *decoder) hasUndecoded(path string) bool {
 	return false
 }
 
-// nearest returns the position of a path, or of its closest ancestor in the file.
+// nearest returns the position of a path in the file. If the file lacks that path, it returns the position of the
+// closest ancestor.
 func (d *decoder) nearest(path string) position {
 	for {
 		if at, ok := d.positions[path]; ok {
@@ -137,7 +139,7 @@ func (d *decoder) parse(data []byte) (root ast.Node) {
 		return nil
 	}
 	defer func() {
-		if r := recover(); r != nil { // a bug in the parser, on an unusual file
+		if r := recover(); r != nil { // the YAML parser has bugs that make it panic on unusual files
 			d.fault(start, "", "can't be read as YAML", "simplify it")
 			root = nil
 		}
@@ -160,9 +162,9 @@ func (d *decoder) parse(data []byte) (root ast.Node) {
 // maxNesting limits the depth of brackets. A job needs five levels.
 const maxNesting = 100
 
-// tooDeep detects nesting that could overflow the parser's stack: too many open brackets, or
-// too many block indicators (- ? :) in a row. It is conservative, and also counts them inside
-// strings.
+// tooDeep reports whether a file is nested so deeply that it could overflow the parser's stack. It looks for too
+// many open brackets, and for too many block indicators (- ? :) in a row. To be safe, it counts these characters
+// inside strings too.
 func tooDeep(data []byte) bool {
 	open, indicators := 0, 0
 	for _, c := range data {

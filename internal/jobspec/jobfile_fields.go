@@ -11,7 +11,7 @@ import (
 
 // resolve follows aliases and anchors to the value.
 func (d *decoder) resolve(node ast.Node) ast.Node {
-	for range 10 { // limits chains and cycles of aliases
+	for range 10 { // the limit stops long chains and cycles of aliases
 		switch n := node.(type) {
 		case *ast.AnchorNode:
 			node = n.Value
@@ -43,7 +43,8 @@ func (d *decoder) message(path string, m protoreflect.Message, node ast.Node) {
 	})
 }
 
-// entries visits each entry of a mapping that has a valid key. The hint is for any other node.
+// entries calls visit for each entry of a YAML mapping, skipping entries with invalid keys. If the node is not a
+// mapping, it records a fault with the given hint.
 func (d *decoder) entries(path string, node ast.Node, hint string, visit func(name string, pair *ast.MappingValueNode)) {
 	mapping, ok := node.(*ast.MappingNode)
 	if !ok {
@@ -145,7 +146,7 @@ func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.
 	switch {
 	case isNull(node):
 		d.valueFault(positionOf(node), path, "has no value", "give one, or leave it out")
-	case isNestedRepeat(path): // an alias could nest without end
+	case isNestedRepeat(path): // stop here, because a YAML alias could nest repeats without end
 		d.valueFault(positionOf(node), path, nestedRepeat, nestedRepeatHint)
 	case field.IsMap():
 		d.mapping(path, m.Mutable(field).Map(), field, node)
@@ -223,7 +224,7 @@ func (d *decoder) list(path string, list protoreflect.List, field protoreflect.F
 	}
 }
 
-// exampleList shows how to write the given value as a list.
+// exampleList returns an example for an error message, which shows the given value written as a list.
 func exampleList(node ast.Node) string {
 	if s, ok := text(node); ok && len(s) <= maxQuotedBytes && !strings.Contains(s, "\n") {
 		return "[" + quoted(s) + "]"
@@ -243,7 +244,8 @@ func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.Fi
 	})
 }
 
-// parentsOf lists the fields of m that contain a field with the given name.
+// parentsOf finds where a misplaced field belongs. It returns the names of the submessages of m that have a field
+// with the given name.
 func parentsOf(name string, m protoreflect.MessageDescriptor) []string {
 	var parents []string
 	for i := range m.Fields().Len() {

@@ -16,7 +16,8 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	given, isText := text(node)
 	plain, isPlain := plainText(node)
 	typed := valueTypeOf(field)
-	if isPlain && (isBytes(field) || typed != nil && typed.number) { // both may be numbers
+	// A size or a valueType may be written as a bare number, which is then parsed as text.
+	if isPlain && (isBytes(field) || typed != nil && typed.number) {
 		given, isText = plain, true
 	}
 	if b, ok := node.(*ast.BoolNode); ok && isShell(field) {
@@ -29,7 +30,7 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	var valid bool
 	var hint string
 	switch {
-	case typed != nil && isText && given == "": // as if it were left out
+	case typed != nil && isText && given == "": // an empty string counts as an omitted field
 		return value, false
 	case typed != nil:
 		m, ok := typed.parse(given)
@@ -63,13 +64,14 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	return value, isText && valid
 }
 
-// isBytes reports whether a field is a size, by its name.
+// isBytes reports whether a field is a size in bytes, judging by its name.
 func isBytes(field protoreflect.FieldDescriptor) bool {
 	name := string(field.Name())
 	return field.Kind() == protoreflect.Int64Kind && (name == "bytes" || strings.HasSuffix(name, "_bytes"))
 }
 
-// isShell reports whether a field names a shell, and so also takes true and false.
+// isShell reports whether a field is command_options.shell, which accepts true and false as well as a shell's
+// name.
 func isShell(field protoreflect.FieldDescriptor) bool {
 	return field.FullName() == "millrace.v1.CommandOptions.shell"
 }
@@ -112,7 +114,7 @@ func plainText(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// notText records the fault of a node that should be a string.
+// notText records a fault for a node that should be a string but isn't.
 func (d *decoder) notText(path string, node ast.Node) {
 	switch node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
@@ -133,7 +135,7 @@ func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool)
 	return protoreflect.ValueOfBool(b.Value), true
 }
 
-// ParseEnum returns the enum value that has a short name. See ShortName.
+// ParseEnum returns the enum value with the given short name. See ShortName.
 func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.EnumNumber, bool) {
 	for i := range enum.Values().Len() {
 		number := enum.Values().Get(i).Number()

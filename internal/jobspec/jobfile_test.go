@@ -17,7 +17,7 @@ import (
 
 var update = flag.Bool("update", false, "rewrite golden files")
 
-// golden compares got with a file, or writes it with -update.
+// golden compares a result with a golden file. With -update, it writes the file instead.
 func golden(t *testing.T, path, got string) {
 	t.Helper()
 	if *update {

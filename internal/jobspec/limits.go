@@ -16,8 +16,8 @@ const (
 	MaxJobNameBytes      = 200
 	MaxKeyBytes          = 200
 	MaxStages            = 64
-	MaxPlanStages        = 999       // of a plan; below output.LetterStage
-	MaxRounds            = 100_000   // of an iteration
+	MaxPlanStages        = 999       // the stages of a plan; must stay below output.LetterStage
+	MaxRounds            = 100_000   // the rounds of one repeat stage
 	MaxFragments         = 1_000_000 // the files of a source, with folders and patterns expanded
 	MaxStageNameBytes    = 63
 	MaxQueryBytes        = 1 << 20
@@ -25,12 +25,12 @@ const (
 	MaxFiles             = 100_000
 	MaxInlineBytes       = 1 << 20
 	MaxLists             = 100
-	MaxCombinations      = 1_000_000_000 // of the values of a source's lists
+	MaxCombinations      = 1_000_000_000 // the combinations of values in source.lists
 	MaxRecordBytes       = 1 << 30
 	MaxOkExits           = 256
 	MaxExitStatus        = 255
 	MaxEnvironment       = 256
-	MaxEnvironmentBytes  = 128 << 10 // of one name or value; Linux's limit
+	MaxEnvironmentBytes  = 128 << 10 // one variable's name or value; this is Linux's limit
 	MaxLabels            = 64
 	MaxLabelBytes        = 63
 	MaxBatches           = 10_000_000
@@ -52,7 +52,7 @@ const (
 	maxPartitionColumns  = 10
 	maxFileNameBytes     = 255
 	maxFunctionNameBytes = 100
-	maxFormatBytes       = 100 // of a date or time format
+	maxFormatBytes       = 100 // the length of a date or time format
 	maxDelimiterBytes    = 16
 	maxColumnNames       = 10_000
 	maxNulls             = 32
@@ -62,8 +62,8 @@ const (
 	maxSkippedLines      = 10_000
 )
 
-// bound is the allowed range of a field. It limits the value of a number, the nanoseconds of a
-// duration, the bytes of a string, and the entries of a list or map.
+// bound is the allowed range of a field. For a number, it limits the value. For a duration it counts nanoseconds,
+// for a string bytes, and for a list or map entries.
 type bound struct {
 	min, max float64
 	each     float64 // the maximum bytes of each string in a list or map; 0 means no limit

@@ -34,7 +34,7 @@ const maxExtensions = 16
 // saslExtension matches an extension of OAUTHBEARER, as RFC 7628 defines it.
 const saslExtension = `^[A-Za-z]+=[ -~]*$`
 
-// login checks a login to Kafka. No fault quotes token_url, which may hold a secret.
+// login checks the settings for logging in to Kafka. Its messages never quote token_url, which may hold a secret.
 func (c *checker) login(at string, k *pb.Kafka) {
 	mechanism := MechanismOf(k)
 	hasOAuthSettings := k.GetTokenUrl() != "" || k.GetScope() != "" || len(k.GetExtensions()) > 0

@@ -12,17 +12,17 @@ import (
 // MaxBad limits a job's dead letters, as a count or as a fraction of all records.
 type MaxBad struct {
 	Records uint64
-	// Share is the fraction, up to 1. If it is 0, Records applies.
+	// Share is the allowed fraction of bad records, up to 1. If it is 0, the count in Records applies instead.
 	Share float64
 }
 
-// None reports whether the first bad record fails the job.
+// None reports whether no bad records are allowed, so that the first one fails the job.
 func (m MaxBad) None() bool { return m == MaxBad{} }
 
-// Of returns how many records are allowed out of a total.
+// Of returns how many bad records are allowed, given the total number of records.
 func (m MaxBad) Of(records float64) uint64 {
 	if m.Share > 0 {
-		const rounding = 1 + 1e-14 // as floats, 0.29 * 100 is less than 29
+		const rounding = 1 + 1e-14 // corrects float errors: 0.29 * 100 is slightly less than 29
 		return uint64(m.Share * records * rounding)
 	}
 	return m.Records
@@ -48,17 +48,17 @@ func formatMaxBad(m proto.Message) string {
 	return ""
 }
 
-// BadRecords returns the limit of n bad records.
+// BadRecords returns a limit that allows n bad records.
 func BadRecords(n uint64) *pb.BadRecordLimit {
 	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: n}}
 }
 
-// BadPercent returns the limit of p percent of all records.
+// BadPercent returns a limit that allows p percent of all records to be bad.
 func BadPercent(p float64) *pb.BadRecordLimit {
 	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Percent{Percent: p}}
 }
 
-// MaxBadOf returns the limit of a job that has passed Check.
+// MaxBadOf returns a job's limit on bad records. The job must have passed Check.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {
 	limit := spec.GetLimits().GetMaxBad()
 	return MaxBad{Records: limit.GetRecords(), Share: limit.GetPercent() / 100}

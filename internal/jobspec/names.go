@@ -27,8 +27,8 @@ func sortedKeys(m protoreflect.Map) []string {
 	return keys
 }
 
-// ShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV.
-// The zero value has no name, because omitting the field means the same.
+// ShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV. The zero value has no
+// name, because a user selects it by omitting the field.
 func ShortName(value protoreflect.Enum) string {
 	return shortName(value.Descriptor(), value.Number())
 }
@@ -57,13 +57,15 @@ func ShortNames(enum protoreflect.EnumDescriptor) []string {
 	return names
 }
 
-// Choices returns the short names of the values that a job may give an enum field.
+// Choices returns the short names of the values that are allowed in an enum field.
 func Choices(field protoreflect.FieldDescriptor) []string {
 	switch message := field.ContainingMessage().Name(); {
 	case message == "CommandOptions" && field.Enum().Name() == "Format":
 		return formats.Names(formats.Piped)
 	case message == "Sink", message == "FileSink":
-		inputOnly := []string{"avro", "bzip2", "xz"} // compared by name, because a client may not know a format's row
+		// List these by name. The format table can't be used, because a client may not have every format
+		// registered.
+		inputOnly := []string{"avro", "bzip2", "xz"}
 		return slices.DeleteFunc(ShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
 	}
 	return ShortNames(field.Enum())
@@ -74,8 +76,8 @@ func enumHint(enum protoreflect.EnumDescriptor) string {
 	return "one of " + strings.Join(ShortNames(enum), ", ")
 }
 
-// DidYouMean suggests the known name of which the given one is most likely a misspelling. If there is
-// none, it returns fallback.
+// DidYouMean returns a hint such as `did you mean "csv"?` if the given name looks like a misspelling of a known
+// name. Otherwise it returns fallback.
 func DidYouMean(given string, known []string, fallback string) string {
 	if len(given) > maxQuotedBytes {
 		return fallback
@@ -83,7 +85,7 @@ func DidYouMean(given string, known []string, fallback string) string {
 	typed := normalized(given)
 	best, distance := "", max(1, len(strings.TrimLeft(given, "-"))/3)+1
 	for _, name := range known {
-		if len(name) > 2*maxQuotedBytes { // too long to be similar, and expensive to compare
+		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
 			continue
 		}
 		meant := normalized(name)
@@ -97,8 +99,9 @@ func DidYouMean(given string, known []string, fallback string) string {
 	return `did you mean "` + best + `"?`
 }
 
-// isOtherWord reports whether a name that resembles a known name is probably a different word, such as "rate" and
-// "late". People rarely mistype the first letter, and in a short word that letter makes a big difference.
+// isOtherWord reports whether the typed name is probably a different word and not a typo, as with "rate" and
+// "late". It returns true for a short name with a different first letter. People rarely mistype the first letter,
+// and in a short word that letter makes a big difference.
 func isOtherWord(typed, known string) bool {
 	const shortWord = 5
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))

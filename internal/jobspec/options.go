@@ -10,9 +10,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// This file reads what the fields of job.proto declare: their class and their scopes.
+// This file reads the annotations on the fields of job.proto. A field's class says what it affects, such as the
+// input or the output. Its scopes say in which kinds of jobs it may be used.
 
-// ClassOf returns the class that a field of a job declares.
+// ClassOf returns a field's OptionClass from job.proto, which says what the field affects, such as the input or
+// the output.
 func ClassOf(field protoreflect.FieldDescriptor) pb.OptionClass {
 	return proto.GetExtension(field.Options(), pb.E_OptionClass).(pb.OptionClass)
 }
@@ -25,19 +27,19 @@ func AppliesTo(field protoreflect.FieldDescriptor) (phrases []string) {
 	return phrases
 }
 
-// site is the part of a job that holds a field.
+// site describes where in a job a field is located. It determines which scopes the field is in.
 type site struct {
 	spec   *pb.JobSpec
-	under  protoreflect.Name // the field of JobSpec
+	under  protoreflect.Name // the top-level field of JobSpec that contains the field
 	source *pb.Source        // the job's source, or a table's options
-	stages []*pb.Stage       // the field's own stage, or else all stages
+	stages []*pb.Stage       // the stage that contains the field, or all stages for a field outside them
 }
 
 func siteOf(spec *pb.JobSpec) site {
 	return site{spec: spec, source: spec.GetSource(), stages: Stages(spec)}
 }
 
-// enter returns the site of one of a message's fields.
+// enter returns the site of a field of m, given that s is the site of m itself.
 func (s site) enter(m protoreflect.Message, field protoreflect.FieldDescriptor) site {
 	switch m := m.Interface().(type) {
 	case *pb.JobSpec:
@@ -66,13 +68,13 @@ func (s site) sorts() bool {
 	return slices.ContainsFunc(s.stages, isReducer) || len(s.spec.GetSink().GetFiles().GetPartitionBy()) > 0
 }
 
-// GoesToClient reports whether a sink names no output of its own.
+// GoesToClient reports whether a job's result is returned to the client, because its sink names no other output.
 func GoesToClient(to *pb.Sink) bool {
 	return to.GetFiles() == nil && to.GetKafka() == nil && to.GetPostgres() == nil && to.GetWebhook() == nil
 }
 
-// hasStep reports whether a site has a stage with the processor P. A stage without a processor also matches,
-// because it is already reported as a fault.
+// hasStep reports whether one of a site's stages has a processor of type P. A stage without a processor also
+// matches, so that this mistake doesn't cause further faults.
 func hasStep[P any](s site) bool {
 	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool {
 		_, is := stage.GetProcessor().(P)
@@ -84,14 +86,16 @@ func (s site) takesBatches() bool {
 	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool { return stage.GetPythonOptions().GetBatches() })
 }
 
-// mayBe reports whether the input can have a format. Only the planner knows a detected format.
+// mayBe reports whether the input could be in the given format. An unspecified format matches all formats, because
+// the planner detects it later.
 func (s site) mayBe(format pb.Format) bool {
 	return s.source.GetFormat() == format || s.source.GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 }
 
-// scopes has the meaning of each scope.
+// scopes holds the name and the matching function of each scope. A scope is a kind of job in which an option may
+// be used.
 var scopes = map[pb.Scope]struct {
-	name    string // completes "can only be used with"
+	name    string // completes the message "can only be used with ..."
 	matches func(site) bool
 }{
 	pb.Scope_SCOPE_JOB_TOPICS:      {"jobs that read topics", site.readsTopics},
@@ -125,17 +129,18 @@ var scopes = map[pb.Scope]struct {
 	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(s site) bool { return s.under == "sink" }},
 }
 
-// scopeHints names the option that brings a job into a scope, if a single option does that.
+// scopeHints holds advice on how to make a job match a scope, for the scopes where adding one option is enough.
 var scopeHints = map[pb.Scope]string{
 	pb.Scope_SCOPE_JOB_STREAM:          ", or add follow: {} (--follow)",
 	pb.Scope_SCOPE_JOB_INCREMENTAL:     ", or add incremental: true (--incremental)",
 	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: ", or add batches: true (--python-batches)",
 }
 
-// scopeGroup lists scopes of which a job must match one.
+// scopeGroup is a list of alternative scopes. A job must match at least one of them.
 type scopeGroup []pb.Scope
 
-// scopesOf returns the scopes that a field declares, by group.
+// scopesOf returns the scopes that a field declares in job.proto, grouped by prefix, such as SCOPE_JOB or
+// SCOPE_INPUT.
 func scopesOf(field protoreflect.FieldDescriptor) (groups []scopeGroup) {
 	for _, scope := range proto.GetExtension(field.Options(), pb.E_AppliesTo).([]pb.Scope) {
 		if i := slices.IndexFunc(groups, func(g scopeGroup) bool { return groupName(g[0]) == groupName(scope) }); i >= 0 {
@@ -164,7 +169,7 @@ func (g scopeGroup) String() string {
 	}
 }
 
-// applies refuses a field that is set outside its scopes.
+// applies rejects a field that is set in a kind of job where it has no effect.
 func (c *checker) applies(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
 	if turnsOff(field, value) {
 		return
@@ -177,7 +182,8 @@ func (c *checker) applies(path string, field protoreflect.FieldDescriptor, value
 	}
 }
 
-// turnsOff reports whether a value is false or none. Such a value is allowed even where its feature doesn't apply.
+// turnsOff reports whether a value is `false` or `none`. A job may turn a feature off even where the feature
+// doesn't apply.
 func turnsOff(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 	if number, ok := value.Interface().(protoreflect.EnumNumber); ok {
 		return shortName(field.Enum(), number) == "none"

@@ -16,7 +16,8 @@ type option []protoreflect.FieldDescriptor
 
 func (o option) field() protoreflect.FieldDescriptor { return o[len(o)-1] }
 
-// optionsIn returns the fields of a message at all depths. It enters no field twice.
+// optionsIn returns the fields of a message at all depths. It doesn't descend into a field that is already on the
+// path, so recursive messages terminate.
 func optionsIn(m protoreflect.MessageDescriptor, above option) (all []option) {
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
@@ -34,7 +35,7 @@ func optionsIn(m protoreflect.MessageDescriptor, above option) (all []option) {
 
 func allOptions() []option { return optionsIn((&pb.JobSpec{}).ProtoReflect().Descriptor(), nil) }
 
-// set gives an option some value, and returns its path.
+// set sets the option in m to an arbitrary value, and returns the option's path.
 func (o option) set(m protoreflect.Message) string {
 	field, name, key := o[0], string(o[0].Name()), protoreflect.ValueOfString("t")
 	switch below := o[1:]; {
@@ -78,8 +79,9 @@ func TestEveryFieldHasAClass(t *testing.T) {
 	}
 }
 
-// kindsOfJobs lists valid jobs. Each row names the scopes that its job matches, but only for the groups in which
-// they differ from plainScopes. The input is a file and the stage is a query, unless the row says otherwise.
+// kindsOfJobs lists valid jobs, each with the scopes that it matches. A row omits a group of scopes if the job
+// matches the defaults in plainScopes for that group. The input is a file and the stage is a query, unless the row
+// says otherwise.
 var kindsOfJobs = []struct{ job, scopes string }{
 	{"", ""},
 	{"incremental: true", "job_finite job_incremental"},
@@ -111,9 +113,10 @@ var kindsOfJobs = []struct{ job, scopes string }{
 
 const plainScopes = "job_finite step_sql input_files format_lines format_csv format_json output_client"
 
-// appliesIn uses only an option's declared scopes to decide whether the option applies to a row of kindsOfJobs.
+// appliesIn reports whether the option applies to a job, given the scopes from the job's row in kindsOfJobs. It
+// looks only at the scopes that the option declares.
 func (o option) appliesIn(own string) bool {
-	if o[0].Name() == "table_options" { // the job's kind doesn't matter
+	if o[0].Name() == "table_options" { // a table's options don't depend on the kind of job
 		own = ""
 	}
 	own += " under_" + string(o[0].Name())
@@ -146,7 +149,7 @@ func TestOptionsAreRefusedWhereTheyDoNotApply(t *testing.T) {
 		}
 		for _, o := range options {
 			spec := proto.CloneOf(job)
-			if len(o) > 2 && o[1].Name() == "repeat" { // the job's stages become those of a round
+			if len(o) > 2 && o[1].Name() == "repeat" { // for an option inside a repeat, wrap the job's stages in one
 				spec.Stages = []*pb.Stage{{Processor: &pb.Stage_Repeat{Repeat: &pb.Repeat{Stages: spec.Stages}}}}
 			}
 			path := o.set(spec.ProtoReflect())

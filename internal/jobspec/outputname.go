@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// PathPattern names a record's file after the record's column "path".
+// PathPattern is the default name pattern when each record becomes a file. It takes the file's name from the
+// record's "path" column.
 const PathPattern = "{dir}/{name}"
 
 // HasFilePerRecord reports whether each record of the result becomes a file.
@@ -29,7 +30,8 @@ func NamePattern(spec *pb.JobSpec) string {
 	return ItemPattern(spec)
 }
 
-// ItemPattern returns NamePattern if each input file or each run gets an output file, and otherwise "".
+// ItemPattern returns the name pattern of a job that writes one output file per item, where an item is an input
+// file or a run of a program. For other jobs it returns "".
 func ItemPattern(spec *pb.JobSpec) string {
 	if HasFilePerRecord(spec) {
 		return ""
@@ -37,8 +39,9 @@ func ItemPattern(spec *pb.JobSpec) string {
 	return spec.GetSink().GetFiles().GetName()
 }
 
-// NamingStage returns the stage whose runs each get an output file: the last program that runs for each record. It
-// is nil if the job names its outputs after its input files, or not at all.
+// NamingStage returns the stage that produces one output file per run of its program. This is the last stage whose
+// program runs once per record. It returns nil if the job names its output files after its input files, or doesn't
+// name them at all.
 func NamingStage(spec *pb.JobSpec) *pb.Stage {
 	if ItemPattern(spec) == "" {
 		return nil
@@ -65,7 +68,7 @@ func HasFilePerInput(spec *pb.JobSpec) bool {
 	return ItemPattern(spec) != "" && NamingStage(spec) == nil
 }
 
-// SkipsExisting reports whether a job runs only the items whose output file is missing.
+// SkipsExisting reports whether a job skips each input file or run whose output file already exists.
 func SkipsExisting(spec *pb.JobSpec) bool {
 	return IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
 }
@@ -88,7 +91,7 @@ func CompressionOf(name string) (pb.Compression, string) {
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
 
-// outputName checks the pattern in sink.files.name. The planner checks the names of columns.
+// outputName checks the pattern in sink.files.name. Column names in the pattern are checked later, by the planner.
 func (c *checker) outputName(spec *pb.JobSpec, name string) {
 	if HasFilePerInput(spec) {
 		c.addMistake("sink.files.name", placeholder.Items{Files: true}.CheckName(name))
@@ -106,7 +109,8 @@ func (c *checker) outputName(spec *pb.JobSpec, name string) {
 	}
 }
 
-// namedOutputs checks that a job with sink.files.name has exactly one item for each output file.
+// namedOutputs checks the options for naming output files. With sink.files.name, each output file must come from
+// exactly one input file or one run of a program.
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
 	c.fileTypes(files)
@@ -159,7 +163,7 @@ func CompressionSuffix(c pb.Compression) string {
 	return map[pb.Compression]string{pb.Compression_COMPRESSION_GZIP: ".gz", pb.Compression_COMPRESSION_ZSTD: ".zst"}[c]
 }
 
-// IsExtension reports whether a text, such as .csv.gz, can end the names of numbered files.
+// IsExtension reports whether a string, such as ".csv.gz", is a valid extension for numbered output files.
 func IsExtension(text string) bool {
 	const maxBytes = 32
 	isOdd := func(c rune) bool { return c != '.' && !unicode.IsLetter(c) && !unicode.IsDigit(c) }

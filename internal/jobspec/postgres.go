@@ -16,7 +16,8 @@ func IsPostgres(text string) bool {
 	return strings.HasPrefix(text, "postgres://") || strings.HasPrefix(text, "postgresql://")
 }
 
-// ResolvePostgres returns a copy of a sink in which the URL's parameters table, key and delete have moved into their fields.
+// ResolvePostgres returns a copy of a sink, with the URL parameters "table", "key" and "delete" moved into the
+// fields of the same names.
 func ResolvePostgres(given *pb.PostgresSink) *pb.PostgresSink {
 	to := proto.CloneOf(given)
 	database, query, _ := strings.Cut(given.GetUrl(), "?")
@@ -46,8 +47,8 @@ func unescaped(part string) string {
 	return part
 }
 
-// These patterns match the places where a URL may have a password. The first also matches a password with an
-// unescaped / or ?.
+// These patterns match the places where a URL may contain a password. passwordAfterUser matches even if the
+// password has an unescaped / or ?.
 var (
 	passwordAfterUser = regexp.MustCompile(`^\w+://([^/?]*:[^/?]*|[^@:]*:.*)@`)
 	passwordParameter = regexp.MustCompile(`(?i)password\s*=`)
@@ -70,16 +71,16 @@ func namesTwoTables(text string) bool {
 
 // PostgresInput is a table, a view or a query that a job reads.
 type PostgresInput struct {
-	// URL names only the database.
+	// URL identifies the database, without the table or query.
 	URL string
-	// One of Table and Query is set.
+	// Exactly one of Table and Query is set.
 	Table, Query string
 	// Cursor is the column by which an incremental job finds new rows. If it is empty, the table's serial column
 	// is used.
 	Cursor string
 }
 
-// ReadsPostgres reports whether a source is a PostgresInput.
+// ReadsPostgres reports whether a source is a single PostgreSQL URL.
 func ReadsPostgres(src *pb.Source) bool {
 	return len(src.GetFiles()) == 1 && IsPostgres(src.GetFiles()[0])
 }
@@ -103,8 +104,9 @@ func ParsePostgresInput(text string) PostgresInput {
 
 var queryParameter = regexp.MustCompile(`[?&]query=`)
 
-// cutQuery splits the parameter "query" off a URL. Its value is the whole rest of the URL, because SQL may contain
-// any character. A query that contains a space is not percent-decoded, so that LIKE '%ab' keeps its meaning.
+// cutQuery splits the "query" parameter off a URL. The parameter's value is the whole rest of the URL, because SQL
+// may contain any character. A query that contains a space is not percent-decoded, so that LIKE '%ab' keeps its
+// meaning.
 func cutQuery(text string) (before, query string) {
 	at := queryParameter.FindStringIndex(text)
 	if at == nil {
@@ -125,11 +127,14 @@ func (in PostgresInput) Name() string {
 	return "the PostgreSQL table " + in.Table
 }
 
-// postgresInput checks the URL of an input or a table. No fault quotes it.
+// postgresInput checks the PostgreSQL URL of an input or a table. Its messages never quote the URL, which may hold
+// a password.
 func (c *checker) postgresInput(at, text string, spec *pb.JobSpec) {
 	before, _ := cutQuery(text)
 	switch in := ParsePostgresInput(text); {
-	case hasPassword(before), strings.Contains(text, "&password="): // a password after the query would be parsed as part of the query
+	// Also search the whole URL, because a password parameter after the query would be parsed as part of the
+	// query.
+	case hasPassword(before), strings.Contains(text, "&password="):
 		c.add(at, storesPassword, passwordAdvice)
 	case in.Table == "" && in.Query == "":
 		c.add(at, "names no table", postgresExample+", or ?query=SELECT …")
@@ -141,7 +146,7 @@ func (c *checker) postgresInput(at, text string, spec *pb.JobSpec) {
 	}
 }
 
-// postgres checks sink.postgres. No fault quotes the URL, which may hold a password.
+// postgres checks sink.postgres. Its messages never quote the URL, which may hold a password.
 func (c *checker) postgres(spec *pb.JobSpec) {
 	const at = "sink.postgres"
 	given := spec.GetSink().GetPostgres()

@@ -10,14 +10,15 @@ import (
 // maxCallRecords limits the number of records in one call of a batch function.
 const maxCallRecords = 100_000_000
 
-// maxNamedColumns limits a function's inputs, and the keys of its groups.
+// maxNamedColumns limits how many columns a Python stage may list in `inputs` or in `group_by`.
 const maxNamedColumns = 1000
 
-// KeepsRecords reports whether a function's results only filter its input, or set one column of it.
+// KeepsRecords reports whether a function's input records are passed on. That is the case if the function only
+// filters them or sets one column.
 func KeepsRecords(o *pb.PythonOptions) bool { return o.GetFilter() || o.GetColumn() != "" }
 
-// CallRecords returns the number of records in each call of a batch function, or 0 for a whole batch. A group
-// counts as one record.
+// CallRecords returns how many records a batch function gets per call, or 0 if it gets a whole batch. With
+// group_by it returns 1, which stands for one group.
 func CallRecords(o *pb.PythonOptions) uint32 {
 	if len(o.GetGroupBy()) > 0 {
 		return 1
@@ -47,14 +48,15 @@ func SplitPython(function string) (path, name string, ok bool) {
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
 }
 
-// IsGenerated reports whether a function's module has no file. As in Python, its name is then in angle
-// brackets. The package millrace makes such modules of pickled functions.
+// IsGenerated reports whether a function's module is generated and has no file. As is usual in Python, such a
+// module's name is in angle brackets. The Python package millrace generates these modules from pickled functions.
 func IsGenerated(function string) bool {
 	path, _, _ := SplitPython(function)
 	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
 }
 
-// Directive returns the value of "# millrace-NAME: VALUE" among the comments that begin a generated module.
+// Directive looks for a comment "# millrace-NAME: VALUE" at the top of a stage's generated module, and returns the
+// VALUE for the given name.
 func Directive(stage *pb.Stage, name string) string {
 	for line := range strings.Lines(stage.GetPythonOptions().GetModule()) {
 		if !IsGenerated(stage.GetPython()) || !strings.HasPrefix(line, "#") {
@@ -67,8 +69,9 @@ func Directive(stage *pb.Stage, name string) string {
 	return ""
 }
 
-// ModuleVersion returns a text that changes when a Python stage's code is edited, or "" if that can't be known.
-// A generated module's own text won't do, because a pickle differs in each run.
+// ModuleVersion returns a string that changes when a Python stage's code is edited, or "" if edits can't be
+// detected. For a generated module it uses the "version" directive, because the module's text contains a pickle
+// that differs in each run.
 func ModuleVersion(stage *pb.Stage) string {
 	if IsGenerated(stage.GetPython()) {
 		return Directive(stage, "version")

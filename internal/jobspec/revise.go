@@ -11,7 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Changeable returns the value of RetryJobRequest.like for a job, without its input.
+// Changeable returns a copy of a job without its input files, records and lists. The copy is meant for
+// RetryJobRequest.like, from which a retry takes the options that may change.
 func Changeable(spec *pb.JobSpec) *pb.JobSpec {
 	like := proto.CloneOf(spec)
 	if s := like.Source; s != nil {
@@ -28,7 +29,9 @@ func takeChangeable(to, from protoreflect.Message) {
 		case !to.Has(field) && !from.Has(field):
 		case mayChange(field):
 			take(to, from, field)
-		case !isGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()): // creating these messages would change the job, even if they were empty
+		// Skip all other single values, because a retry may not change them. Also don't create a follow, repeat or
+		// kafka message, because even an empty one would change the job.
+		case !isGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()):
 		case field.IsMap():
 			for key, entry := range to.Get(field).Map().Range {
 				if other := from.Get(field).Map().Get(key); other.IsValid() {
@@ -55,7 +58,8 @@ func take(to, from protoreflect.Message, field protoreflect.FieldDescriptor) {
 	}
 }
 
-// Retried returns a job with the changes of a retry. The result must still pass Check.
+// Retried returns a copy of a job with a retry request's changes applied. The caller must still validate the
+// result with Check.
 func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 	spec, c := proto.CloneOf(spec), &checker{}
 	if r.GetLike() != nil {
@@ -106,11 +110,12 @@ func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 	return spec, c.faults
 }
 
-// takePath copies one option, and reports whether a retry may change it.
+// takePath copies the option at a path from one message to another, provided that a retry may change it. It
+// reports whether it did.
 func takePath(to, from protoreflect.Message, path string) bool {
 	name, rest, _ := strings.Cut(path, ".")
 	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
-	case field == nil, name == "follow", name == "kafka": // a stream can't be retried
+	case field == nil, name == "follow", name == "kafka": // a stream can't be retried, so its options are refused like unknown fields
 	case rest == "" && mayChange(field):
 		take(to, from, field)
 		return true
@@ -128,19 +133,22 @@ func Variables(stage *pb.Stage) map[string]string {
 	return stage.GetCommandOptions().GetEnv()
 }
 
-// OwnersChanges returns the paths of the changed options that decide what code a job runs, or on which workers.
+// OwnersChanges returns the paths of the changes that only the job's owner may make. These are changes to the code
+// that the job runs, or to the workers that run it.
 func OwnersChanges(before, after *pb.JobSpec) []string {
 	return changed(before, after, func(field protoreflect.FieldDescriptor) bool {
 		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "labels"
 	})
 }
 
-// PlanChanges returns the changes that take effect only in a new plan.
+// PlanChanges returns the paths of the changed options that take effect only if the job is planned again.
 func PlanChanges(before, after *pb.JobSpec) []string {
 	paths := changed(before, after, func(field protoreflect.FieldDescriptor) bool {
 		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
 	})
-	if HasInput(after) { // without an input, these limits are stored in the plan's tables
+	// With an input, these two options can change without a new plan. Without one, they are stored in the plan's
+	// tables.
+	if HasInput(after) {
 		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
 	}
 	return paths

@@ -16,7 +16,7 @@ func RunsUsersCode(s *pb.Stage) bool {
 	return s.GetCommand() != "" || s.GetPython() != "" || s.GetFunction() != ""
 }
 
-// namedSteps returns the stages that RetryJobRequest.steps names.
+// namedSteps returns the stages that are listed, by name or number, in RetryJobRequest.steps.
 func (c *checker) namedSteps(spec *pb.JobSpec, names []string) (named []*pb.Stage) {
 	stages := Stages(spec)
 	for _, name := range names {
@@ -36,8 +36,9 @@ func (c *checker) namedSteps(spec *pb.JobSpec, names []string) (named []*pb.Stag
 	return named
 }
 
-// takeStepLimit applies one of a retry's changes to the named steps, and reports whether it did so. If no step is
-// named, it adds a fault if some step has its own value, which the change would not affect.
+// takeStepLimit applies a retry's change of one limit to the steps that the retry names, and reports whether it
+// did so. If the retry names no step, the change is meant for the whole job. takeStepLimit then adds a fault if a
+// step overrides that limit, because the change would not affect that step.
 func (c *checker) takeStepLimit(spec *pb.JobSpec, named []*pb.Stage, changes *pb.JobSpec, path string) bool {
 	own, ofSteps := StepLimitFields[path]
 	if !ofSteps {
@@ -56,7 +57,8 @@ func (c *checker) takeStepLimit(spec *pb.JobSpec, named []*pb.Stage, changes *pb
 	return false
 }
 
-// StepWithOwn returns the number of the first stage that overrides a field of the job, or 0 if there is none.
+// StepWithOwn returns the number, counted from 1, of the first stage that overrides the job's limit at the given
+// path. It returns 0 if there is none.
 func StepWithOwn(spec *pb.JobSpec, path string) int {
 	name, ofSteps := strings.CutPrefix(StepLimitFields[path], "limits.")
 	return 1 + slices.IndexFunc(Stages(spec), func(s *pb.Stage) bool {

@@ -14,7 +14,8 @@ import (
 type Runs int
 
 const (
-	// RunsPerBatch gives the program a batch on standard input. It is also the value for other stages.
+	// RunsPerBatch gives the program a batch on standard input. RunsOf also returns it for stages that are not
+	// programs.
 	RunsPerBatch Runs = iota
 	// RunsPerFile gives the program a file's path as an argument.
 	RunsPerFile
@@ -22,7 +23,7 @@ const (
 	RunsPerRecord
 )
 
-// RunsOf returns how often the program of one of a job's stages runs.
+// RunsOf returns how often a stage's program runs: once per batch, per file or per record.
 func RunsOf(spec *pb.JobSpec, s *pb.Stage) Runs {
 	switch {
 	case s.GetCommand() == "":
@@ -49,16 +50,16 @@ func GivesPaths(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == RunsPerFile && readsSource(spec, s) })
 }
 
-// MayGetFiles reports whether a stage would run once per file if the previous program made files at {out}. The
-// stage may be nil.
+// MayGetFiles reports whether a stage can run once for each file that a preceding program writes to {out}. It
+// doesn't check that there is such a program. The stage may be nil.
 func MayGetFiles(s *pb.Stage) bool {
 	o := s.GetCommandOptions()
 	wantsRecords := o.GetEachLine() || o.GetWarm() || o.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED
 	return s.GetCommand() != "" && !wantsRecords && Forwards(s.GetExchange())
 }
 
-// FollowsOut reports whether a stage's program runs once for each file that the previous program makes at {out}.
-// The answer is wrong if "out" is the name of a column, which only the planner knows.
+// FollowsOut reports whether a stage's program runs once for each file that the previous program writes to {out}.
+// The result is wrong if {out} refers to a column named "out", which only the planner can know.
 func FollowsOut(spec *pb.JobSpec, s *pb.Stage) bool {
 	all := Stages(spec)
 	i := slices.Index(all, s)
@@ -73,7 +74,8 @@ func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {
 	return IsInputName(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
 }
 
-// Combinations returns the number of combinations of a source's lists, or a number above MaxCombinations.
+// Combinations returns how many combinations the values in source.lists have. The result is capped at
+// MaxCombinations+1.
 func Combinations(s *pb.Source) int64 {
 	n := int64(1)
 	for _, list := range s.GetLists() {
@@ -82,7 +84,7 @@ func Combinations(s *pb.Source) int64 {
 	return n
 }
 
-// lists checks a source of lists.
+// lists checks the size of source.lists.
 func (c *checker) lists(spec *pb.JobSpec) {
 	const at = "source.lists"
 	s, size := spec.GetSource(), 0
@@ -102,7 +104,8 @@ func (c *checker) lists(spec *pb.JobSpec) {
 	}
 }
 
-// runs checks the placeholders of a stage's program. The planner checks the names of columns.
+// runs checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
+// planner.
 func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	runs, options, found := RunsOf(spec, s), s.GetCommandOptions(), placeholder.In(s.GetCommand())
 	c.tag(at+".command_options", spec, s)
@@ -116,7 +119,7 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 		}
 		return
 	}
-	argv, _ := CommandArgv(s.GetCommand(), options) // a malformed command has its own fault
+	argv, _ := CommandArgv(s.GetCommand(), options) // commandLine reports a malformed command
 	_, err := placeholder.New(argv, HasShell(options), make(placeholder.Names, len(spec.GetSource().GetLists())))
 	switch mistake, misplaced := errors.AsType[*placeholder.Mistake](err); {
 	case misplaced && !errors.Is(err, placeholder.ErrNoPlace):
@@ -134,7 +137,7 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	}
 }
 
-// addMistake adds the fault of a misplaced placeholder, and reports whether there is one.
+// addMistake adds a fault if err is about a misplaced placeholder, and reports whether it did.
 func (c *checker) addMistake(at string, err error) bool {
 	mistake, found := errors.AsType[*placeholder.Mistake](err)
 	if found {
@@ -156,8 +159,8 @@ func HasProgramOnSource(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetCommand() != "" && readsSource(spec, s) })
 }
 
-// runsPerInput reports whether a program runs once per input file. It gets either the file itself, or the output
-// that earlier programs have printed for the file.
+// runsPerInput reports whether a stage's program runs once per input file. The program's input is either the file
+// itself, or what the earlier programs have printed for that file.
 func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 	if s.GetCommand() == "" || RunsOf(spec, s) == RunsPerRecord || !Forwards(s.GetExchange()) {
 		return false
@@ -167,7 +170,8 @@ func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 	return readsSource(spec, s) || followsPrevious && runsPerInput(spec, spec.GetStages()[i-1])
 }
 
-// tag checks that each run of a tagged program has values or one file, and prints text.
+// tag checks the option command_options.tag. The program must print text, and each of its runs must get either one
+// input file or one record's values.
 func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
 	options, files := s.GetCommandOptions(), spec.GetSource().GetFiles()
 	hasFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil

@@ -89,7 +89,7 @@ func addRules(o object, message protoreflect.Name) {
 	}
 }
 
-// requireEach returns one schema per field, which requires that field.
+// requireEach returns one schema for each name, of the form {"required": [name]}.
 func requireEach(names ...string) []object {
 	alternatives := make([]object, len(names))
 	for i, name := range names {
@@ -186,7 +186,8 @@ func number(kind string, limit bound) object {
 func (s *schema) reference(m protoreflect.MessageDescriptor) object {
 	name := string(m.Name())
 	if _, ok := s.defs[name]; !ok {
-		s.defs[name] = object{} // ends the recursion of a message that contains itself
+		// Store a placeholder first, so that a message that contains itself doesn't recurse forever.
+		s.defs[name] = object{}
 		s.defs[name] = s.message(m)
 	}
 	return object{"$ref": "#/$defs/" + name}

@@ -43,8 +43,8 @@ func protoComments(t *testing.T, path string) string {
 	return strings.Join(out, "\n") + "\n"
 }
 
-// declared returns the full name that a line declares. Protobuf scopes an enum's values as
-// siblings of the enum.
+// declared returns the full name that a line of a .proto file declares. An enum value's full name doesn't include
+// the enum's name.
 func declared(line string, message *string) string {
 	m := declaration.FindStringSubmatch(line)
 	switch {
@@ -71,7 +71,7 @@ func TestCommentsAreCurrent(t *testing.T) {
 func TestEveryJobFieldHasAComment(t *testing.T) {
 	comments := readComments()
 	var visit func(m protoreflect.MessageDescriptor)
-	seen := map[protoreflect.FullName]bool{} // a stage can contain stages
+	seen := map[protoreflect.FullName]bool{} // prevents endless recursion, as a stage can contain stages
 	visit = func(m protoreflect.MessageDescriptor) {
 		seen[m.FullName()] = true
 		for i := range m.Fields().Len() {
@@ -149,7 +149,7 @@ func TestSchemaIsJSON(t *testing.T) {
 	}
 }
 
-// satisfies evaluates the rules about which fields an object must have.
+// satisfies reports whether an object with the given fields meets a JSON schema's rules about required fields.
 func satisfies(rules object, fields []string) bool {
 	required, _ := rules["required"].([]string)
 	if slices.ContainsFunc(required, func(name string) bool { return !slices.Contains(fields, name) }) {

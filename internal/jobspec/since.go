@@ -12,7 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// SinceTime returns the time from which a job reads, if it starts now.
+// SinceTime returns the time from which a job reads its input. An age is counted back from the argument `now`.
 func SinceTime(since *pb.Since, now time.Time) time.Time {
 	if t := since.GetTime(); t != nil {
 		return t.AsTime()
@@ -48,9 +48,8 @@ func formatSince(m proto.Message) string {
 	}
 }
 
-// ParseUntil parses a future time: a timestamp, a date, a duration after now, or a time of day
-// such as 07:00. A time of day means its next occurrence in now's time zone. A past time
-// is an error.
+// ParseUntil parses a future time: a timestamp, a date, a duration from now, or a time of day such as 07:00. A
+// time of day means its next occurrence, in the time zone of the argument `now`. A past time is an error.
 func ParseUntil(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly} {
 		t, err := time.ParseInLocation(layout, text, now.Location())

@@ -9,8 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// UnknownPart returns an error that names a field or enum value from a newer version, or nil.
-// A worker refuses to plan such a job, so a new field or enum value needs no rule of its own.
+// UnknownPart returns an error if a job has a field or enum value from a newer version. A worker refuses to plan
+// such a job, so adding a field or enum value requires no separate compatibility check.
 func UnknownPart(spec *pb.JobSpec) error {
 	if len(spec.ProtoReflect().GetUnknown()) > 0 {
 		return errors.New("the job has an unknown field")

@@ -21,7 +21,8 @@ func HasShell(o *pb.CommandOptions) bool { return o.GetShell() != pb.Shell_SHELL
 
 var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
 
-// IsScript reports whether a path has the extension of source code. Other files that a command names may be its output.
+// IsScript reports whether a path has the extension of source code. Callers use it to tell a command's scripts
+// from other files in the command line, which may be outputs.
 func IsScript(path string) bool {
 	return slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path)))
 }
@@ -32,7 +33,7 @@ func CommandArgv(line string, o *pb.CommandOptions) ([]string, error) {
 	switch o.GetShell() {
 	case pb.Shell_SHELL_UNSPECIFIED:
 		return SplitCommand(line)
-	case pb.Shell_SHELL_BASH: // under sshd, bash would read ~/.bashrc
+	case pb.Shell_SHELL_BASH: // --norc keeps bash from reading ~/.bashrc, as it would under sshd
 		return []string{"bash", "--norc", "-o", "pipefail", "-c", line}, nil
 	}
 	return []string{"/bin/sh", "-c", line}, nil
@@ -66,7 +67,7 @@ type splitter struct {
 	word    []byte
 	inWord  bool // a word has begun, though it may be empty
 	quote   byte // the quote that is open; 0 for none
-	escaped bool // the byte before was a backslash that escapes
+	escaped bool // the previous byte was an escaping backslash
 }
 
 func (s *splitter) take(c byte) {

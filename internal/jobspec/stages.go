@@ -13,7 +13,7 @@ import (
 // SourceName is the value of a stage's `reads` that means the job's source.
 const SourceName = "input"
 
-// Stages returns all stages of a job in order. The stages of a round follow their repeat stage.
+// Stages returns all stages of a job in order. Each repeat stage is followed by the stages nested in it.
 func Stages(spec *pb.JobSpec) []*pb.Stage {
 	var all []*pb.Stage
 	for _, s := range spec.GetStages() {
@@ -22,7 +22,7 @@ func Stages(spec *pb.JobSpec) []*pb.Stage {
 	return all
 }
 
-// Queries returns the fields of a job that hold a query.
+// Queries returns pointers to all fields of a job that hold an SQL query.
 func Queries(spec *pb.JobSpec) (queries []*string) {
 	for _, s := range Stages(spec) {
 		switch p := s.GetProcessor().(type) {
@@ -42,7 +42,7 @@ const (
 	nestedRepeatHint = "iterations can follow each other, but can't be nested"
 )
 
-// isNestedRepeat reports whether a path names a repeat in a round.
+// isNestedRepeat reports whether a path names a repeat stage inside another repeat stage.
 func isNestedRepeat(path string) bool {
 	return strings.Contains(path, ".repeat.stages[") && strings.HasSuffix(path, "].repeat")
 }
@@ -53,7 +53,8 @@ type placedStage struct {
 	at string
 }
 
-// stages checks each stage, and the names that connect them. The planner checks the names in queries.
+// stages checks each stage, and the names by which stages refer to each other. Names inside queries are checked
+// later, by the planner.
 func (c *checker) stages(spec *pb.JobSpec) {
 	const processors = "list the processing steps, each with one of sql, command, python and function"
 	if len(spec.GetStages()) == 0 {
@@ -90,14 +91,14 @@ func (c *checker) stages(spec *pb.JobSpec) {
 // names would take quadratic time.
 func firstStages[T any](stages []T) []T { return stages[:min(len(stages), MaxStages)] }
 
-// stageName checks that a stage's name is free. As in SQL, case doesn't matter.
+// stageName checks that a stage's name is not already in use. As in SQL, case doesn't matter.
 func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 	name, at := all[i].GetName(), all[i].at+".name"
 	switch first := stageIndex(all, name); {
 	case name == "":
 	case first < i:
 		c.add(at, "is "+quoted(name), all[first].at+" has that name already")
-	case spec.GetFollow() != nil: // a stream's queries can't refer to stages
+	case spec.GetFollow() != nil: // a stream's queries can't refer to stages, so no other name can conflict
 	case IsInputName(name):
 		c.add(at, "is "+quoted(name), "queries use that name for their input; choose another")
 	case HasTable(spec, name):

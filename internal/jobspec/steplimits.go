@@ -11,7 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// StepLimitFields maps the path of each job limit that a step can override to its path in a stage.
+// StepLimitFields lists the job limits that a step can override. It maps each limit's path in the job to the
+// corresponding path in a stage.
 var StepLimitFields = map[string]string{
 	"limits.concurrency":   "limits.concurrency",
 	"limits.rate":          "limits.rate",
@@ -19,8 +20,9 @@ var StepLimitFields = map[string]string{
 	"limits.batch_timeout": "limits.timeout",
 }
 
-// LimitsOf returns the limits for one of a job's stages: the stage's own limits where it sets them, and otherwise
-// the job's. For a nil stage, it returns the job's limits. Limits that the user hasn't set stay unset.
+// LimitsOf returns the effective limits of one of a job's stages. Each limit comes from the stage if it is set
+// there, and otherwise from the job. For a nil stage, it returns the job's limits. Limits that the user hasn't set
+// stay unset.
 func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
 	own, job := cmp.Or(s.GetLimits(), &pb.StepLimits{}), cmp.Or(spec, &pb.JobSpec{})
 	return &pb.StepLimits{
@@ -53,7 +55,8 @@ func (all StepLimits) OfStep(step *workpb.Step) *pb.StepLimits {
 	return all[0]
 }
 
-// OfCalls returns the limits of the first step in a stage that makes calls.
+// OfCalls returns the limits of the first step that makes calls in a plan's stage, or the job's limits if there is
+// no such step.
 func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
 	if n, steps := stage.GetCalls().GetStep(), stage.GetSteps(); n < uint32(len(steps)) {
 		return all.OfStep(steps[n])
@@ -61,10 +64,10 @@ func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
 	return all[0]
 }
 
-// OfBatches returns the limits for the batches of a plan's stage, which may be nil. A batch gets the lowest
-// concurrency and the fewest retries that any step sets. If the steps differ in timeout or concurrency, the batch
-// gets no timeout, and the worker times each step instead. The rate is the lowest of the steps' rates, and is only
-// for display.
+// OfBatches combines the limits of the steps in a plan's stage into limits for whole batches. The stage may be
+// nil. A batch gets the lowest concurrency and the fewest retries that any step sets. If the steps differ in
+// timeout or concurrency, the batch gets no timeout, and the worker times each step instead. The rate is the
+// lowest of the steps' rates, and is only for display.
 func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 	steps := UsersSteps(stage.GetSteps())
 	if len(steps) == 0 {
@@ -90,14 +93,15 @@ func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 	return batches
 }
 
-// Uneven reports whether the steps of a plan's stage differ in their concurrency. A worker then counts the batches in
-// each step.
+// Uneven reports whether the steps of a plan's stage have different concurrency limits. The worker must then
+// enforce each step's limit separately.
 func (all StepLimits) Uneven(stage *workpb.StagePlan) bool {
 	steps := UsersSteps(stage.GetSteps())
 	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return all.OfStep(s).Concurrency != all.OfStep(steps[0]).Concurrency })
 }
 
-// UsersSteps returns the programs and functions among a stage's steps, including those inside a stream.
+// UsersSteps returns the steps that run the user's programs and functions, including such steps inside a stream
+// step.
 func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
 	for _, step := range steps {
 		if s := step.GetStream(); s != nil {
@@ -114,19 +118,19 @@ func TimesItsCalls(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetEach()
 }
 
-// TakesBatches reports whether each call of a step's program or Python function gets many records.
+// TakesBatches reports whether a step's program or Python function gets many records per call.
 func TakesBatches(step *workpb.Step) bool {
 	return step.GetCommand() != nil && !step.GetCommand().GetEach() || step.GetPython().GetOptions().GetBatches()
 }
 
-// SameRetries reports whether two steps have the same retries, or both have none set.
+// SameRetries reports whether two steps have the same retry limit, or both leave it unset.
 func SameRetries(a, b *pb.StepLimits) bool {
 	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()
 }
 
-// Conflict describes two steps in one stage of a plan whose limits are incompatible, or returns "". The steps of a
-// stream must have the same concurrency. In other jobs, a stage's steps must have the same retries if any of them
-// can only be retried with its whole batch.
+// Conflict looks for two steps in the same stage of a plan whose limits are incompatible. It returns a message
+// about them, or "" if there are none. The steps of a stream must have the same concurrency. In other jobs, all
+// steps of a stage must have the same retry limit if one of them can be retried only by rerunning the whole batch.
 func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
 	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
 	for _, stage := range stages {

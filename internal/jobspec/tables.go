@@ -10,15 +10,15 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// HasInput reports whether a job's source names any records. Without an input, the largest table
-// of the first query becomes the source.
+// HasInput reports whether a job's source specifies any input. If it doesn't, the largest table of the first query
+// becomes the source.
 func HasInput(spec *pb.JobSpec) bool {
 	s := spec.GetSource()
 	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
 }
 
-// LacksInput reports whether a job has no input, though it needs one. Only the planner knows
-// whether a query needs one, because that takes DuckDB's parser.
+// LacksInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
+// the planner can tell whether a query needs an input, because that takes DuckDB's parser.
 func LacksInput(spec *pb.JobSpec) bool {
 	if HasInput(spec) || spec.GetFollow() != nil || len(spec.GetStages()) == 0 {
 		return !HasInput(spec)
@@ -34,23 +34,25 @@ func IsInputName(name string) bool {
 	return sqlname.Equal(name, SourceName) || sqlname.Equal(name, "batch")
 }
 
-// TableOption returns the flag that gives a table an option, quoted for a shell.
+// TableOption returns the --table-option flag that sets an option for a table, quoted for a shell.
 func TableOption(table, option string) string {
 	return "--table-option " + ShellQuoted(table+"."+option)
 }
 
-// ShellQuoted returns a text as one word of a shell.
+// ShellQuoted quotes a string so that a shell reads it as one word.
 func ShellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
 
 // tables checks the names, paths and options of a job's named tables. The planner checks the files
 // that queries name.
 func (c *checker) tables(spec *pb.JobSpec) {
-	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' bounds report it
+	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' length check reports this
 		return
 	}
 	names := slices.Sorted(maps.Keys(spec.GetTables()))
 	for i, name := range names {
-		if location.IsURL(name) { // a URL in a flag was split at its first =; it may hold a password
+		// A flag had a URL without a name, and was split at the URL's first "=". Don't quote the name, which may
+		// hold a password.
+		if location.IsURL(name) {
 			c.add("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
 			continue
 		}

@@ -44,7 +44,8 @@ func durationError(s string, err error) error {
 	return fmt.Errorf("%s is not %s", strconv.Quote(s), durationHint)
 }
 
-// FormatDuration formats a duration for ParseDuration, without trailing zero units: "1h30m".
+// FormatDuration formats a duration in the syntax of ParseDuration. It omits trailing units that are zero, as in
+// "1h30m".
 func FormatDuration(d time.Duration) string {
 	if d != 0 && d%day == 0 {
 		return fmt.Sprintf("%dd", d/day)

@@ -7,14 +7,15 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// valueType is a message that job files and flags write as one value, such as 1% or 100/s.
+// valueType describes a protobuf message that is written as a single value in job files and flags, such as 1% or
+// 100/s.
 type valueType struct {
 	title string // the type's name in the schema and the reference
 	hint  string // describes the valid values
 	// number means that a job file may give a whole number in place of text.
 	number bool
 	parse  func(string) (_ proto.Message, valid bool)
-	// format is the inverse of parse. For an invalid message, it returns an invalid text.
+	// format is the inverse of parse. For an invalid message, it returns a string that parse rejects.
 	format func(proto.Message) string
 }
 
@@ -41,7 +42,7 @@ func valueTypeOf(field protoreflect.FieldDescriptor) *valueType {
 	return valueTypes[field.Message().FullName()]
 }
 
-// ParseValue parses a BadRecordLimit, a Rate or a Since as a user writes it. The empty text gives nil.
+// ParseValue parses a BadRecordLimit, a Rate or a Since as a user writes it. For an empty string it returns nil.
 func ParseValue[M proto.Message](text string) (value M, _ error) {
 	if text == "" {
 		return value, nil
@@ -62,7 +63,8 @@ func FormatValue(m proto.Message) string {
 	return ""
 }
 
-// value checks a message by the rules of its parser, so that all clients have the same limits.
+// value validates a valueType message by formatting and parsing it again. gRPC clients thus get the same limits as
+// job files and flags.
 func (c *checker) value(path string, t *valueType, m protoreflect.Message) {
 	text := t.format(m.Interface())
 	if _, valid := t.parse(text); !valid {

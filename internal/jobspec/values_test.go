@@ -38,7 +38,7 @@ func TestParseValue(t *testing.T) {
 		"-1h,2999-01-01,yesterday")
 }
 
-// A gRPC client can send values that no parser makes.
+// Check rejects invalid values that no parser would produce, but that a gRPC client can send.
 func TestCheckRefusesWrongValues(t *testing.T) {
 	for _, fields := range []string{
 		"limits {max_bad {}}", "limits {max_bad {percent: nan}}", "limits {max_bad {percent: 101}}",

@@ -1,8 +1,8 @@
-// Package linkwait measures the wall time for which a network link holds up an attempt. The attempt's context
+// Package linkwait measures the wall time that an attempt spends waiting for network links. The attempt's context
 // carries a [Meter], and code that blocks on a link calls [On]. The ledger decides what to do with that time.
 //
-// A background transfer, such as a read ahead, gets its own meter, and so does a transfer that several attempts
-// share. The time of such a transfer counts for an attempt only while the attempt waits for it: see [For].
+// A background transfer, such as a read-ahead, gets its own meter. So does a transfer that several attempts share.
+// The time of such a transfer counts for an attempt only while the attempt waits for it: see [For].
 package linkwait
 
 import (
@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// Link is the other end of a transfer.
+// Link identifies a network link by what is at its other end.
 type Link uint8
 
 // The links.
@@ -29,19 +29,19 @@ const (
 // mu guards all meters, because a wait is propagated from one meter to another.
 var mu sync.Mutex
 
-// Meter adds up the time in which at least one wait is open. Its zero value is ready, and it is safe for
-// concurrent use.
+// Meter adds up the time during which at least one wait is in progress. The zero value is ready to use, and a
+// Meter is safe for concurrent use.
 type Meter struct {
-	open      [links]int // the open waits, including those of the meters that this meter follows
+	open      [links]int // the waits in progress for each link, including waits propagated by For
 	followers []*Meter
-	since     time.Time // the time of the latest change
+	since     time.Time // when the totals were last updated
 	total     time.Duration
-	each      [links]time.Duration // these times may overlap
+	each      [links]time.Duration // the waiting time for each link; these times may overlap
 }
 
 type key struct{}
 
-// With returns a context whose waits count for m, instead of any meter that ctx already has.
+// With returns a context whose waits are recorded in m. It replaces any meter that ctx already has.
 func With(ctx context.Context, m *Meter) context.Context { return context.WithValue(ctx, key{}, m) }
 
 // On records that the caller is waiting for a link. The caller must call end exactly once, when the wait is over.
@@ -62,9 +62,9 @@ func On(ctx context.Context, link Link) (end func()) {
 	return func() { change(-1) }
 }
 
-// For records that the caller is waiting for the work that the meter other measures. The caller must call end
-// exactly once. Until then, the waits of that work also count for the meter in ctx. That work must never wait for
-// the caller's meter in turn.
+// For records that the caller is waiting for background work that has its own meter, `other`. The caller must call
+// end exactly once. Until then, each link wait in the background work also counts for the meter in ctx. The
+// background work must never call For with the caller's meter, which would form a cycle.
 func For(ctx context.Context, other *Meter) (end func()) {
 	m, _ := ctx.Value(key{}).(*Meter)
 	if m == nil || m == other {
@@ -83,7 +83,7 @@ func For(ctx context.Context, other *Meter) (end func()) {
 	}
 }
 
-// add opens or ends waits in a meter and its followers.
+// add starts (sign +1) or ends (sign -1) the given waits in m, and in all meters that are linked to it by For.
 func (m *Meter) add(waits [links]int, sign int) {
 	m.advance()
 	for link, n := range waits {
@@ -94,7 +94,7 @@ func (m *Meter) add(waits [links]int, sign int) {
 	}
 }
 
-// advance counts the time since the latest change.
+// advance adds the time since the last update to the totals.
 func (m *Meter) advance() {
 	now := time.Now()
 	passed := now.Sub(m.since)
@@ -109,7 +109,8 @@ func (m *Meter) advance() {
 	m.since = now
 }
 
-// Waited returns the time so far, including the open waits, and the link that has taken the most.
+// Waited returns the total waiting time so far, including waits in progress. It also returns the link with the
+// longest waiting time.
 func (m *Meter) Waited() (time.Duration, Link) {
 	mu.Lock()
 	defer mu.Unlock()

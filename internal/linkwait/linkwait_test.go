@@ -25,7 +25,7 @@ func TestOverlappingWaitsCountOnce(t *testing.T) {
 		pass(100)
 		first, second := On(ctx, Origin), On(ctx, Origin)
 		pass(2)
-		expect(t, &m, 2, Origin) // the waits are still open
+		expect(t, &m, 2, Origin) // waits that are still in progress count too
 		third := On(ctx, Worker)
 		first()
 		pass(1)
@@ -43,14 +43,14 @@ func TestBackgroundCountsOnlyWhileItIsAwaited(t *testing.T) {
 		ofA, ofB := With(t.Context(), &a), With(t.Context(), &b)
 		transfer := On(With(ofA, &ahead), Store)
 		defer For(With(ofA, &shared), &ahead)()
-		pass(10) // both attempts compute
+		pass(10) // neither attempt is waiting, so this time doesn't count
 		expect(t, &a, 0, Store)
 		waitOfA := For(ofA, &shared)
 		pass(1)
 		waitOfB := For(ofB, &shared)
 		pass(2)
 		transfer()
-		pass(10) // the shared work computes
+		pass(10) // no transfer is in progress, so this time doesn't count
 		transfer = On(With(ofA, &ahead), Store)
 		pass(4)
 		waitOfA()

@@ -9,23 +9,25 @@ import (
 	"unicode"
 )
 
-// otherSpellings maps the schemes of other tools to ours.
+// otherSpellings maps the URL schemes that other tools use to Millrace's schemes.
 var otherSpellings = map[string]string{
 	"s3a": S3, "s3n": S3, "r2": S3, "gcs": Google,
 	"azure": Azure, "azblob": Azure, "abfs": Azure, "abfss": Azure, "wasb": Azure, "wasbs": Azure,
 }
 
-// SecretParameters are the query parameters with which URLs are usually signed, in lower case.
+// SecretParameters are the lowercase names of the query parameters that usually hold a URL's signature or
+// credentials.
 var SecretParameters = []string{
 	"x-amz-signature", "x-amz-security-token", "x-goog-signature", "signature", "sig",
 	"token", "access_token", "api_key", "apikey", "password",
 }
 
-// settingParameters are the query parameters of an operator's URL.
+// settingParameters are the query parameters that configure access to a bucket. An operator's URLs may have them,
+// but a job's URLs may not.
 var settingParameters = []string{"endpoint", "region", "profile", "account"}
 
-// Check returns an error if a job may not name a URL. The error says what to do, and doesn't repeat the URL:
-// use Redacted for that. Local paths pass.
+// Check returns an error if a URL is not allowed in a job. Local paths always pass. The error says what to do, and
+// doesn't quote the URL; use Redacted to show the URL safely.
 func Check(path string) error {
 	l := Of(path)
 	if l.Scheme == "" {
@@ -79,14 +81,15 @@ func checkScheme(scheme string) error {
 func (l Location) hasValidBucket() bool {
 	marks := ".-_"
 	if l.IsWeb() {
-		marks += ":[]" // a port, or an IPv6 address
+		marks += ":[]" // allow a port and an IPv6 address
 	}
 	return !strings.ContainsFunc(l.Bucket, func(c rune) bool {
 		return !unicode.IsLetter(c) && !unicode.IsDigit(c) && !strings.ContainsRune(marks, c)
 	})
 }
 
-// hasUser reports whether a URL begins with user:password@. A secret key may hold a slash.
+// hasUser reports whether a URL has user:password@ before its host. It also looks for the @ in l.Key, because the
+// password may be a secret key that contains a slash.
 func hasUser(l Location) bool {
 	_, afterColon, _ := strings.Cut(l.Bucket[strings.LastIndexByte(l.Bucket, ']')+1:], ":")
 	isPort := strings.Trim(afterColon, "0123456789") == ""
@@ -108,7 +111,8 @@ func Redacted(path string) string {
 	if !IsURL(path) {
 		return path
 	}
-	if scheme := Of(path).Scheme; strings.Contains(scheme, ":") { // each JDBC driver has its own place for a password
+	// This is a JDBC URL. Hide all of it, because each driver puts the password in a different place.
+	if scheme := Of(path).Scheme; strings.Contains(scheme, ":") {
 		return scheme + "://…"
 	}
 	if before, query, _ := strings.Cut(path, "?"); strings.Contains(query, "=") {
@@ -120,8 +124,9 @@ func Redacted(path string) string {
 	return path
 }
 
-// Names splits a URL's key as the most lenient server would, for use in access checks. Servers and proxies may
-// merge slashes, treat a backslash as a slash, and decode a web address more than once.
+// Names splits a URL's key into path elements in the way that the most lenient server would, for use in access
+// checks. Servers and proxies may merge slashes, treat a backslash as a slash, and decode a web address more than
+// once.
 func (l Location) Names() []string {
 	key := l.Key
 	if l.IsWeb() {

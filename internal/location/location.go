@@ -1,9 +1,9 @@
-// Package location names files and folders, wherever they are: on this machine, in a bucket or on a web
-// server. It decides what a name means, and opens nothing.
+// Package location names files and folders, wherever they are: on this machine, in a bucket or on a web server. It
+// decides what a name means, and opens nothing.
 //
-// Jobs, plans and messages carry a location as text. The functions that are named as in path/filepath take
-// such text, and treat a local path as that package does. An object's key is literal: nothing in it is
-// decoded or cleaned, so `a+b`, `a%20b` and `a//b` are what they look like.
+// Jobs, plans and messages carry a location as a string. Functions such as Join, Dir and Clean take such strings,
+// and handle a local path like their counterparts in path/filepath. An object's key is literal: it is never
+// decoded or cleaned, so `a+b`, `a%20b` and `a//b` are used exactly as written.
 package location
 
 import (
@@ -26,12 +26,12 @@ type Location struct {
 	Scheme string
 	// Bucket is a bucket's or a container's name, or a web server's host and port.
 	Bucket string
-	// Key is the local path, or all that follows the slash after Bucket. For a web server, that is
+	// Key is the local path, or the part of the URL after the bucket and its slash. For a web server, it is
 	// percent-encoded and includes the query.
 	Key string
 }
 
-// Of splits a location into its parts. Check says whether it is valid.
+// Of splits a location into its parts. It doesn't validate the location; use Check for that.
 func Of(path string) Location {
 	n := schemeLength(path)
 	if n == 0 {
@@ -48,7 +48,7 @@ func schemeLength(path string) int {
 		case 'a' <= c|0x20 && c|0x20 <= 'z', i > 0 && strings.IndexByte("0123456789+-.", c) >= 0:
 		case strings.HasPrefix(path[i:], "://"):
 			return i
-		case c == ':' && i > 0: // as in jdbc:postgresql://
+		case c == ':' && i > 0: // a scheme may contain a colon, as in jdbc:postgresql://
 		default:
 			return 0
 		}
@@ -56,7 +56,7 @@ func schemeLength(path string) int {
 	return 0
 }
 
-// String returns the location as text. A whole bucket has no slash at its end.
+// String returns the location as text. The URL of a whole bucket has no trailing slash.
 func (l Location) String() string {
 	switch {
 	case l.Scheme == "":
@@ -67,13 +67,13 @@ func (l Location) String() string {
 	return l.Scheme + "://" + l.Bucket + "/" + l.Key
 }
 
-// WithKey returns the text of another key in the same bucket.
+// WithKey returns the location of another key in the same bucket, as a string.
 func (l Location) WithKey(key string) string {
 	l.Key = key
 	return l.String()
 }
 
-// IsWeb reports whether a web server has the file. Such a server can't be listed or written to.
+// IsWeb reports whether the location is on a web server. Such a server can't be listed or written to.
 func (l Location) IsWeb() bool { return l.Scheme == HTTPS || l.Scheme == HTTP }
 
 // IsURL reports whether a location is not on this machine.
@@ -115,7 +115,8 @@ func Join(folder string, names ...string) string {
 	return folder
 }
 
-// WithoutQuery removes what follows a question mark in a web address. Elsewhere that mark is part of a name.
+// WithoutQuery removes the query string from a web address. Other locations are returned unchanged, because a
+// question mark is an ordinary character in their names.
 func WithoutQuery(path string) string {
 	if Of(path).IsWeb() {
 		path, _, _ = strings.Cut(path, "?")
@@ -123,7 +124,8 @@ func WithoutQuery(path string) string {
 	return path
 }
 
-// Dir returns the folder that holds a location. Like "/", a whole bucket is its own folder.
+// Dir returns the folder that holds a location. For a whole bucket it returns the bucket itself, just as
+// filepath.Dir does for "/".
 func Dir(path string) string {
 	l := Of(WithoutQuery(path))
 	if l.Scheme == "" {
@@ -132,10 +134,10 @@ func Dir(path string) string {
 	return l.WithKey(l.Key[:max(strings.LastIndexByte(l.Key, '/'), 0)])
 }
 
-// Base returns the last name of a location.
+// Base returns the last element of a location's path.
 func Base(path string) string { return filepath.Base(WithoutQuery(path)) }
 
-// Ext returns the extension of a location's last name, with its dot.
+// Ext returns the file name extension of a location, including the dot.
 func Ext(path string) string { return filepath.Ext(Of(WithoutQuery(path)).Key) }
 
 // Inside returns the path of a location relative to a folder, or "." for the folder itself. It compares whole

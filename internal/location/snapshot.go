@@ -37,7 +37,8 @@ type Choice struct {
 	Value string
 }
 
-// CutChoices splits the parameters that choose a snapshot off a location. A web address has none.
+// CutChoices removes the parameters that select a snapshot from a location, and returns them separately. A web
+// address is returned unchanged.
 func CutChoices(path string) (table string, choices []Choice) {
 	table, query, found := strings.Cut(path, "?")
 	if !found || Of(path).IsWeb() {

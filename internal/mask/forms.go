@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-// secretEndings are the suffixes of the names of variables, flags and headers that hold a password.
+// secretEndings are name suffixes that show that a variable, flag or header holds a password.
 var secretEndings = []string{
 	"password", "passwd", "secret", "token", "api_key", "api-key", "apikey", "access_key", "access-key", "secret_key", "secret-key",
 	"private_key", "accountkey", "subscription-key", "passphrase", "_pwd", "signature",
@@ -29,28 +29,33 @@ func looksRandom(text string) bool {
 	})
 }
 
-// form is one way to write a password.
+// form describes one syntax in which a password can appear in text.
 type form struct {
-	hints   []string              // every match contains one of these, which are much faster to search for
-	pattern func() *regexp.Regexp // its group is the password
-	vague   bool                  // harmless text has this form too, so the password must look random
+	// hints are substrings, one of which occurs in every match. They are searched for first, because that is much
+	// faster than the pattern.
+	hints   []string
+	pattern func() *regexp.Regexp // the pattern's capture group is the password
+	vague   bool                  // harmless text can match too, so hide a match only if it looks random
 }
 
 var forms = sync.OnceValue(func() []form {
 	const (
 		quoted = `'[^'\n]+['…]|\\?"[^"\n]+["…]`
-		value  = `(` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // not a variable or a placeholder
-		colon  = `\\?['"]?: *\\?['"]?`                      // of a header, also in a dictionary
+		value  = `(` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // a literal value; excludes shell variables and placeholders
+		colon  = `\\?['"]?: *\\?['"]?`                      // the colon after a header's name or a dictionary's key
 	)
 	words, word := secretEndings, `(?:`+strings.Join(secretEndings, "|")+`)`
 	// The keys of well-known services begin with these prefixes.
 	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
 	hints := strings.Fields
-	re := func(pattern string) func() *regexp.Regexp { // compile lazily: every run masks its record, but most need no pattern
+	// Compile each pattern on first use. Every run masks the record that it saves, but most runs need none of the
+	// patterns.
+	re := func(pattern string) func() *regexp.Regexp {
 		return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(pattern) })
 	}
 	return []form{
-		{hints: hints("@ …"), pattern: re(`://[^\s:/'"]*:(\d+|\d*[^\s'"/\d][^\s'"]*)[@…]`)}, // digits and a slash are a port
+		// This matches a password in a URL. Digits followed by a slash are a port, and not a password.
+		{hints: hints("@ …"), pattern: re(`://[^\s:/'"]*:(\d+|\d*[^\s'"/\d][^\s'"]*)[@…]`)},
 		{hints: words, pattern: re(`(?i)(?:` + word + `=|--[\w-]*` + word + ` +|(?:\w-[\w-]*` + word + `|api[-_]?key|subscription-key): *)` + value)},
 		{hints: words, pattern: re(`(?i)` + word + `(?:(?:['"]\]|: *str)? += *|['"]: *)(` + quoted + `)`)},
 		{hints: hints("sig= key="), pattern: re(`[?&](?:sig|key)=` + value)},
@@ -72,7 +77,7 @@ var forms = sync.OnceValue(func() []form {
 const minKey = 19
 
 func withoutPasswords(text string) string {
-	if len(text) < minKey && !strings.ContainsAny(text, ":=-") { // no form matches, and most texts are like this
+	if len(text) < minKey && !strings.ContainsAny(text, ":=-") { // fast path for most texts, which no form can match
 		return text
 	}
 	lower := strings.ToLower(text)

@@ -11,7 +11,8 @@ import (
 // Own returns the secrets in this process's environment.
 var Own = sync.OnceValue(func() Secrets { return Inherited(os.Environ()) })
 
-// Inherited returns the values of the variables whose names look secret. Each entry is NAME=VALUE.
+// Inherited returns the values of the environment variables whose names suggest a secret. Each entry of the
+// argument has the form NAME=VALUE.
 func Inherited(environment []string) Secrets {
 	var values []string
 	for _, entry := range environment {
@@ -24,18 +25,20 @@ func Inherited(environment []string) Secrets {
 
 // These lists are matched against the words of a variable's name, which are separated by underscores.
 var (
-	// secretWords mark a variable as secret, as do the words that isSecretName accepts.
+	// secretWords mark a variable as secret. They are checked in addition to isSecretName.
 	secretWords = []string{"pass", "sshpass", "pw", "pat", "jwt", "credentials", "cookie", "dsn"}
-	// vagueWords also occur in settings, such as SORT_KEY=customer_id.
+	// vagueWords mark a variable as secret only if its value looks random. They also occur in ordinary settings,
+	// such as SORT_KEY=customer_id.
 	vagueWords = []string{"key", "keys", "auth", "webhook"}
-	// settingWords end the name of a setting that is about a secret, such as TOKEN_FILE.
+	// settingWords mark a variable as not secret if they end its name. For example, TOKEN_FILE holds a path and
+	// not a token.
 	settingWords = []string{"file", "path", "dir", "sock", "id", "name", "user", "username", "type", "mode", "host", "endpoint", "limit", "ttl"}
 )
 
 func holdsSecret(name, value string) bool {
 	words := strings.Split(strings.ToLower(name), "_")
-	// A dummy value such as "password" is not hidden. Other passwords are recognized by that word, so hiding it
-	// would reveal them.
+	// Don't treat a dummy value such as "password" as a secret. Hiding that word would turn "password=abc" into
+	// "(hidden)=abc", and the real password would no longer be recognized.
 	isDummy := slices.Contains(secretEndings, value)
 	if isDummy || slices.Contains(settingWords, words[len(words)-1]) {
 		return false
@@ -45,7 +48,8 @@ func holdsSecret(name, value string) bool {
 	})
 }
 
-// isFile reports whether a value is the path of a file. A key in base64 may also begin with a slash.
+// isFile reports whether a value is the absolute path of an existing file. A leading slash is not enough, because
+// a base64 key may also begin with one.
 func isFile(value string) bool {
 	if !filepath.IsAbs(value) {
 		return false

@@ -19,21 +19,21 @@ import (
 // Hidden stands in place of a secret.
 const Hidden = "(hidden)"
 
-// minSecret is the length of the shortest value that texts are searched for. Shorter values, such as "1" or
-// "true", occur by chance.
+// minSecret is the minimum length of a value that is hidden in texts. Shorter values, such as "1" or "true", occur
+// by chance.
 const minSecret = 6
 
-// minPart is the minimum length of a truncated secret that is still hidden.
+// minPart is how many bytes of a truncated secret must be present for it to be recognized and hidden.
 const minPart = 10
 
 // ellipsis marks where a text was cut.
 const ellipsis = "…"
 
-// Secrets are the values of one job that must not be shown, the longest first. Even a nil Secrets hides passwords
-// in their usual forms, and the values in lists of environment variables.
+// Secrets lists the values of one job that must not be shown, longest first. Even a nil Secrets is useful: it
+// still hides passwords that are written in a common syntax, and the values in a message's `env` fields.
 type Secrets []string
 
-// Of returns the values of a job's environment variables, and the path of its webhook.
+// Of returns a job's secrets: the values of its environment variables, and the path in its webhook's URL.
 func Of(spec *pb.JobSpec) Secrets {
 	var values []string
 	for _, stage := range jobspec.Stages(spec) {
@@ -41,12 +41,12 @@ func Of(spec *pb.JobSpec) Secrets {
 		values = slices.AppendSeq(values, maps.Values(stage.GetPythonOptions().GetEnv()))
 	}
 	_, address, _ := strings.Cut(spec.GetSink().GetWebhook().GetUrl(), "://")
-	_, path, _ := strings.Cut(address, "/") // chat services put their key there
+	_, path, _ := strings.Cut(address, "/") // chat services put their secret key into the path
 	return Secrets{path}.With(spellings(values))
 }
 
-// spellings adds the other forms in which values may appear: an error may quote a value, or repeat only one of its
-// lines.
+// spellings returns the values together with other forms in which they may appear. An error message may escape a
+// value, or repeat only one of its lines.
 func spellings(values []string) []string {
 	for _, value := range values {
 		quoted := strconv.Quote(value)
@@ -65,8 +65,9 @@ func (s Secrets) With(more Secrets) Secrets {
 	return slices.Compact(values)
 }
 
-// Whole hides only whole values. Workers use it for their own secrets: if they also hid the start of a
-// value, a job could guess the value letter by letter.
+// Whole hides each complete occurrence of a secret, but not a truncated one. Workers use it for their own secrets.
+// If they also hid a secret's prefix, a job could guess the secret letter by letter, by checking which guesses get
+// hidden.
 func (s Secrets) Whole(text string) string {
 	for _, value := range s {
 		text = strings.ReplaceAll(text, value, Hidden)
@@ -77,13 +78,13 @@ func (s Secrets) Whole(text string) string {
 // Longest returns the length of the longest value, in bytes.
 func (s Secrets) Longest() int { return len(cmp.Or(s...)) }
 
-// Text returns a text without secrets.
+// Text returns a text with its secrets and passwords hidden.
 func (s Secrets) Text(text string) string { return withoutPasswords(s.withoutValues(text)) }
 
 // maxPassword is how far Start looks past its limit for the end of a password, in bytes.
 const maxPassword = 256
 
-// Start is like Text, but cuts the result to limit bytes. An ellipsis marks a text that was cut.
+// Start is like Text, but shortens the result to at most `limit` bytes. A shortened text ends with an ellipsis.
 func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
 	text = s.withoutValues(text)
 	if cut = len(text)-maxPassword > limit; cut {
@@ -107,8 +108,8 @@ func (s Secrets) withoutValues(text string) string {
 	return strings.Join(parts, ellipsis)
 }
 
-// withoutCutValues hides a truncated secret at either end of a text. This is needed because workers shorten errors
-// and output before they are masked.
+// withoutCutValues hides a truncated secret at either end of a text. Secrets get truncated because workers shorten
+// errors and program output before these texts are masked.
 func (s Secrets) withoutCutValues(text string) string {
 	for _, value := range s {
 		if len(value) <= minPart {
@@ -124,7 +125,7 @@ func (s Secrets) withoutCutValues(text string) string {
 	return text
 }
 
-// In reports whether data contains one of the values.
+// In reports whether data contains any of the secrets.
 func (s Secrets) In(data []byte) bool {
 	return slices.ContainsFunc(s, func(value string) bool { return bytes.Contains(data, []byte(value)) })
 }

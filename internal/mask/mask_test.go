@@ -13,7 +13,7 @@ import (
 )
 
 func TestPasswordsInTexts(t *testing.T) {
-	for _, text := range []string{ // each § is a password
+	for _, text := range []string{ // each § stands for a password
 		"psql postgres://anna:§@db/x", "redis://:§@host", "PGPASSWORD=§ psql", "mysql --password § db", "tool --api-key=§",
 		"curl 'https://h/x?a=1&access_token=§&b=2'", "https://h/x?sig=§", "curl -u anna:§ https://h",
 		`curl -H "Authorization: Bearer §" {}`, `curl -H 'X-Api-Key: §'`,

@@ -13,19 +13,20 @@ import (
 // limits bounds the bytes of each text, and the items of each list or map.
 type limits struct{ bytes, items int }
 
-// tightening are the limits that Excerpt tries, in order.
+// tightening lists the increasingly strict limits that Excerpt tries, in order.
 var tightening = []limits{{16_000, 100}, {16_000, 20}, {4_000, 20}, {1_000, 10}, {300, 5}, {100, 3}, {100, 1}}
 
-// identifiers are the fields that programs and links depend on. They hold no secrets.
+// identifiers are the names of fields that are not masked. They hold no secrets, and programs and hyperlinks
+// depend on their exact values.
 var identifiers = map[protoreflect.Name]bool{"id": true, "job": true, "worker": true, "user": true, "kind": true}
 
-// Message returns a copy of a message without secrets, or nil for nil.
+// Message returns a copy of a message with its secrets hidden. It returns nil for a nil message.
 func Message[M proto.Message](s Secrets, m M) M {
 	c := copier{secrets: s, limits: limits{math.MaxInt, math.MaxInt}}
 	return c.message(m.ProtoReflect()).Interface().(M)
 }
 
-// Excerpt is like Message, but shortens texts and lists until the copy has at most size bytes. It leaves at least
+// Excerpt is like Message, but shortens texts and lists until the copy fits into `size` bytes. It keeps at least
 // 100 bytes of each text, and one item of each list.
 func Excerpt[M proto.Message](s Secrets, m M, size int) (excerpt M, shortened bool) {
 	for _, l := range tightening {
@@ -41,7 +42,7 @@ func Excerpt[M proto.Message](s Secrets, m M, size int) (excerpt M, shortened bo
 	return excerpt, shortened
 }
 
-// copier makes one copy of a message.
+// copier copies a message, hiding its secrets and applying size limits.
 type copier struct {
 	limits
 	secrets   Secrets

@@ -36,22 +36,22 @@ func (f Files) Check() error {
 	return errors.Join(errs...)
 }
 
-// FilesIn returns the paths of a name's certificate in a CA's folder.
+// FilesIn returns the paths of the files for the certificate with the given name in a CA's folder.
 func FilesIn(dir, name string) Files {
 	return Files{Cert: filepath.Join(dir, name+".crt"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, CAFile)}
 }
 
-// Keys is the parsed content of the three files.
+// Keys holds the parsed certificate, key and CA files.
 type Keys struct {
 	// Cert is this process's certificate, with its key.
 	Cert tls.Certificate
-	// CAs are the authorities that it trusts.
+	// CAs are the authorities that this process trusts.
 	CAs *x509.CertPool
 
-	caFile string // for messages
+	caFile string // the CA file's path, for error messages
 }
 
-// Read reads and validates the three files.
+// Read reads and validates the certificate, key and CA files.
 func (f Files) Read() (*Keys, error) {
 	cert, errCert := os.ReadFile(f.Cert)
 	key, errKey := os.ReadFile(f.Key)
@@ -62,8 +62,8 @@ func (f Files) Read() (*Keys, error) {
 	return f.Parse(cert, key, ca)
 }
 
-// Parse validates the contents of the three files, and checks that they match. It uses the
-// paths only in error messages.
+// Parse validates the contents of the certificate, key and CA files, and checks that they match. It uses the paths
+// in f only in error messages.
 func (f Files) Parse(cert, key, ca []byte) (*Keys, error) {
 	cas, err := ParseCAs(f.CA, ca)
 	if err != nil {
@@ -129,7 +129,7 @@ func (k *Keys) VerifyPeer(chain []*x509.Certificate, usage x509.ExtKeyUsage) (Pe
 	return PeerOf(chain[0]), nil
 }
 
-// verify checks a certificate's chain. Its errors name the fix.
+// verify checks a certificate's chain. Its errors tell the user how to fix the problem.
 func (k *Keys) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates []*x509.Certificate) error {
 	pool := x509.NewCertPool()
 	for _, b := range intermediates {
@@ -152,7 +152,8 @@ func (k *Keys) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates
 
 // ValidityError means that a certificate has expired or is not valid yet.
 type ValidityError struct {
-	// Problem names the certificate and its limit. Unlike the whole message, it doesn't change with time.
+	// Problem names the certificate and the date on which its validity starts or ends. Unlike the full error
+	// message, it doesn't include the current time.
 	Problem string
 
 	now    time.Time

@@ -22,8 +22,9 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// ClientConfig returns a client's configuration for mutual TLS 1.3. It accepts a server that has one
-// of the roles, under any host name. Each handshake calls keys, so the certificate can be replaced.
+// ClientConfig returns a client's configuration for mutual TLS 1.3. It accepts a server that has one of the given
+// roles, and doesn't check the host name. The function `keys` is called for each handshake, so the certificate can
+// be replaced at any time.
 func ClientConfig(keys func() *Keys, want ...Role) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,

@@ -15,15 +15,15 @@ const (
 	Worker Role = "worker"
 	// Client submits jobs, follows them and reads results.
 	Client Role = "client"
-	// Operator may do what a client may, with all jobs. It also drains workers, creates
-	// tokens and bans names.
+	// Operator has a client's permissions on the jobs of all users. An operator can also drain workers, create
+	// tokens and ban names.
 	Operator Role = "operator"
 	// Coordinator serves clients and workers.
 	Coordinator Role = "coordinator"
 	// Monitor only reads metrics.
 	Monitor Role = "monitor"
-	// Newcomer is the role of a token. It only permits requesting a certificate with the
-	// token's promised roles.
+	// Newcomer is the role of a token. It only permits exchanging the token for a regular certificate, which gets
+	// the roles listed in the token.
 	Newcomer Role = "newcomer"
 )
 
@@ -35,7 +35,7 @@ func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monit
 const (
 	RolePrefix    = "millrace:"         // a role
 	GroupPrefix   = "millrace-group:"   // a group
-	PromisePrefix = "millrace-promise:" // in a token: a role of the certificate that it is exchanged for
+	PromisePrefix = "millrace-promise:" // in a token: a role that the token's user will get
 	TokenPrefix   = "millrace-token:"   // the token that a certificate was issued for
 )
 
@@ -56,8 +56,8 @@ func (p Peer) Has(roles ...Role) bool {
 	return slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(p.Roles, r) })
 }
 
-// Names are the names under which the peer can be banned: its own, and that of the
-// token with which it joined.
+// Names returns the names under which the peer can be banned: its own name, and the name of the token that it
+// joined with.
 func (p Peer) Names() []string {
 	if p.Token == "" {
 		return []string{p.Name}
@@ -101,7 +101,8 @@ func unitsIn(c *x509.Certificate, prefix string) (units []string) {
 	return units
 }
 
-// RolesIn returns the roles that the units with a prefix name, in a fixed order.
+// RolesIn returns the roles in a certificate's organizational units that have the given prefix. The order of the
+// roles is fixed.
 func RolesIn(c *x509.Certificate, prefix string) (roles []Role) {
 	units := unitsIn(c, prefix)
 	for _, role := range append(Roles(), Newcomer) {

@@ -14,25 +14,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The limits of one process. MaxGPUs also limits a worker.
+// The most cores and GPUs that one process may ask for. MaxGPUs is also the most GPUs that a worker may have.
 const (
 	MaxCPUs = 4096
 	MaxGPUs = 64
 )
 
-// Share is an amount of GPUs, in thousandths.
+// Share is an amount of GPU capacity, in thousandths of a GPU.
 type Share int
 
 // Whole is one GPU.
 const Whole Share = 1000
 
-// Devices returns the number of GPUs that the amount uses.
+// Devices returns how many GPUs the share occupies, counting a partly used GPU as one.
 func (s Share) Devices() int { return int((s + Whole - 1) / Whole) }
 
-// Each returns how much the amount takes of each GPU that it uses.
+// Each returns how much of each occupied GPU the share takes: the share itself, or Whole if it spans several GPUs.
 func (s Share) Each() Share { return min(s, Whole) }
 
-// FitsInto returns how many times the amount, which must be above 0, fits into a number of GPUs.
+// FitsInto returns how many shares of this size fit on the given number of GPUs. The share must be above 0.
 func (s Share) FitsInto(gpus int) int { return gpus / s.Devices() * int(Whole/s.Each()) }
 
 // String returns the amount as the user writes it, such as 0.5.
@@ -50,17 +50,17 @@ func (d Devices) All() iter.Seq[int] {
 	}
 }
 
-// Usage is the amount that is taken of each GPU of a worker.
+// Usage records how much of each of a worker's GPUs is in use.
 type Usage [MaxGPUs]Share
 
-// Add marks an amount as taken on the given GPUs.
+// Add records that the share s is in use on the given GPUs.
 func (u *Usage) Add(on Devices, s Share) {
 	for i := range on.All() {
 		u[i] += s.Each()
 	}
 }
 
-// Lacking returns the GPUs of a set that have no room for an amount.
+// Lacking returns the subset of the given GPUs that has no room for the share s.
 func (u *Usage) Lacking(on Devices, s Share) (full Devices) {
 	for i := range on.All() {
 		if u[i]+s.Each() > Whole {
@@ -75,17 +75,19 @@ func OfSpec(s *pb.Stage) *workpb.Needs {
 	if s.GetCpus() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
 		return nil
 	}
-	const inexact = 1e-6 // the share is rounded down, so that six times 0.1666 fit
+	// The share is rounded down, so that six shares of 0.1666 fit on one GPU. This small offset keeps a float
+	// error from rounding an exact value down.
+	const inexact = 1e-6
 	return &workpb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
 }
 
-// Sum is the total needs of one lease of a stage.
+// Sum holds the total resources that one lease of a stage needs.
 type Sum struct {
 	// CPUs counts only the cores that steps ask for; it may be 0.
 	CPUs   int
 	GPUs   Share
 	Labels map[string]string
-	// Warm is the number of processes that outlast the lease.
+	// Warm is the number of processes that keep running after the lease ends.
 	Warm int
 }
 
@@ -110,13 +112,13 @@ func (s *Sum) add(steps []*workpb.Step) {
 	}
 }
 
-// Slots returns how many slots a lease takes on a worker with ofWorker slots. If the worker has too few, the lease
-// takes all of them.
+// Slots returns how many slots a lease takes, given the worker's total number of slots. If the worker has too few,
+// the lease takes all of them.
 func (s Sum) Slots(ofWorker int) int { return max(min(s.CPUs, ofWorker), 1) }
 
-// Admits reports whether one more step can join the stage without making the stage harder to place than its steps
-// are alone. That requires that steps with GPUs fit on one GPU together, and that one step's labels include the
-// labels of all others.
+// Admits reports whether a step with the needs n can join the stage without making it harder to find a worker than
+// for the steps separately. That requires two things. All steps that use a GPU must fit on one GPU together. And
+// one step must already require all the labels that the other steps require.
 func (s Sum) Admits(n *workpb.Needs) bool {
 	more := Share(n.GetMilliGpus())
 	if s.GPUs > 0 && more > 0 && s.GPUs+more > Whole {
@@ -130,7 +132,7 @@ func (s Sum) Admits(n *workpb.Needs) bool {
 	return fitsOurGPUs || fitsItsGPUs
 }
 
-// Includes reports whether every label in some is also in all.
+// Includes reports whether the first map contains every label of the second map, with the same value.
 func Includes(all, some map[string]string) bool {
 	for key, want := range some {
 		if value, has := all[key]; !has || value != want {

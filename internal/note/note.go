@@ -1,5 +1,6 @@
-// Package note has the table of notes: each kind's severity, wording and remedies. Other packages decide
-// when a note applies, and supply its values. They tell notes apart by kind, and never by text.
+// Package note defines the notes (errors, warnings and hints) that users see: each kind's severity, wording and
+// remedies. Other packages decide when a note applies, and supply its values. They tell notes apart by kind, and
+// never by text.
 package note
 
 import (
@@ -18,7 +19,8 @@ type Kind struct {
 	Name string
 	// Severity decides where clients show the note.
 	Severity pb.Severity
-	// Text is the wording. $file stands for the value named file, and $1 for the first remedy.
+	// Text is the template of the message. A name such as $file is replaced by the note's value of that name, and
+	// $1 by the first remedy.
 	Text string
 
 	remedies []remedy
@@ -33,8 +35,8 @@ func row(name string, severity pb.Severity, text string, remedies ...remedy) *Ki
 	return k
 }
 
-// New makes a note from alternating names and values. A missing value is empty. If there is a value named "table",
-// the remedies apply to that table instead of the job's source.
+// New creates a note from alternating names and values. A value that is not given expands to an empty string. If
+// there is a value named "table", the remedies apply to that table instead of the job's source.
 func (k *Kind) New(pairs ...string) *pb.Note { return k.render(nil, pairs) }
 
 func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
@@ -67,7 +69,7 @@ func With(n *pb.Note, pairs ...string) *pb.Note {
 	return n
 }
 
-// OfTable turns a note about the job's source into one about a table.
+// OfTable rewrites a note about the job's source so that it refers to the given table.
 func OfTable(n *pb.Note, table string) *pb.Note {
 	if n.Values["table"] == "" {
 		n = With(n, "table", table)
@@ -76,7 +78,8 @@ func OfTable(n *pb.Note, table string) *pb.Note {
 	return n
 }
 
-// Rename changes the names of files in notes, in place.
+// Rename applies a function that replaces file names to the text and values of each note. It modifies the notes in
+// place.
 func Rename(rename func(string) string, notes ...*pb.Note) {
 	for _, n := range notes {
 		n.Text = rename(n.Text)
@@ -118,11 +121,11 @@ func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 // CommandLabel precedes the quoted command in a program's failure.
 const CommandLabel = "the command "
 
-// MaxGathered limits the notes from a job's attempts.
+// MaxGathered limits how many notes are collected from a job's attempts.
 const MaxGathered = 50
 
-// Gather is like Add, for the notes from attempts. It replaces all notes beyond MaxGathered with a single final
-// note.
+// Gather is like Add, but is meant for the notes that attempts report. It replaces all notes beyond MaxGathered
+// with a single final note.
 func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	for _, n := range more {
 		notes = addMerged(notes, n)

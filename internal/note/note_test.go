@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// Each kind of note must be provoked by some test, which means that the test looks for the kind in Millrace's
-// output. A test that merely constructs the note doesn't count.
+// For each kind of note, some test must check that the note appears in Millrace's output. A test that merely
+// constructs the note doesn't count.
 func TestEveryKindIsProvoked(t *testing.T) {
 	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|In|Caused)\()`), map[string]bool{}
 	project := os.DirFS("../..")

@@ -9,30 +9,32 @@ import (
 )
 
 // If a function doesn't declare its result columns, a query over its results sees one record batch at a time. No
-// single attempt can tell that a column is misspelled, or has several types. So each attempt reports a sighting:
-// an internal note with the type of each column. Gather merges the sightings of each query. Clients never see
-// them.
+// single attempt can then tell that the query misspells a column, or that a column has several types. So each
+// attempt reports the columns and types that it saw, in an internal note called a sighting. Gather merges the
+// sightings of each query. Clients never see them.
 
 var sighting = &Kind{Name: "sighting", Severity: Remark}
 
-// A sighting has one of these values for a column without a known type. They sort before all type names.
+// These values take the place of a column's type when an attempt couldn't determine it. They sort before all type
+// names, so a real type wins when reports are merged.
 const (
 	Absent    = "0"
 	OnlyNulls = "1"
 )
 
 const (
-	// In a sighting, the key of each column begins with one of these prefixes.
+	// A note made by Sighting stores each column under its name with one of these prefixes. The prefix says
+	// whether the column was read, written or hidden.
 	readKey, writtenKey, hiddenKey = "<", ">", "-"
-	// twoTypes is the separator between the types of a column that has more than one type.
+	// twoTypes separates the type names of a column that was seen with two different types.
 	twoTypes = "\n"
-	// maxSighted limits the values of a merged sighting.
+	// maxSighted limits how many values a note made by Sighting may have after merging.
 	maxSighted = 1000
 )
 
-// Sighting returns a note with the types of the columns that a query has read and written. The parameter has lists
-// the input's columns. Hidden columns are columns that later queries may never see, because this query has dropped
-// their rows.
+// Sighting returns an internal note that reports the types of the columns that a query has read and written in one
+// attempt. The argument `has` lists the input's column names, for error messages. The hidden columns are input
+// columns that later queries may never see, because this query dropped all rows that had them.
 func Sighting(query, has string, read, written map[string]string, hidden ...string) *pb.Note {
 	pairs := []string{"query", query, "has", has}
 	for column, typ := range read {
@@ -47,7 +49,8 @@ func Sighting(query, has string, read, written map[string]string, hidden ...stri
 	return sighting.New(pairs...)
 }
 
-// addMerged is like Add, but merges sightings of the same query. It leaves its arguments unchanged.
+// addMerged is like Add, but merges notes made by Sighting if they are about the same query. It doesn't modify its
+// arguments.
 func addMerged(notes []*pb.Note, n *pb.Note) []*pb.Note {
 	at := slices.IndexFunc(notes, func(old *pb.Note) bool {
 		return sighting.Is(n) && sighting.Is(old) && old.Values["query"] == n.Values["query"]
@@ -71,7 +74,8 @@ func addMerged(notes []*pb.Note, n *pb.Note) []*pb.Note {
 	return slices.Replace(slices.Clone(notes), at, at+1, merged)
 }
 
-// Misspelled returns an error for a column that is absent in all gathered sightings, or nil.
+// Misspelled returns an error note if a query names a column that no attempt has seen, according to the notes made
+// by Sighting. Otherwise it returns nil.
 func Misspelled(notes []*pb.Note) *pb.Note {
 	isClipped := func(n *pb.Note) bool { return MoreColumns.Is(n) || sighting.Is(n) && len(n.Values) == 0 }
 	if slices.ContainsFunc(notes, isClipped) {
@@ -88,8 +92,8 @@ func Misspelled(notes []*pb.Note) *pb.Note {
 	return nil
 }
 
-// ForClients removes the sightings from gathered notes. It adds a note for each query that saw a column with
-// several types.
+// ForClients removes the internal notes made by Sighting from a list. In their place, it adds a note for each
+// query that saw a column with several types.
 func ForClients(notes []*pb.Note) []*pb.Note {
 	shown := slices.DeleteFunc(slices.Clone(notes), sighting.Is)
 	for _, n := range notes {
@@ -100,7 +104,8 @@ func ForClients(notes []*pb.Note) []*pb.Note {
 	return shown
 }
 
-// findSighted returns the first column of a sighting that matches; "" if there is none.
+// findSighted returns the first matching column, and its type, in a note made by Sighting. It returns "" if there
+// is none.
 func findSighted(n *pb.Note, matches func(column, typ string) bool) (column, typ string) {
 	for _, key := range slices.Sorted(maps.Keys(n.Values)) {
 		isColumn := strings.HasPrefix(key, readKey) || strings.HasPrefix(key, writtenKey)

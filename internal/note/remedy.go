@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// remedy is a pb.Remedy whose strings may name the note's values, as in $column.
+// remedy is a template for a pb.Remedy. Its strings may refer to the note's values, as in $column.
 type remedy struct {
 	settings    []setting
 	command     []string
@@ -21,7 +21,8 @@ type remedy struct {
 // field is empty.
 type setting struct{ field, value, flag, argument string }
 
-// set returns a remedy that sets a field whose flag is named after it, such as source.csv.header and --csv-header.
+// set returns a remedy that sets a field. It derives the flag from the field's name, so source.csv.header gives
+// --csv-header.
 func set(field, value string) remedy {
 	_, name, _ := strings.Cut(field, ".")
 	return setBy(field, value, strings.ReplaceAll(strings.ReplaceAll(name, ".", "-"), "_", "-"), value)
@@ -41,20 +42,21 @@ func run(args ...string) remedy { return remedy{command: append([]string{"millra
 // both combines the settings of two remedies into one remedy.
 func both(a, b remedy) remedy { return remedy{settings: append(a.settings, b.settings...)} }
 
-// choose marks a remedy whose value is the user's choice.
+// choose marks a remedy for which the user has to choose the value.
 func choose(r remedy) remedy {
 	r.needsValue = true
 	return r
 }
 
-// deleting marks a remedy that deletes data. Such a remedy must not be a note's first, and the text that follows
-// it must mention the deletion.
+// deleting marks a remedy that deletes data. Such a remedy must not be the first remedy of a note, and the text
+// that follows it must mention the deletion.
 func deleting(r remedy) remedy {
 	r.deletesData = true
 	return r
 }
 
-// render fills in a note's values. It leaves out the settings whose values are missing.
+// render builds a pb.Remedy by substituting a note's values into the template. It leaves out the settings whose
+// values are missing.
 func (r remedy) render(values map[string]string) *pb.Remedy {
 	fill := func(text string) string { return os.Expand(text, func(name string) string { return values[name] }) }
 	m := &pb.Remedy{NeedsValue: r.needsValue, DeletesData: r.deletesData}

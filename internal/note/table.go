@@ -26,7 +26,7 @@ var (
 	overwritePartitions = setBy("sink.files.if_exists", "overwrite_partitions", "overwrite-partitions", "true")
 )
 
-// The guesses about the input.
+// The notes about what Millrace has guessed about the input.
 var (
 	GuessedCSV   = row("guessed_csv", Warning, "guessed that $file is CSV ($1, or $2)", asCSV, asLines)
 	GuessedLines = row("guessed_lines", Warning,
@@ -75,7 +75,7 @@ var (
 		"started again, because worker $worker was lost with its part of an exchange; this run keeps its exchanges in the store")
 )
 
-// The remedies for an output that doesn't fit a bookmark. $sink is files or postgres.
+// The remedies for an output that doesn't match its bookmark. $sink is "files" or "postgres".
 var (
 	otherOutput   = choose(option("output", ""))
 	otherKey      = choose(option("key", ""))
@@ -158,10 +158,11 @@ var (
 	FileMissing = row("file_missing", Notice, "$file didn't exist, so it lacks the result of the earlier runs with this --key")
 )
 
-// FinishedCommit warns a user who repeats a killed job that its first run counts too.
+// FinishedCommit tells a user who reruns a killed job that the killed job's commit was completed first, so its
+// result is in the output too.
 var FinishedCommit = row("finished_commit", Notice, "first finished the commit of job $job, so $folder has that job's whole result too")
 
-// The input that a job leaves out.
+// The notes about input that a job leaves out.
 var (
 	SkippedPreamble = row("skipped_preamble", Warning,
 		"skipped a preamble of $lines in each file, from $first in $file ($1 reads it)", set("source.csv.skip", "0"))
@@ -198,8 +199,8 @@ var (
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 )
 
-// The notes of a running stream. A note with $time is emitted when the loss happens, and then at most once a
-// minute.
+// The notes of a running stream. A note whose text has $time is emitted when the event first happens, and then at
+// most once a minute.
 var (
 	StreamSetAside    = row("stream_set_aside", Notice, "$time UTC: set a record aside$detail")
 	StreamSetAsideSum = row("stream_set_aside_sum", Notice, "$time UTC: set $records aside in a minute; the last$detail")
@@ -253,7 +254,7 @@ var (
 			"or write --follow=false in its place for a job over all input", option("incremental", "true"))
 )
 
-// The files of an incremental job.
+// The notes about the input files of an incremental job.
 var (
 	RenamedFiles   = row("renamed_files", Warning, "$files renamed since the last run, so only new records are read: $old is now $file")
 	AssumedRenamed = row("assumed_renamed", Notice,
@@ -346,7 +347,7 @@ var (
 	allInput = setBy("incremental", "false", "incremental", "false")
 )
 
-// The columns that change as they are read or written.
+// The notes about columns that change as they are read or written.
 var (
 	UnitedFiles      = row("united_files", Warning, "united files that differ by column name: $difference")
 	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
@@ -399,7 +400,7 @@ var (
 	ClientHint   = row("client_hint", Hint, "$message")
 )
 
-// The causes of failures and refusals. Failed is any cause without a row of its own.
+// The causes of failures and refusals. Failed covers every cause that has no more specific kind.
 var (
 	Failed           = row("failed", Error, "$reason")
 	BatchFailed      = row("batch_failed", Error, "$reason")
@@ -513,7 +514,7 @@ var (
 	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
 )
 
-// The notes about the unfinished job that an incremental job continues first.
+// The notes for an incremental run that first finishes the job of an earlier run.
 var (
 	ContinuedJob    = row("continued_job", Hint, "first continuing job $job, which an earlier run has left unfinished")
 	EarlierSetAside = row("earlier_set_aside", Notice, "job $job, which this run has finished first, has set records aside")

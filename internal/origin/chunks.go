@@ -15,29 +15,31 @@ import (
 // gRPC stream.
 
 // Compression must not slow down a fast link, so a stream spends only as much time compressing as it has spent
-// waiting for the link. A stream doesn't wait until the link's buffers are full. So the first streamStartBytes of
-// a stream and the first runStartBytes of a run are always compressed.
+// waiting for the link. But even on a slow link, the waiting begins only once the link's buffers are full. So the
+// first streamStartBytes of a stream and the first runStartBytes of a run are always compressed.
 const streamStartBytes, runStartBytes = 1 << 20, 64 << 20
 
 // packer compresses a file into messages.
 type packer struct {
 	frames  output.Writer
-	written int64         // before compression
+	written int64         // bytes written so far, counted before compression
 	ofRun   *atomic.Int64 // bytes written by all packers on this side of the link
-	credit  time.Duration // time spent in send, minus all other time spent in Write
+	// credit is the time left for compressing: the time spent sending, minus the rest of the time spent in Write.
+	credit time.Duration
 }
 
-// sender sends a message with some data.
+// sender sends data as one message.
 type sender func(data []byte) error
 
-// Write copies p, because gRPC may keep a message.
+// Write sends a copy of p, because gRPC may still use a message after sending it.
 func (send sender) Write(p []byte) (int, error) { return len(p), send(bytes.Clone(p)) }
 
 func newPacker(ofRun *atomic.Int64, send sender) *packer {
 	p := &packer{ofRun: ofRun}
 	p.frames.To = sender(func(data []byte) error {
 		began := time.Now()
-		defer func() { p.credit += 2 * time.Since(began) }() // doubled, because Write subtracts this time once
+		// Add the sending time twice, because Write then subtracts its whole duration, which includes this time.
+		defer func() { p.credit += 2 * time.Since(began) }()
 		return send(data)
 	})
 	return p
@@ -65,14 +67,15 @@ type unpacker struct {
 	from    chunks
 }
 
-// unpack takes the data of the first message, and a function that receives the next.
+// unpack returns a reader for a file that arrives as messages. The parameter first is the data of the first
+// message, and next receives the data of each later message.
 func unpack(ctx context.Context, first []byte, next func() ([]byte, error)) io.Reader {
 	u := &unpacker{from: chunks{rest: first, next: next}}
 	u.content = output.NewReader(ctx, nil, "", &u.from, 0).Bytes()
 	return u
 }
 
-// Read returns the stream's error as it is.
+// Read reads the decompressed file. If the gRPC stream has failed, Read returns the stream's error unwrapped.
 func (u *unpacker) Read(p []byte) (int, error) {
 	n, err := u.content.Read(p)
 	return n, cmp.Or(u.from.broken, err)

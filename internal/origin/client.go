@@ -31,12 +31,13 @@ type Client struct {
 	Setup *originpb.GetSetupResponse
 
 	stub  originpb.OriginServiceClient
-	reads *semaphore.Weighted // limits reads, as each keeps a file open on the origin
-	sent  atomic.Int64        // see packer.ofRun
+	reads *semaphore.Weighted // limits concurrent reads, because each read keeps a file open on the origin
+	sent  atomic.Int64        // bytes uploaded in this run; see packer.ofRun
 	mirror
 }
 
-// Connect asks the origin for the setup. The client keeps its copies in a temporary folder.
+// Connect fetches the job's settings from the origin, and returns a client. The client keeps its copies of the
+// origin's files in the folder temp.
 func Connect(ctx context.Context, conn grpc.ClientConnInterface, temp string) (_ *Client, err error) {
 	c := &Client{stub: originpb.NewOriginServiceClient(conn), reads: semaphore.NewWeighted(bucket.Requests), mirror: newMirror(temp)}
 	c.Setup, err = c.stub.GetSetup(ctx, &originpb.GetSetupRequest{})
@@ -49,7 +50,8 @@ var errorKinds = map[codes.Code]error{
 	codes.PermissionDenied: bucket.ErrRefused, codes.FailedPrecondition: bucket.ErrRefused,
 }
 
-// requestError converts a gRPC error to a bucket error, so that the engine doesn't blame a record for it.
+// requestError converts a gRPC error to a bucket error, so that the engine doesn't mistake the failure for a bad
+// record.
 func requestError(ctx context.Context, path string, err error) error {
 	if err == nil || err == io.EOF {
 		return err
@@ -59,7 +61,8 @@ func requestError(ctx context.Context, path string, err error) error {
 }
 
 func fileOf(o bucket.Object) *originpb.File {
-	ends, _ := strconv.ParseUint(o.Version, 10, 64) // 0 unless the file may grow
+	// A file that may grow has a checksum of its ends as its version. For any other file, ends is 0.
+	ends, _ := strconv.ParseUint(o.Version, 10, 64)
 	return &originpb.File{Path: o.Key, SizeBytes: o.Size, ModifiedUnixNanos: o.Modified.UnixNano(), Ends: ends}
 }
 
@@ -76,7 +79,7 @@ func (c *Client) Read(ctx context.Context, file bucket.Object, offset, length in
 	return c.read(ctx, fileOf(file), offset, length)
 }
 
-// download is an open call of ReadFile.
+// download is a ReadFile call in progress.
 type download struct {
 	io.Reader
 	executable bool // known after the first Read
@@ -118,7 +121,8 @@ func (c *Client) FindRecord(ctx context.Context, file bucket.Object, dialect *re
 	if err != nil {
 		return 0, err
 	}
-	defer linkwait.On(ctx, linkwait.Origin)() // the response queues behind file data
+	// This call counts as waiting for the link, because its response queues behind file data.
+	defer linkwait.On(ctx, linkwait.Origin)()
 	r, err := c.stub.FindRecord(ctx, &originpb.FindRecordRequest{File: fileOf(file), Dialect: encoded, Known: known, Cut: cut})
 	return r.GetStart(), requestError(ctx, file.Key, err)
 }
@@ -149,7 +153,7 @@ func (c *Client) Publish(ctx context.Context, file roots.Staged, name string) er
 	return requestError(ctx, file.Folder, err)
 }
 
-// upload is an open call of StageFile.
+// upload is a StageFile call in progress.
 type upload struct {
 	*packer
 	ctx    context.Context
@@ -165,7 +169,8 @@ func (u *upload) send(data []byte) error {
 	}
 	defer linkwait.On(u.ctx, linkwait.Origin)()
 	if broken := u.stream.Send(u.next); broken != nil {
-		_, err := u.stream.CloseAndRecv() // it returns the cause of a failed Send
+		// Send doesn't say why it failed, but CloseAndRecv does.
+		_, err := u.stream.CloseAndRecv()
 		u.err = requestError(u.ctx, u.folder, cmp.Or(err, broken))
 	}
 	u.next = &originpb.StageFileRequest{}
@@ -181,12 +186,15 @@ func (u *upload) Close() error {
 	return requestError(u.ctx, u.folder, err)
 }
 
-// Output shows a program's standard error to the user. It blocks until that is done, so the job can't end first.
+// Output shows a program's standard error to the user. It blocks until the origin has handled the entry, so that
+// the job can't end before the entry is shown.
 func (c *Client) Output(ctx context.Context, entry *pb.LogEntry) {
-	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Output: entry}) // without the origin, the worker ends anyway
+	// Ignore the error: if the origin is unreachable, the worker exits anyway.
+	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Output: entry})
 }
 
 // Note shows a sentence about this host to the user.
 func (c *Client) Note(ctx context.Context, text string) {
-	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Note: text}) // as in Output
+	// Ignore the error: if the origin is unreachable, the worker exits anyway.
+	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Note: text})
 }

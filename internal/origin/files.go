@@ -41,7 +41,8 @@ func (s *Server) open(path string) (*os.File, error) {
 	return file, statusOf(err)
 }
 
-// statusOf converts an error of the origin's disk. See requestError.
+// statusOf converts a file system error on the origin to a gRPC status. On the host, requestError converts the
+// status to a bucket error.
 func statusOf(err error) error {
 	switch {
 	case err == nil:
@@ -94,7 +95,8 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 	}
 }
 
-// checkVersion describes a file, and fails unless it has the wanted version.
+// checkVersion returns the current version of an open file. It fails if the file no longer matches the wanted
+// version.
 func checkVersion(file *os.File, wanted *originpb.File) (*originpb.File, error) {
 	info, err := file.Stat()
 	if err != nil {
@@ -134,7 +136,7 @@ func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) 
 // themselves.
 const maxRecordBytes = 256 << 20
 
-// hasOnlyGrown reports whether a file may grow, and still begins with the wanted version.
+// hasOnlyGrown reports whether a file is allowed to grow, and still begins with the content of the wanted version.
 func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
 	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 {
 		return false

@@ -28,7 +28,7 @@ import (
 // on both machines.
 type mirror struct {
 	root   string
-	keepAs string // where the folder goes if programs have written files in it
+	keepAs string // the folder is renamed to this path at the end, if programs have written files in it
 
 	mu        sync.Mutex
 	copies    map[string]*copied // the copies in use, by their path on the origin
@@ -41,11 +41,12 @@ type copied struct {
 	users    int
 	fetching sync.Mutex
 	link     linkwait.Meter // measures how long the fetch waits for the link
-	version  *originpb.File // as the host's file system has stored it; nil until the copy is complete
+	// version is the size and modification time of the copy on the host. It is nil until the copy is complete.
+	version *originpb.File
 }
 
-// Folders that keep files written by programs have names that begin with keptPrefix. A later run removes them
-// after keptDays.
+// Files that programs have written on a host are kept in a folder whose name begins with keptPrefix. A later run
+// removes that folder once it is keptDays old.
 const keptPrefix, keptDays = "millrace-kept-", 7
 
 func newMirror(temp string) mirror {
@@ -112,7 +113,9 @@ func (c *Client) fetch(ctx context.Context, file *originpb.File) (*originpb.File
 	}
 	_, err = io.Copy(to, from)
 	if err = cmp.Or(err, to.Close(), os.Chtimes(path, time.Time{}, time.Unix(0, file.GetModifiedUnixNanos()))); err == nil && from.executable {
-		syscall.ForkLock.RLock() // a child that was forked during the copy has the file open until its exec
+		// Wait for any fork in progress. A child that was forked during the copy keeps the file open for writing
+		// until its exec, and the file can't be executed until then.
+		syscall.ForkLock.RLock()
 		err = os.Chmod(path, 0o755)
 		syscall.ForkLock.RUnlock()
 	}
@@ -140,15 +143,17 @@ func (m *mirror) release(path string) {
 		return
 	}
 	if delete(m.copies, path); sameVersion(versionOf(m.Path(path)), held.version) {
-		_ = os.Remove(m.Path(path)) // the whole folder is removed later anyway
+		// Ignore the error: the whole folder is removed later anyway.
+		_ = os.Remove(m.Path(path))
 	}
 }
 
-// findWritten returns the origin's path for a file that a program has made or changed, or "".
+// findWritten looks for a file that a program has created or changed. It returns the corresponding path on the
+// origin, or "" if there is no such file.
 func (m *mirror) findWritten() (found string) {
 	_ = filepath.WalkDir(m.root, func(path string, entry fs.DirEntry, err error) error {
 		switch {
-		case err != nil: // a program has removed it
+		case err != nil: // skip the entry, which a program has removed during the walk
 		case entry.IsDir() && entry.Name() == pythonCache:
 			return fs.SkipDir
 		case !entry.IsDir() && m.isWritten(path):
@@ -160,7 +165,7 @@ func (m *mirror) findWritten() (found string) {
 	return found
 }
 
-// pythonCache is a folder that Python writes by itself.
+// pythonCache is the folder in which Python caches bytecode. Its files don't count as written by a program.
 const pythonCache = "__pycache__"
 
 // isWritten reports whether a program has made or changed a file.
@@ -169,7 +174,8 @@ func (m *mirror) isWritten(path string) bool {
 	return held == nil || held.differsFrom(path)
 }
 
-// differsFrom reports whether a complete copy has changed.
+// differsFrom reports whether the copy at path has changed since it was fetched. It returns false while the copy
+// is incomplete.
 func (c *copied) differsFrom(path string) bool {
 	if !c.fetching.TryLock() {
 		return false
@@ -192,7 +198,8 @@ func (c *Client) CheckWritten(ctx context.Context) {
 	}
 	path := c.findWritten()
 	if c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began)); c.written {
-		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path) // both are absolute
+		// Rel can't fail, because both paths are absolute.
+		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path)
 		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host for %d days, in %s: "+
 			"write to {out} instead, with -o FOLDER --output-name PATTERN", name, keptDays, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
 	}
@@ -228,7 +235,8 @@ func (m *mirror) removeCopies(folder string) {
 	}
 }
 
-// removeOldKept removes the user's expired folders from a temporary folder, which others may share.
+// removeOldKept removes the expired folders that earlier runs have kept in temp. Other users may share temp, so it
+// removes only this user's folders.
 func removeOldKept(temp string) {
 	entries, _ := os.ReadDir(temp)
 	for _, entry := range entries {
@@ -237,7 +245,7 @@ func removeOldKept(temp string) {
 		}
 		path := filepath.Join(temp, entry.Name())
 		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptDays*24*time.Hour && private.CheckOwner(path, info) == nil {
-			_ = os.RemoveAll(path) // the next run tries again
+			_ = os.RemoveAll(path) // if this fails, the next run tries again
 		}
 	}
 }

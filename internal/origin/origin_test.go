@@ -40,7 +40,7 @@ func must(t *testing.T, err error) {
 // content is large enough to need several chunks.
 var content = strings.Repeat("0123456789", chunkBytes/4)
 
-// connect returns a host of a job that reads *.txt in a new folder.
+// connect starts an origin whose job reads *.txt in a new folder, and returns a host's client for it.
 func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	dir = t.TempDir()
 	for _, name := range []string{"a.txt", ".hidden.txt", "secret"} {
@@ -166,7 +166,7 @@ func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
 	c, _, dir := connect(t)
 	file, err := c.Stat(t.Context(), dir+"/a.txt")
 	must(t, err)
-	must(t, c.hold(t.Context(), fileOf(file))) // like an --upload-file
+	must(t, c.hold(t.Context(), fileOf(file))) // keep a copy on the host, as for a file from --upload-file
 	temp := filepath.Dir(c.keepAs)
 	for path, days := range map[string]int{
 		c.Path(dir + "/out/written"): 0, c.Path(dir + "/__pycache__/a.pyc"): 0,

@@ -37,7 +37,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Config describes a job's hosts, and what they get.
+// Config describes a job's hosts, and the settings and files that the origin gives them.
 type Config struct {
 	// Hosts, Args and Logger are as in ssh.Config.
 	Hosts  []ssh.Host
@@ -45,16 +45,16 @@ type Config struct {
 	Logger *slog.Logger
 	// Setup has the settings that all hosts share.
 	Setup *originpb.GetSetupResponse
-	// Programs maps each path in Setup.Programs to the path as the user wrote it. The two paths name different
-	// files if ".." follows a symbolic link.
+	// Programs maps each path in Setup.Programs to the path as the user wrote it. The two paths can name different
+	// files if the user's path has ".." after a symbolic link.
 	Programs map[string]string
 	// Inputs returns the files of the job's source and tables. A host can read only these and Programs.
 	Inputs func() []*source.Scope
 	// Output gets the standard error of programs. It may be nil.
 	Output func(*pb.LogEntry)
-	// Notef and Hintf tell the user about a host. A hint reports no problem.
+	// Notef and Hintf show the user a message about a host. Notef is for problems, and Hintf for mere information.
 	Notef, Hintf func(format string, args ...any)
-	// GiveUp is called when no host can be used. It may be called again.
+	// GiveUp is called when no host can be used. It may be called more than once.
 	GiveUp func(error)
 }
 
@@ -66,9 +66,10 @@ type Server struct {
 	grpc        *grpc.Server
 	workers     *ssh.Workers
 	serving     sync.WaitGroup
-	searches    *semaphore.Weighted                 // limits concurrent calls of FindRecord
-	sent        atomic.Int64                        // see packer.ofRun
-	authority   func() (*identity.Throwaway, error) // for the hosts' exchanges in this run
+	searches    *semaphore.Weighted // limits concurrent calls of FindRecord
+	sent        atomic.Int64        // bytes sent to hosts in this run; see packer.ofRun
+	// authority issues the certificates with which the hosts of this run read each other's exchange data.
+	authority func() (*identity.Throwaway, error)
 
 	mu    sync.Mutex // guards the changing fields of hosts
 	hosts []*host
@@ -79,16 +80,19 @@ type host struct {
 	ssh.Host
 	worker string // its worker's name
 
-	incarnation uint64 // of the most recently attached worker; 0 before the first attaches
-	fault       error  // the host's most recent failure
-	unable      bool   // the user has been told that the host can't run the job
-	full        bool   // the user has been told that the host's disk was full
+	// incarnation identifies the worker process that attached most recently. It is 0 until a worker attaches.
+	incarnation uint64
+	fault       error // the host's most recent failure
+	unable      bool  // the user has been told that the host can't run the job
+	full        bool  // the user has been told that the host's disk was full
 }
 
 // Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
 func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *Server, err error) {
 	s := newServer(config, c, objects)
-	for _, h := range s.hosts { // mark all as alive, so a batch that the first hosts can't run waits for the rest
+	// Mark all hosts as alive from the start. If the first hosts to attach can't run a batch, the batch then waits
+	// for the other hosts.
+	for _, h := range s.hosts {
 		s.observe(h, gossip.Alive)
 	}
 	if s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger}); err != nil {
@@ -160,7 +164,9 @@ func (s *Server) changed(status ssh.Status) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	h := s.hostNamed(status.Host.Name)
-	if h.incarnation == 0 { // its worker may have connected, and then found that it lacks a GPU
+	// Report the host as failed, not lost, if no worker ever attached. A worker may connect and then exit before
+	// it attaches, for example because it lacks a GPU.
+	if h.incarnation == 0 {
 		status.State = ssh.Failed
 	}
 	if h.fault == nil || status.State == ssh.Lost {
@@ -190,7 +196,8 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 			h.unable = true
 			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
 		}
-		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 { // with a single host, the error ends the job anyway
+		// With a single host, no note is needed, because the job fails with this error anyway.
+		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 {
 			h.full = true
 			s.config.Notef("%s: %s", h.Name, o.GetFailure().GetMessage())
 		}
@@ -212,8 +219,9 @@ func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*or
 	return setup, err
 }
 
-// errOthersLease is the error for a host that presents another worker's lease, which it may have seen as a holder.
-// The lease's seal doesn't prevent this, because a host's seal isn't bound to its certificate.
+// errOthersLease is the error for a host that presents another worker's lease. A host sees such leases when other
+// workers read its exchange data. The seal that proves a lease doesn't prevent this misuse, because for hosts the
+// seal isn't bound to a certificate.
 var errOthersLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
 
 // permit authorizes a host's call of the store.

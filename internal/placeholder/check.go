@@ -16,18 +16,21 @@ const expansion = "(`|\\$[^\\d ]|[<>]\\()"
 
 var (
 	integer = regexp.MustCompile(`^[-+]?[0-9]+$`)
-	// codeInIndex matches x[$(…)]. Bash, ksh and zsh run it wherever they expect a number or a variable's name.
+	// codeInIndex matches a command inside an array index, as in x[$(…)]. Bash, ksh and zsh run that command
+	// wherever they expect a number or a variable's name.
 	codeInIndex = regexp.MustCompile(`(?s)(^|[^\s:,\[])\[.*` + expansion + `.*\]`)
-	// codeInArray matches ($(…)), which bash's declare and local run.
+	// codeInArray matches a command inside an array literal, as in ($(…)). Bash's declare and local would run that
+	// command.
 	codeInArray = regexp.MustCompile(`(?s)^(\w+\+?=)?\(.*` + expansion + `.*\)$`)
-	// arraySyntax matches the outline of a script that may itself put a value into an array or an array index.
+	// arraySyntax matches a script that may put a value into an array or an array index. It is applied to the
+	// script's outline (see inner.go).
 	arraySyntax = regexp.MustCompile(`\w\[[^\]]*[$` + valueMark + `]|\w=["']?\(`)
 	anyCode     = regexp.MustCompile(expansion)
 )
 
 // check returns an error if a value can't be passed to the command safely.
 func (c *Command) check(v Values) error {
-	var joined strings.Builder // checked as a whole, because a script may concatenate values
+	var joined strings.Builder // the values are also checked together, because a script may concatenate them
 	isArray := false
 	for _, w := range c.words {
 		for _, h := range w.holes {
@@ -69,7 +72,8 @@ func isSyntax(c rune) bool {
 	return !unicode.In(c, unicode.Letter, unicode.Mark, unicode.Digit) && !strings.ContainsRune(plainPunctuation, c)
 }
 
-// hasArrays reports whether a shell of this machine may have arrays. On many systems, sh is bash.
+// hasArrays reports whether the named shell on this machine may support arrays. It follows symbolic links, because
+// on many systems sh is bash.
 func hasArrays(shell string) bool {
 	if found, err := exec.LookPath(shell); err == nil {
 		shell, _ = filepath.EvalSymlinks(found)

@@ -13,13 +13,16 @@ type Command struct {
 	// Out describes the command's {out}; nil if it has none.
 	Out *Out
 
-	// words is the command as it is run. written is the same command with its scripts' original quoting.
+	// words is the command as it is run, with the quoting of its shell scripts adjusted. written is the command as
+	// the user wrote it.
 	words, written []word
-	// isScript means that the user wrote only the script, which is the last word.
+	// isScript means that the user wrote only a shell script, and not the shell that runs it. The script is the
+	// last word.
 	isScript bool
-	// parser is a program that parses values as shell code, such as eval or ssh. It is empty if there is none.
+	// parser names a program in the command that would parse the values as shell code, such as eval or ssh. It is
+	// empty if there is no such program.
 	parser string
-	// shells lists the shells that get values as parameters.
+	// shells lists the shells in the command that receive placeholder values as positional parameters.
 	shells []string
 	// usesArrays means that a script may put a value into an array or its index.
 	usesArrays bool
@@ -64,7 +67,7 @@ func Parse(argv []string, shell bool, names Names) (_ *Command, err error) {
 // ErrFirstWord is the error for a command whose program would depend on a value.
 var ErrFirstWord error = &Mistake{"has a placeholder in its first word", "name the program, as in sh -c {} for values that are commands"}
 
-// Uses reports whether a placeholder refers to a column by its name or number.
+// Uses reports whether the command has a placeholder for the column with this index.
 func (c *Command) Uses(column int) bool {
 	return slices.ContainsFunc(c.words, func(w word) bool {
 		return slices.ContainsFunc(w.holes, func(h hole) bool { return h.column == column })
@@ -85,7 +88,8 @@ func (c *Command) Argv(v Values) (argv []string, err error) {
 	if err := c.check(v); err != nil {
 		return nil, err
 	}
-	for _, w := range slices.Backward(c.words) { // backward, because a script's values go among the words after it
+	// Build argv from the end, because a script's values are inserted among the arguments that follow the script.
+	for _, w := range slices.Backward(c.words) {
 		if w.shell != "" {
 			argv = w.scriptArgv(v, argv)
 		} else {
@@ -117,12 +121,15 @@ func (v Values) Describe() string {
 	return strings.Join(texts, " ")
 }
 
-// scriptArgv returns a script and its arguments: $0, the values, and the rest of its own arguments.
+// scriptArgv returns a script followed by its arguments: $0, the placeholder values, and the remaining arguments
+// that the user gave the script.
 //
-// The script first moves the values to variables, because shell functions have their own parameters.
-// ${v+"${v}"} is one word both inside and outside double quotes. Without the inner braces, the login shell
-// of sudo -i would expand the variable to nothing. Each value is prefixed with an underscore, so that
-// a program that starts the shell, such as find, can't mistake the value for its own syntax.
+// The script first copies the values to variables, because $1 means something else inside a shell function.
+// Each placeholder becomes ${v+"${v}"}, which is one word both inside and outside double quotes. Without the
+// inner braces, the login shell of sudo -i would expand the variable to nothing.
+//
+// Each value is prefixed with an underscore, so that a program that starts the shell, such as find, can't
+// mistake the value for its own syntax.
 func (w word) scriptArgv(v Values, own []string) []string {
 	var values []string
 	var prologue strings.Builder
@@ -141,14 +148,15 @@ func (w word) scriptArgv(v Values, own []string) []string {
 		return strings.Join(references, " ")
 	})
 	name := w.shell
-	if len(own) > 0 && own[0] != ";" { // a semicolon ends find's -exec
+	// The user's first argument is $0, unless it is the semicolon that ends find's -exec.
+	if len(own) > 0 && own[0] != ";" {
 		name, own = own[0], own[1:]
 	}
 	fmt.Fprintf(&prologue, "shift %d; ", len(values))
 	return slices.Concat([]string{prologue.String() + script, name}, values, own)
 }
 
-// Mistake is a misplaced placeholder.
+// Mistake is the error for a placeholder that is used incorrectly.
 type Mistake struct {
 	// Problem describes the mistake in the command. Advice says what to write instead.
 	Problem, Advice string

@@ -14,7 +14,8 @@ const (
 	variableMark = "\x02" // a script's variable
 )
 
-// outline returns a word with marks for its placeholders.
+// outline returns the word's text with each placeholder replaced by valueMark. {#} and {%} are always numbers, so
+// they become "1".
 func (w word) outline() string {
 	return w.fill(func(h hole) string {
 		if h.column == number || h.column == slot {
@@ -26,7 +27,7 @@ func (w word) outline() string {
 
 func hasValue(outline string) bool { return strings.ContainsAny(outline, valueMark+derivedMark) }
 
-// isShell reports whether a program has the syntax of sh.
+// isShell reports whether a program is a shell that uses the syntax of sh.
 func isShell(program string) bool {
 	switch strings.TrimRight(strings.TrimSuffix(path.Base(program), "-static"), "0123456789.-") {
 	case "sh", "ash", "dash", "bash", "rbash", "zsh", "ksh", "lksh", "mksh", "oksh", "pdksh", "posh", "yash", "hush":
@@ -35,7 +36,8 @@ func isShell(program string) bool {
 	return false
 }
 
-// startsNothing reports whether a program is known to treat a shell's name in its arguments as plain text.
+// startsNothing reports whether a program, such as echo or grep, is known never to run its arguments. A shell's
+// name among those arguments is just text.
 func startsNothing(program string) bool {
 	return slices.Contains([]string{
 		"echo", "printf", "grep", "egrep", "fgrep", "zgrep", "rg", "which", "ls", "cat", "cd", "cp", "mv", "mkdir", "tee",
@@ -51,7 +53,7 @@ func shellOptions(args []string) (letters string, operand int) {
 		case arg == "--rcfile" || arg == "--init-file" || arg == "--emulate":
 			operand++
 		case strings.HasPrefix(arg, "--"):
-		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // zsh and ksh accept -opipefail
+		case strings.HasPrefix(arg, "-o") && len(arg) > len("-oeuxc"): // an option with its name attached, such as -opipefail in zsh and ksh
 		case strings.HasPrefix(arg, "-") || strings.HasPrefix(arg, "+"):
 			letters += arg[1:]
 			operand += strings.Count(strings.ToLower(arg), "o") // each -o or -O takes an option name
@@ -80,7 +82,7 @@ func readsCode(command []string, first bool) bool {
 		return !slices.Contains(args[:at], "--version") && (strings.Contains(letters, "s") || isPipe(args[at:]))
 	case name == "ssh":
 		return len(remoteCommand(args)) == 0
-	case name == "xargs": // -I and -i put the input into the script
+	case name == "xargs": // with -I or -i, xargs inserts its input into a shell's script
 		replaces := len(optionValue(args, "I", "--replace"))+len(optionValue(args, "i", "--replace")) > 0
 		return replaces && slices.ContainsFunc(args, isShell)
 	case first && (name == "." || name == "source"):
@@ -114,7 +116,7 @@ func codeOf(command []string, first bool) []string {
 		return optionValue(args, "c", "--command")
 	case "flock":
 		if rest := operands(args, "wE", "--timeout", "--wait", "--conflict-exit-code"); len(rest) > 1 && isOption(rest[1]) {
-			return rest[2:] // only -c can follow the file
+			return rest[2:] // the option after the lock file must be -c, so the rest is code
 		}
 	case "env":
 		return optionValue(args[:len(args)-len(operands(args, "uCS", "--unset", "--chdir", "--split-string"))], "S", "--split-string")
@@ -130,8 +132,8 @@ func codeOf(command []string, first bool) []string {
 
 func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
 
-// operands returns the arguments after the leading options. The parameters letters and long list the options that
-// take a value.
+// operands returns the arguments after the leading options. To skip the options' values, it needs to know which
+// options take a value: letters lists the short options, and long the long options.
 func operands(args []string, letters string, long ...string) []string {
 	for len(args) > 0 && isOption(args[0]) {
 		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
@@ -148,7 +150,8 @@ func remoteCommand(args []string) []string {
 	return rest[min(1, len(rest)):]
 }
 
-// optionValue returns the value of an option, which is attached to it or follows it.
+// optionValue returns the value of the option with the given short or long name. The value may be in the same
+// argument, as in --wrap=X, or in the next argument.
 func optionValue(args []string, letter, long string) []string {
 	for i, arg := range args {
 		value, found := strings.CutPrefix(arg, long)
@@ -164,8 +167,8 @@ func optionValue(args []string, letter, long string) []string {
 	return nil
 }
 
-// findScripts prepares the scripts of the shells that the command starts. Any word may start a program,
-// because there is no complete list of the programs that start others, such as env, timeout and docker.
+// findScripts finds the shell scripts in the command, and prepares them to receive values. It treats every word as
+// a possible program name, because there is no complete list of wrappers such as env, timeout and docker.
 func (c *Command) findScripts() (err error) {
 	var outlines []string
 	for _, w := range c.words {
@@ -174,8 +177,8 @@ func (c *Command) findScripts() (err error) {
 	for i := 0; i < len(outlines) && c.parser == "" && !startsNothing(outlines[0]); i++ {
 		at := i + scriptIndex(outlines[i:])
 		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
-			// xargs may append $0, which must come before the values. systemd-run expands the script's variables
-			// itself.
+			// Under these programs, values can't be passed to the script as parameters. xargs may append $0, which
+			// must come before the values. systemd-run expands the script's variables itself.
 			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
 		})
 		if at == i || losesValues || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
@@ -208,7 +211,7 @@ func (c *Command) inspectScript(outline string) {
 // inspect records whether the first word of a command is a program that could run a value as code.
 func (c *Command) inspect(command []string, first bool) {
 	switch code := codeOf(command, first); {
-	case slices.Equal(code, []string{valueMark}): // the user means the value as a command
+	case slices.Equal(code, []string{valueMark}): // the value is the whole script, so the user wants it to run as code
 	case slices.ContainsFunc(code, hasValue):
 		c.parser = command[0]
 	case isShell(command[0]):
@@ -216,8 +219,8 @@ func (c *Command) inspect(command []string, first bool) {
 	}
 }
 
-// noteShell records a shell that gets values. If another program starts sh, it is treated as bash, because it may
-// be a container's sh.
+// noteShell records a shell that receives placeholder values. An sh that another program starts is recorded as
+// bash, because it may run in a container where sh is bash.
 func (c *Command) noteShell(program string, first bool) {
 	if !first && path.Base(program) == "sh" {
 		program = "bash"

@@ -19,7 +19,8 @@ func argvFor(command string, values ...string) ([]string, error) {
 	return argvOf(strings.Split(command, ","), false, make(Names, len(values)), Values{Whole: values, Columns: values})
 }
 
-// wantOutput runs a command, unless its program is missing.
+// wantOutput runs a command with a value, and checks its output. It does nothing if the command's program is not
+// installed.
 func wantOutput(t *testing.T, command, value, want string) {
 	t.Helper()
 	argv, err := argvFor(command, value)

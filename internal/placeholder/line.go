@@ -2,7 +2,8 @@ package placeholder
 
 import "strings"
 
-// Line returns the command of one run as a user would type it in a shell. The error is as in Argv.
+// Line returns the command of one run as a user would type it in a shell. Like Argv, it fails only if a value is
+// unacceptable.
 func (c *Command) Line(v Values) (string, error) {
 	if err := c.check(v); err != nil {
 		return "", err
@@ -21,7 +22,8 @@ func (c *Command) Line(v Values) (string, error) {
 	return quoteAll(argv), nil
 }
 
-// script returns a script with the values in its text. It is only for display: see scriptArgv.
+// script returns a shell script with the values substituted into its text. The result is only for display:
+// scriptArgv builds the script that actually runs.
 func (w word) script(v Values) string {
 	var q quoting
 	return w.fill(func(h hole) string {
@@ -47,7 +49,8 @@ func (q *quoting) quote(values []string) string {
 	return quoteAll(values)
 }
 
-// withBackslashes escapes the characters in special, which must begin with the backslash.
+// withBackslashes puts a backslash before each character of text that is listed in special. The first character of
+// special must be the backslash itself.
 func withBackslashes(text, special string) string {
 	for _, c := range special {
 		text = strings.ReplaceAll(text, string(c), `\`+string(c))

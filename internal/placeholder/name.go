@@ -11,7 +11,8 @@ import (
 
 var compressed = regexp.MustCompile(`(?i)\.(gz|gzip|zst|zstd|bz2|xz)$`)
 
-// SplitName returns the values of {stem} and .{ext} for a file's name. Both leave out a suffix such as .gz.
+// SplitName splits a file name into its stem and its extension, including the dot. It ignores a compression
+// suffix: a.csv.gz gives "a" and ".csv".
 func SplitName(name string) (stem, extension string) {
 	if plain := compressed.ReplaceAllString(name, ""); plain != "" {
 		name = plain
@@ -61,8 +62,8 @@ func (v Values) dir() string {
 	return DirOf(v.path(), "")
 }
 
-// DirOf returns the value of {dir} for a file below a folder. If folder is empty and the file is a URL, the value
-// begins with the URL's bucket or host.
+// DirOf returns the value of {dir} for a file: the file's directory, relative to folder. If folder is empty and
+// the file is a URL, the value begins with the URL's bucket or host.
 func DirOf(file, folder string) string {
 	dir, _ := path.Split(strings.TrimRight(location.WithoutQuery(file), "/"))
 	below := location.Of(strings.TrimPrefix(dir, strings.TrimSuffix(folder, "/")))
@@ -79,8 +80,8 @@ func (v Values) WithFile(path string, inFolder bool) Values {
 	return next
 }
 
-// OutputName returns the path that a pattern gives an item's output. The caller must check that it is local. If the
-// item has no extension, ".{ext}" expands to nothing.
+// OutputName expands a pattern to the path of an item's output. If the item has no extension, ".{ext}" expands to
+// nothing. The caller must check that the path stays inside the output folder.
 func (n Names) OutputName(pattern string, v Values) string {
 	w := n.parse(pattern)
 	for i, h := range w.holes {
@@ -94,8 +95,8 @@ func (n Names) OutputName(pattern string, v Values) string {
 	return path.Clean(w.fill(func(h hole) string { return strings.Join(h.texts(v), " ") }))
 }
 
-// ColumnsIn returns the column of each placeholder in an output's name. For built-in placeholders, it returns
-// pathColumn.
+// ColumnsIn returns the column that each placeholder in an output name pattern refers to. Built-in placeholders
+// are reported as pathColumn.
 func (n Names) ColumnsIn(pattern string, pathColumn int) (columns []int) {
 	for _, h := range n.parse(pattern).holes {
 		if h.column < 0 {

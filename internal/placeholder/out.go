@@ -9,11 +9,13 @@ import (
 
 // Out describes the file or folder that a program makes at {out}.
 type Out struct {
-	// Extension follows {out} in the command, as in {out}.txt. It may be empty. Values.Out must end in it.
+	// Extension is the file extension that follows {out} in the command, such as .txt in {out}.txt. It may be
+	// empty. Values.Out must end with this extension.
 	Extension string
 	// IsFolder means that {out} must be an existing folder when the command starts, as in {out}/%d.png.
 	IsFolder bool
-	// FileExtension equals Extension, or for a folder, the extension of the path inside it.
+	// FileExtension is the extension of the files that the program makes, such as .png for {out}/%d.png. If {out}
+	// is a file, it equals Extension.
 	FileExtension string
 }
 
@@ -24,13 +26,13 @@ func (n Names) HasOut(text string) bool {
 
 var (
 	leadingExtension = regexp.MustCompile(`^(\.[\pL\pN_]+)+`)
-	// innerPath matches a path below {out}. Its group is the extension.
+	// innerPath matches a path below {out}, such as /%d.png. Its capture group is the extension.
 	innerPath = regexp.MustCompile(`^"?/(?:[^\s.;&|]*((?:\.[\pL\pN_]+)+))?`)
 )
 
-// takeOut returns a description of the {out} in words, and makes the extension that follows {out} part of the
-// placeholder. If the words also have a plain {out}, then {out} with an extension is a different file, as in `sort
-// >{out}.tmp && mv {out}.tmp {out}`.
+// takeOut describes how a command uses {out}. It also makes the extension that follows {out} part of the
+// placeholder. If the command has a plain {out} too, the extension stays literal text and names a different file,
+// as in `sort >{out}.tmp && mv {out}.tmp {out}`.
 func takeOut(words []word) (found *Out, _ error) {
 	var following []*string
 	var extensions []string

@@ -13,7 +13,7 @@ import (
 // Names are the columns or lists that placeholders can refer to, by name or by number.
 type Names []string
 
-// Values are the values for one run.
+// Values holds the values of the placeholders for one run of a command.
 type Values struct {
 	// Whole stands for {}: a line, a path, or the values of all columns.
 	Whole []string
@@ -29,7 +29,7 @@ type Values struct {
 	Slot int
 	Out  string
 
-	stem string // stands for {stem}, unless it is empty
+	stem string // overrides the value of {stem}, if not empty
 }
 
 // The pseudo column numbers of the built-in placeholders.
@@ -41,7 +41,8 @@ const (
 	ofFile // {name}, {stem}, {ext} and {dir}
 )
 
-// builtIn maps the built-in placeholders that take no path suffix, such as "/" or ".", to their columns.
+// builtIn maps built-in placeholders to their pseudo columns. It omits {} and {out}, which resolve handles
+// separately because they accept a suffix, as in {/} and {.}.
 var builtIn = map[string]int{"{#}": number, "{%}": slot, "{name}": ofFile, "{stem}": ofFile, "{ext}": ofFile, "{dir}": ofFile}
 
 // hole is a placeholder, with the literal text before it.
@@ -49,12 +50,13 @@ type hole struct {
 	before string
 	text   string // as written
 	column int
-	part   string // selects a part of a path; an element of parts
-	// integer means that a shell would evaluate the value as an expression.
+	part   string // one of the suffixes in parts, such as "/" for the base name
+	// integer means that the placeholder is inside shell arithmetic, so its value must be an integer.
 	integer bool
 }
 
-// parts are the suffixes that select a part of a path.
+// parts lists the suffixes with which a placeholder selects a part of a path. For example, {/} is the base name,
+// and {//} is the directory.
 var parts = []string{"", "/.", "//", "/", "."}
 
 // resolve returns the placeholder that a text in braces stands for. A column takes precedence over a built-in
@@ -97,8 +99,8 @@ func (n Names) index(name string) int {
 
 var (
 	braces = regexp.MustCompile(`\{[^{}]*\}`)
-	// wordInBraces matches a text that may be meant as a placeholder, also in Snakemake's forms {input.bam},
-	// {input[0]}, {input:q} and {n:03}.
+	// wordInBraces matches text in braces that the user may have meant as a placeholder. This includes Snakemake's
+	// forms {input.bam}, {input[0]}, {input:q} and {n:03}.
 	wordInBraces = regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
 )
 
@@ -120,7 +122,8 @@ func (n Names) parse(text string) (w word) {
 			literal.WriteString(text[done:from-1] + h.text)
 			done = to + 1
 		case !ok, strings.HasSuffix(text[:from], "$"):
-		case h.isBuiltInWord() && strings.HasSuffix(text[:from], "%"): // as in rpm's %{name}
+		// This is another program's syntax, such as rpm's %{name}, so it stays literal.
+		case h.isBuiltInWord() && strings.HasSuffix(text[:from], "%"):
 		default:
 			h.before = literal.String() + text[done:from]
 			w.holes, done = append(w.holes, h), to
@@ -135,7 +138,7 @@ func isEscaped(text string, from, to int) bool {
 	return strings.HasSuffix(text[:from], "{") && strings.HasPrefix(text[to:], "}")
 }
 
-// after returns the literal text that follows a word's placeholder.
+// after returns the literal text that follows the word's i-th placeholder.
 func (w *word) after(i int) *string {
 	if i+1 < len(w.holes) {
 		return &w.holes[i+1].before
@@ -143,7 +146,7 @@ func (w *word) after(i int) *string {
 	return &w.rest
 }
 
-// In returns the built-in placeholders of a text that stand for its item, such as {}, {stem} and {#}.
+// In returns the built-in placeholders in text that refer to the item, such as {}, {stem} and {#}.
 func In(text string) (found []string) {
 	for _, h := range Names(nil).parse(text).holes {
 		if h.isOfItem() {
@@ -234,7 +237,7 @@ func (h hole) values(v Values) []string {
 	isPath := v.Paths && h.column < 0 || h.column == ofFile
 	for i, value := range values {
 		if isPath && strings.HasPrefix(value, "-") && !insideName.MatchString(h.before) {
-			values[i] = "./" + value // a program would take it for an option
+			values[i] = "./" + value // otherwise a program would take the path for an option
 		} else if isPath && value == "" && h.text == "{dir}" {
 			values[i] = "."
 		}
@@ -242,7 +245,8 @@ func (h hole) values(v Values) []string {
 	return values
 }
 
-// insideName matches the text before a placeholder that continues a path, as in small/{/} or old_{/}.
+// insideName matches the text before a placeholder if the placeholder is in the middle of a path, as in small/{/}
+// or old_{/}.
 var insideName = regexp.MustCompile(`[\pL\pN_./-]["']*$`)
 
 // partOf returns a part of a path. It doesn't clean the path, which may be a URL.

@@ -62,7 +62,8 @@ func TestValuesAreNeverScriptText(t *testing.T) {
 		}
 		c, _ := New([]string{"sh", "-c", script}, true, nil)
 		line, _ := c.Line(values)
-		// The value would end a backquoted command or a here-document.
+		// Skip the dry run's line for backquotes and here-documents. Pasted into the script, the value would end
+		// such a construct.
 		hasNoSpelling := strings.Contains(script, "`") || strings.Contains(script, "<<EOF")
 		if got, _ := exec.Command("sh", "-c", line).Output(); !hasNoSpelling && string(got) != strings.ReplaceAll(want, "V", value) {
 			t.Errorf("the dry run's line %s gives %q", line, got)

@@ -7,9 +7,10 @@ import (
 )
 
 var (
-	// inFirstWord matches the text before a placeholder in the program's name, which may follow assignments.
+	// inFirstWord matches the text before a placeholder if the placeholder is part of the program's name. Variable
+	// assignments may precede that name.
 	inFirstWord = regexp.MustCompile(`^[\s(]*(\w+=[^\s;&|"'(` + "`" + `]*[ \t]+)*[^\s=<>;&|]*$`)
-	// beforeCommand matches the end of a script after which a word would be a new command.
+	// beforeCommand matches a script whose ending, such as ; or |, would make an appended word a new command.
 	beforeCommand = regexp.MustCompile(`(^|[^\\])[;&|\n](\s*\w+=\S*)*$`)
 )
 
@@ -40,7 +41,9 @@ func newScript(w word, shell string) (word, error) {
 		switch {
 		case q.in(literalDocument):
 			return w, &Mistake{"has a placeholder in a quoted here-document", "write <<EOF instead of <<'EOF'"}
-		case q.in(single): // the double quotes keep several values in one word
+		// Close the single quotes, and put the placeholder in double quotes, which keep several values in one
+		// word.
+		case q.in(single):
 			h.before, reopen = h.before+`'"`, `"'`
 		case q.in(dollarSingle):
 			h.before, reopen = h.before+`'"`, `"$'`
@@ -74,8 +77,8 @@ const (
 // variable's name or stray quotes, but the shell still never parses a value as code.
 type quoting struct {
 	open []construct
-	// delimiter is the delimiter of the latest here-document. next holds that document's construct until the
-	// document's first line begins.
+	// delimiter is the word that ends the latest here-document. A here-document begins on the line after its <<,
+	// so its construct waits in next until that line starts.
 	delimiter string
 	next      []construct
 	inWord    bool
@@ -96,10 +99,10 @@ func (q *quoting) toggle(kind construct) {
 	}
 }
 
-// maxDepth limits the search for $((, so that parsing takes linear time.
+// maxDepth limits how many open constructs inArithmetic examines, so that parsing takes linear time.
 const maxDepth = 100
 
-// inArithmetic reports whether the shell evaluates the text here.
+// inArithmetic reports whether the current position is inside shell arithmetic, such as $((…)).
 func (q *quoting) inArithmetic() bool {
 	for i, kind := range slices.Backward(q.open) {
 		if kind == arithmetic || len(q.open)-i > maxDepth {
@@ -112,7 +115,8 @@ func (q *quoting) inArithmetic() bool {
 	return false
 }
 
-// read scans the text up to a placeholder, and reports whether it ends in an escaping backslash.
+// read scans the literal text that precedes a placeholder. It reports whether the text ends in a backslash that
+// would escape the next character.
 func (q *quoting) read(text string) (escaping bool) {
 	at := 0
 	for at < len(text) {
@@ -122,7 +126,7 @@ func (q *quoting) read(text string) (escaping bool) {
 	return at > len(text)
 }
 
-// advance is like token, but also records whether a word has begun.
+// advance is like token, but also records whether the scan is now inside a word.
 func (q *quoting) advance(text string) int {
 	n := q.token(text)
 	q.inWord = strings.IndexByte(" \t\n;&|(", text[0]) < 0
@@ -189,7 +193,8 @@ func (q *quoting) unquoted(text string) int {
 	return 1
 }
 
-// beginLine ends a comment, and begins or ends a here-document.
+// beginLine updates the state at the start of a line. It ends an open comment, and may begin or end a
+// here-document.
 func (q *quoting) beginLine(text string) {
 	if q.in(comment) {
 		q.pop()

@@ -9,9 +9,10 @@ import (
 var (
 	variable   = regexp.MustCompile(`^\$(?:\{([\w@*]+)\}?|(\w+|[@*]))`)
 	assignment = regexp.MustCompile(`^\w+\+?=`)
-	// indirectAssignment matches a=(…), ${a:={}} and the commands that fill a variable.
+	// indirectAssignment matches ways to set a variable other than a plain assignment: a=(…), ${a:={}}, printf -v,
+	// mapfile and readarray.
 	indirectAssignment = regexp.MustCompile(`=\(|\$\{\w+:?=[^}]*` + valueMark + `|\b(printf +-v|mapfile|readarray)`)
-	// keywords may precede the name of a program.
+	// keywords lists the shell words that may precede the name of a program.
 	keywords = []string{"if", "then", "elif", "else", "while", "until", "do", "!", "{", "time", "command", "builtin", "exec", "-p"}
 )
 
@@ -40,15 +41,17 @@ type splitter struct {
 	quoting     quoting
 	levels      []*level // the script, and each substitution that is open
 	commands    [][]string
-	storesValue bool // a variable may hold a value
+	storesValue bool // the script may store a placeholder's value in a variable
 }
 
-// level is the unfinished command of a script or a substitution.
+// level holds the command that is being scanned at one nesting level: in the script itself, or inside a $(…).
 type level struct {
 	words      []string
 	word       []byte
-	redirected bool   // the word names a file
-	output     string // the mark that replaces the substitution's output; empty if no value affects it
+	redirected bool // the current word is the target of a redirection
+	// output is the mark that stands for the substitution's output in the outline. It is empty if the output
+	// depends on no placeholder or variable.
+	output string
 }
 
 // take consumes the start of a text, and returns the number of bytes consumed.
@@ -65,11 +68,12 @@ func (s *splitter) take(text string) int {
 		s.levels = s.levels[:len(s.levels)-1]
 		s.levels[len(s.levels)-1].add("?" + l.output)
 	case unquoted && (c == '<' || c == '>'):
-		if integer.Match(l.word) { // a file descriptor
+		if integer.Match(l.word) { // drop a file descriptor, such as the 2 in 2>file
 			l.word = nil
 		}
 		l.endWord()
-		l.redirected = n <= len("<<") // the token of a here-document includes its delimiter
+		// The next word is the target of the redirection, unless the token already includes it, as <<EOF does.
+		l.redirected = n <= len("<<")
 	case unquoted && c == '&' && l.redirected && len(l.word) == 0: // as in 2>&1
 	case unquoted && strings.IndexByte(";&|()\n", c) >= 0, c == '\n' && len(q.open) != depth:
 		s.endCommand(l)
@@ -77,13 +81,15 @@ func (s *splitter) take(text string) int {
 		l.endWord()
 	case len(q.open) != depth, q.in(comment, document, literalDocument), text[:n] == "\\\n":
 	case text[:n] == `\"` && q.in(backquotes) && depth > 1 && q.open[depth-2] == double:
-		l.add(derivedMark) // here \" acts as a quote, which the quoting type doesn't track
+		// Here \" acts as a quote. The quoting type doesn't track this, so assume that the text may contain a
+		// value.
+		l.add(derivedMark)
 	case c == '$' && !q.in(single, dollarSingle) && variable.MatchString(text):
 		found := variable.FindStringSubmatch(text)
 		l.add(outlineOfVariable(found[1] + found[2]))
 		return len(found[0])
 	default:
-		l.add(text[n-1 : n]) // without a backslash
+		l.add(text[n-1 : n]) // add the character, without its escaping backslash
 	}
 	return n
 }

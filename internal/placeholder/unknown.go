@@ -7,23 +7,23 @@ import (
 	"strings"
 )
 
-// Items describes the items of a program or of an output's name.
+// Items describes the items whose values fill the placeholders of a command or of an output's name.
 type Items struct {
-	// Names are their columns or lists.
+	// Names are the names of the items' columns or lists.
 	Names Names
 	// Files means that each item is a file. The item may still have the columns of the run that made the file.
 	Files bool
 }
 
-// repeated matches the text before a count in a regular expression, as in [0-9]{3}.
+// repeated matches a repetition count in a regular expression, such as the end of [0-9]{3}.
 var repeated = regexp.MustCompile(`([\])]|\\\w)\{\d+\}$`)
 
 // perl matches GNU parallel's {= … =}.
 var perl = regexp.MustCompile(`(?:^|[^{])(\{=[^{}]*=\})`)
 
-// CheckCommand returns a *Mistake if a command line has a word in braces that is not a placeholder, or that could
-// also be the program's own syntax. If such words were left as text, `mv {} done/{nmae}` would move all files to
-// one name.
+// CheckCommand checks the words in braces in a command line. It returns a *Mistake if such a word is not a known
+// placeholder, or could be either a placeholder or the program's own syntax. Without this check, the typo in `mv
+// {} done/{nmae}` would move all files to one name.
 func (it Items) CheckCommand(line string) error {
 	if found := perl.FindStringSubmatch(line); found != nil {
 		return it.unknown(found[1])
@@ -110,7 +110,7 @@ func (it Items) unknown(text string) error {
 // quotedWord is a word of a command line, without its quotes.
 type quotedWord struct {
 	text           []byte
-	inSingleQuotes []bool // for each byte
+	inSingleQuotes []bool // for each byte of text, whether it was inside single quotes
 }
 
 // quotedWords splits a command line or a script into words, and leaves out its comments.

@@ -30,7 +30,7 @@ func Call(ctx context.Context, env []string, program string, args ...string) (te
 	return string(stdout.text), strings.TrimSpace(string(stderr.text)), err
 }
 
-// output collects up to maxOutputBytes.
+// output is a writer that collects a program's output. It fails beyond maxOutputBytes.
 type output struct {
 	text []byte
 	err  error

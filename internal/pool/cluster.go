@@ -12,7 +12,8 @@ import (
 
 // Cluster is the coordinator that a pool serves.
 type Cluster interface {
-	// Report sends the pool's state, and returns the wanted and the attached workers.
+	// Report sends the pool's state to the coordinator. The response says how many workers are wanted, and which
+	// workers are attached.
 	Report(ctx context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error)
 	// Token creates a token for workers.
 	Token(ctx context.Context, name string, valid time.Duration) (string, error)
@@ -20,7 +21,7 @@ type Cluster interface {
 	Drain(ctx context.Context, worker string, within time.Duration) error
 }
 
-// Remote is a Cluster behind an operator's connection.
+// Remote implements Cluster with an API client that has an operator's credentials.
 type Remote struct {
 	Client *api.Client
 	// Renew renews the operator's certificate if that is due. It is called with each new token.

@@ -16,27 +16,29 @@ const (
 	// The pause after a failed start doubles from firstPause to longestPause. A broken worker is thus
 	// started five times in the first five minutes.
 	firstPause, longestPause = 10 * time.Second, 10 * time.Minute
-	// longestTrial bounds state.trial.
+	// longestTrial is the longest time that a worker must stay attached for its start to count as a success. See
+	// state.trial.
 	longestTrial = 30 * time.Second
 	// The interval between listings of the allocations is listOften after a change, and grows to listSeldom while
 	// nothing happens.
 	listOften, listSeldom = 2 * time.Second, 30 * time.Second
 	// listLag is how long a new allocation may be missing from the list.
 	listLag = 10 * time.Second
-	// slowHost is how long a host may take to attach before the next host is tried too.
+	// slowHost is how long the pool waits for a host's worker to attach before it also starts a worker on the next
+	// host.
 	slowHost = 5 * time.Second
 	// lostAfter is how long a worker may be detached before it is replaced.
 	lostAfter = 30 * time.Second
-	// recovery is how long the pool cancels nothing after an outage. A new leader asks for too few workers at
-	// first, and cancelling would lose an allocation's place in the queue.
+	// recovery is how long the pool waits after a coordinator outage before it cancels any allocation. A new
+	// leader asks for too few workers at first, and a cancelled allocation loses its place in the queue.
 	recovery = 15 * time.Second
-	// lull is how long pending workers are kept after demand drops. Each new stage needs only a few workers at
-	// first.
+	// lull is how long pending workers are kept after demand drops. The drop is often brief, because each new
+	// stage needs only a few workers at first.
 	lull = 30 * time.Second
 	// longestEnding is how long the pool waits to learn why an allocation is ending.
 	longestEnding = time.Minute
-	// maxRevoked bounds site.revoked. Beyond this limit, the pool assumes that the cluster manager revokes every
-	// worker.
+	// maxRevoked is how many times in a row a site's allocations may be revoked without penalty. After that, the
+	// pool assumes that the cluster manager revokes every worker, and counts each revocation as a failed start.
 	maxRevoked = 5
 )
 
@@ -52,15 +54,16 @@ type state struct {
 	wanted   int
 	attached map[string]string // the workers' names, keyed by their random suffix (see letters)
 
-	bad []string // the hosts to avoid, the latest last
+	bad []string // the hosts to avoid, with the most recently reported host last
 	// unavoidable is a bad host that the cluster manager chose despite being asked to avoid it, or "".
 	unavoidable string
 
 	listedAt, changedAt, outageAt time.Time
-	neededAt                      time.Time // the last time at which there was no surplus
+	neededAt                      time.Time // the last time at which the pool had no more workers than were wanted
 }
 
-// site is a host, or the whole cluster manager. A failed start pauses only its own site.
+// site is a place where the pool starts workers: either one host, or the whole cluster manager. A failed start
+// pauses only the site where it happened.
 type site struct {
 	host     string
 	pause    time.Duration // 0 if the last start has succeeded
@@ -73,26 +76,27 @@ type site struct {
 
 // member is an allocation that has not ended.
 type member struct {
-	Allocation // its ID is empty until it is listed
+	Allocation // its ID is empty until it appears in the launcher's list
 	start
 	startedAt           time.Time
 	runningAt           time.Time // when it was first listed as running
 	endingAt            time.Time // when it was first listed as ending
 	firstSeen, lastSeen time.Time // when it was first and last seen as an attached worker
-	// onTrial means that it counts as a failed start if the allocation ends now.
+	// onTrial means that the start counts as failed if the allocation ends now.
 	onTrial bool
 }
 
 // start is the order to start a worker.
 type start struct {
 	site   *site
-	forMin bool     // the worker is one of the pool's minimum
+	forMin bool     // the worker is started to satisfy Config.Min
 	avoid  []string // see Worker.Avoid
 }
 
 func newState(c Config) *state {
-	// A healthy worker stays attached for at least its idle time, so the trial must be shorter. The pool may see
-	// it attach and leave up to a round late.
+	// A healthy worker stays attached at least until its idle timeout, so the trial period must be shorter than
+	// that timeout. Two rounds are subtracted, because the pool may notice both the attach and the exit up to one
+	// round late.
 	s := &state{min: c.Min, max: c.Max, trial: min(c.idleExit(false)*3/4-2*round, longestTrial)}
 	for _, host := range c.Hosts {
 		s.sites = append(s.sites, &site{host: host})
@@ -114,7 +118,8 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 			s.placed(m, name)
 			s.seen(now, m)
 		} else if s.isAttached(m) || m.State == Pending && wanted < s.wanted {
-			s.changedAt = now // the allocation may have ended, or may have to be cancelled
+			// List the allocations again soon, because this one may have ended, or may have to be cancelled.
+			s.changedAt = now
 		}
 	}
 	s.wanted, s.attached = wanted, attached
@@ -140,7 +145,8 @@ func (s *state) avoid(hosts []string) {
 	}
 }
 
-// placed learns from a new worker's name whether the cluster manager has avoided the latest bad host.
+// placed updates s.unavoidable when a worker first attaches. The worker's name contains its host, so it shows
+// whether the cluster manager has avoided the latest bad host.
 func (s *state) placed(m *member, name string) {
 	if !m.firstSeen.IsZero() || len(m.avoid) == 0 {
 		return
@@ -150,7 +156,8 @@ func (s *state) placed(m *member, name string) {
 	}
 }
 
-// usableHosts returns Pool.usable_hosts.
+// usableHosts returns the hosts on which the pool can start a worker now, for the field Pool.usable_hosts of its
+// report.
 func (s *state) usableHosts(now time.Time) (hosts []string) {
 	for _, t := range s.sites {
 		if !t.isPaused(now) && len(hosts) < protocol.MaxUsableHosts {
@@ -167,8 +174,8 @@ func (s *state) excuse(worker string) {
 	}
 }
 
-// seen records that a worker is attached. A worker that passes its trial ends its site's pause, if it was started
-// after the site's last failure.
+// seen records that a worker is attached. Once the worker has stayed attached for the trial period, its site's
+// pause is reset, provided that the worker was started after the site's last failure.
 func (s *state) seen(now time.Time, m *member) {
 	m.State, m.firstSeen, m.lastSeen = Running, cmp.Or(m.firstSeen, now), now
 	m.site.revoked = 0
@@ -195,10 +202,12 @@ func (s *state) listIsDue(now time.Time) bool {
 	return now.Sub(s.listedAt) >= every
 }
 
-// listed records the launcher's list. It adopts the allocations of an earlier process.
+// listed updates the state from the launcher's list of allocations. It also adopts the allocations that an earlier
+// process of this pool has started.
 func (s *state) listed(now time.Time, list []Allocation) {
 	if s.listedAt.IsZero() && slices.ContainsFunc(list, func(a Allocation) bool { return a.State == Pending }) {
-		s.unanswered(now) // the coordinator may have restarted together with the pool
+		// Treat this like an outage, because the coordinator may have restarted together with the pool.
+		s.unanswered(now)
 	}
 	s.listedAt = now
 	unknown := make(map[string]Allocation, len(list))
@@ -226,7 +235,8 @@ func (s *state) listed(now time.Time, list []Allocation) {
 	}
 }
 
-// judgeEnd records a failed start if the allocation has ended by itself during its trial.
+// judgeEnd records a failed start if the allocation has ended by itself before its worker was attached for
+// state.trial.
 func (m *member) judgeEnd(now time.Time) {
 	if m.State == Ending {
 		if m.endingAt = cmp.Or(m.endingAt, now); !m.onTrial || now.Sub(m.endingAt) >= longestEnding {
@@ -236,7 +246,8 @@ func (m *member) judgeEnd(now time.Time) {
 	if m.State != Ended || !m.onTrial {
 		return
 	}
-	if m.Revoked && !m.startedAt.Before(m.site.revokedAt) { // one scancel may take many allocations
+	// Count allocations that were revoked together only once, because one scancel may end many of them.
+	if m.Revoked && !m.startedAt.Before(m.site.revokedAt) {
 		m.site.revoked, m.site.revokedAt = m.site.revoked+1, now
 	}
 	if !m.Revoked || m.site.revoked > maxRevoked {
@@ -244,8 +255,8 @@ func (m *member) judgeEnd(now time.Time) {
 	}
 }
 
-// siteOfAdopted returns the site of an allocation that the pool doesn't remember. If there are several hosts, the
-// site is unknown, so it returns a dummy site and the allocation blocks no host.
+// siteOfAdopted returns the site for an allocation that an earlier process has started. If there are several
+// hosts, the real site is unknown. It then returns a dummy site, so that the allocation blocks no host.
 func (s *state) siteOfAdopted() *site {
 	if len(s.sites) > 1 {
 		return &site{}
@@ -300,15 +311,15 @@ func (s *state) isOpen(now time.Time, t *site) bool {
 		return false
 	case t.host != "":
 		return s.count(func(m *member) bool { return m.site == t }) == 0
-	case t.pause > 0: // one worker at a time, until one passes its trial
+	case t.pause > 0: // after a failure, start one worker at a time until a start succeeds
 		return s.count(func(m *member) bool { return m.startedAt.After(t.failedAt) }) == 0
 	}
-	// Start a single worker first, and the others once it has been seen twice. Once is not enough, because a
-	// coordinator may accept a worker and then refuse it.
+	// Start a single worker first. Start the others only after the coordinator has listed that worker as attached
+	// twice. Once is not enough, because a coordinator may accept a worker and then refuse it.
 	return len(s.members) == 0 || s.count(func(m *member) bool { return m.lastSeen.After(m.firstSeen) }) > 0
 }
 
-// surplus returns the pending allocations to cancel, newest first. It needs a fresh list.
+// surplus returns the pending allocations to cancel, newest first. Call it right after listed.
 func (s *state) surplus(now time.Time) (cancel []Allocation) {
 	mayRise := s.wanted > 0 && now.Sub(s.neededAt) < lull
 	if mayRise || now.Sub(s.outageAt) < recovery {
@@ -353,7 +364,8 @@ func (s *state) count(matches func(*member) bool) (n int) {
 	return n
 }
 
-// reason explains why workers don't start. It joins the reason of the oldest pending allocation with the failures.
+// reason explains why workers don't start. It says why the oldest pending allocation is waiting, and adds the
+// messages from failures.
 func (s *state) reason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.members, func(m *member) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {
@@ -362,7 +374,8 @@ func (s *state) reason(now time.Time) string {
 	return strings.Join(append(reasons, s.failures(now)...), "; ")
 }
 
-// failures describes a worker that stays silent, and the failed start of each site.
+// failures returns a message for each site whose last start has failed. It also reports a worker that runs but has
+// not reached the coordinator.
 func (s *state) failures(now time.Time) (reasons []string) {
 	isSilent := func(m *member) bool { return m.firstSeen.IsZero() && now.Sub(cmp.Or(m.runningAt, now)) >= lostAfter }
 	if i := slices.IndexFunc(s.members, isSilent); i >= 0 {

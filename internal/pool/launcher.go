@@ -1,6 +1,6 @@
 // Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started or
-// cancelled, and how long to pause after a failed start. Idle workers exit by themselves: the pool drains one only
-// to make room for a worker on another host. A Launcher provides the machines.
+// cancelled, and how long to pause after a failed start. Idle workers exit by themselves: the pool drains a worker
+// only to replace it with a worker on another host. A Launcher provides the machines.
 package pool
 
 import "context"
@@ -10,8 +10,8 @@ import "context"
 type Launcher interface {
 	// Start asks for a worker, and doesn't wait until it runs.
 	Start(ctx context.Context, w Worker) error
-	// List returns the pool's allocations, oldest first, including those of an earlier process of the same
-	// pool. It may leave out those that have ended.
+	// List returns the pool's allocations, oldest first. It includes allocations that an earlier process of the
+	// same pool has started. It may leave out allocations that have ended.
 	List(ctx context.Context) ([]Allocation, error)
 	// Cancel withdraws a pending allocation. If the allocation has started in the meantime, it should keep
 	// running.
@@ -29,27 +29,29 @@ type Worker struct {
 	// Name names the allocation: the pool's ID, a hyphen and random letters. It is a valid DNS label. The worker's
 	// own name consists of its host and the same letters.
 	Name string
-	// Args follow `millrace worker`. They include the name, and contain no secrets. The launcher adds --token. It
-	// also adds --host if its name for the machine differs from the machine's own.
+	// Args are the arguments after `millrace worker`. They include --name, and contain no secrets. The launcher
+	// adds --token. It also adds --host if it knows the machine by a name other than the machine's host name.
 	Args []string
 	// Host is the element of Config.Hosts on which to start the worker. It is empty if the cluster manager
 	// chooses.
 	Host string
-	// Avoid lists bad hosts, the latest last. The cluster manager should choose another, if it has one.
+	// Avoid lists bad hosts, with the most recently reported host last. The cluster manager should choose a
+	// different host if it can.
 	Avoid []string
 }
 
 // Allocation is a cluster manager's job for one worker.
 type Allocation struct {
-	// ID is the cluster manager's name for it.
+	// ID is the cluster manager's identifier for the allocation.
 	ID string
-	// Worker is the Name of its Worker.
+	// Worker is the Worker.Name that was passed to Launcher.Start.
 	Worker string
 	State  State
 	// Reason says why a pending allocation waits. For an ended allocation, it is the last line of the worker's
 	// log. It may be empty.
 	Reason string
-	// Revoked means that a person or the cluster manager has ended the allocation, as by scancel or preemption.
+	// Revoked means that a person or the cluster manager has ended the allocation, for example with scancel or by
+	// preemption.
 	Revoked bool
 }
 
@@ -59,7 +61,7 @@ type State int
 // The states of an allocation.
 const (
 	Pending State = iota // it waits for a machine
-	Running              // its worker may not have attached yet
+	Running              // it has a machine, but its worker may not have attached yet
 	Ending               // its worker is leaving or has left, and the cluster manager doesn't say why yet
 	Ended
 )

@@ -18,18 +18,18 @@ import (
 const (
 	// round is the time between two reports to the coordinator.
 	round = 500 * time.Millisecond
-	// startsPerRound bounds the load on a cluster manager.
+	// startsPerRound limits the workers that are started in one round, to bound the load on a cluster manager.
 	startsPerRound = 10
-	// The timeouts of one call.
+	// The timeouts for one call to the coordinator, and for one call to the launcher.
 	clusterTimeout, launcherTimeout = 10 * time.Second, time.Minute
 	// A token is valid long enough to survive several failed renewals.
 	tokenValid, renewEvery = time.Hour, 10 * time.Minute
 	// retryAfter is the pause after a failure to list the allocations or to renew the token.
 	retryAfter = 10 * time.Second
-	// The defaults of Config.IdleExit. The workers that make up Config.Min are replaced when they exit, so their
-	// idle limit matters only if the pool is killed: it then bounds the cost.
+	// The defaults of Config.IdleExit. idleExitForMin applies to the workers that satisfy Config.Min. The pool
+	// replaces those workers when they exit, so their timeout serves only to stop them if the pool is killed.
 	defaultIdleExit, idleExitForMin = 15 * time.Second, 10 * time.Minute
-	// endGrace is how much longer than the drain time End waits for workers.
+	// endGrace is the extra time that End waits for workers after the drain time has passed.
 	endGrace = 10 * time.Second
 	// maxReasonBytes is the limit of pb.Pool.Reason.
 	maxReasonBytes = 1000
@@ -39,7 +39,8 @@ const (
 type Config struct {
 	// Name is the pool's name in its cluster.
 	Name string
-	// ID is its name at the cluster manager, where a user may have pools of several clusters.
+	// ID is the pool's name at the cluster manager. It tells the pool apart from the user's pools for other
+	// clusters.
 	ID string
 	// Launcher is the launcher's name, for display.
 	Launcher string
@@ -54,7 +55,7 @@ type Config struct {
 	IdleExit time.Duration
 	// Args are the workers' arguments, without --name, --idle-exit and --token.
 	Args []string
-	// Say gets a line for each change of the pool's state.
+	// Say is called with a line of text whenever the pool's state changes.
 	Say func(line string)
 }
 
@@ -98,7 +99,7 @@ func (p *Pool) Run(ctx context.Context) {
 	}
 }
 
-// step runs one round, and describes the pool's state.
+// step runs one iteration of the pool's loop, and returns a line that describes the pool's state.
 func (p *Pool) step(ctx context.Context) string {
 	s := p.state
 	answer, err := p.report(ctx, false)
@@ -120,16 +121,17 @@ func (p *Pool) step(ctx context.Context) string {
 	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wanted, len(s.attached), s.pending(), p.reason()), ": ")
 }
 
-// replace drains an idle worker, to make room for one on another host.
+// replace drains an idle worker, to make room for a new worker on another host.
 func (p *Pool) replace(ctx context.Context, worker string) {
-	const within = 30 * time.Second // the worker may have received a batch by now
+	const within = 30 * time.Second // allow time to drain, because the worker may have received a batch by now
 	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
 	defer cancel()
 	p.state.excuse(worker)
 	_ = p.cluster.Drain(ctx, worker, within) // if this fails, the next answer names the worker again
 }
 
-// act cancels and starts workers. It starts none without a valid token and a recent list.
+// act cancels and starts workers. It starts no worker unless it has a valid token and a recent list of
+// allocations.
 func (p *Pool) act(ctx context.Context) error {
 	if err := cmp.Or(p.renewToken(ctx), p.reconcile(ctx)); err != nil {
 		return err
@@ -137,7 +139,8 @@ func (p *Pool) act(ctx context.Context) error {
 	began := time.Now()
 	for range startsPerRound {
 		order, ok := p.state.nextStart(time.Now())
-		if !ok || ctx.Err() != nil || time.Since(began) > round { // a slow launcher must not delay the reports
+		// Stop after one round's time, so that a slow launcher doesn't delay the next report.
+		if !ok || ctx.Err() != nil || time.Since(began) > round {
 			break
 		}
 		p.start(ctx, order)
@@ -197,7 +200,8 @@ func (p *Pool) cancel(ctx context.Context, a Allocation) error {
 
 // renewToken replaces the workers' token if that is due.
 func (p *Pool) renewToken(ctx context.Context) error {
-	now := time.Now().Round(0) // by the wall clock, because a token also ages while a laptop sleeps
+	// Round(0) selects the wall clock. The monotonic clock stops while a laptop sleeps, but the token keeps aging.
+	now := time.Now().Round(0)
 	if now.Sub(p.renewedAt) < renewEvery {
 		return nil
 	}
@@ -236,11 +240,12 @@ func publishable(text string) string {
 
 // Leave frees the pool's name for a successor, and leaves the workers as they are.
 func (p *Pool) Leave(ctx context.Context) {
-	_, _ = p.report(ctx, true) // the coordinator also forgets a silent pool
+	// Ignore the error: the coordinator also forgets a pool that stops reporting.
+	_, _ = p.report(ctx, true)
 }
 
-// End cancels the pending workers, drains the others, and waits until they have left. Running batches
-// get the given time.
+// End cancels the pending workers, drains the other workers, and waits until they have left. The parameter within
+// is how long running batches may take to finish.
 func (p *Pool) End(ctx context.Context, within time.Duration) error {
 	p.config.Say(fmt.Sprintf("stopping: running batches get %s to finish", within))
 	p.trouble = "the pool is stopping"
@@ -282,7 +287,8 @@ func (p *Pool) cancelPending(ctx context.Context) (live int, err error) {
 	return live, err
 }
 
-// drain drains the attached workers that are not yet in drained. It returns the total number of attached workers.
+// drain drains each attached worker that is not yet in the set drained, and adds it to that set. It returns the
+// total number of attached workers.
 func (p *Pool) drain(ctx context.Context, drained map[string]bool, within time.Duration) (int, error) {
 	answer, err := p.report(ctx, false)
 	if err != nil {
@@ -292,7 +298,8 @@ func (p *Pool) drain(ctx context.Context, drained map[string]bool, within time.D
 	defer cancel()
 	for _, name := range answer.GetWorkers() {
 		if !drained[name] {
-			drained[name] = p.cluster.Drain(ctx, name, within) == nil // it fails if the worker has just left
+			// Don't report an error here, because Drain also fails if the worker has just left.
+			drained[name] = p.cluster.Drain(ctx, name, within) == nil
 		}
 	}
 	return len(answer.GetWorkers()), nil

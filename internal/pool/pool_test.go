@@ -45,8 +45,8 @@ type world struct {
 	stop     func()
 	wanted   int
 	bad      []string
-	placedOn string          // if set, workers attach under the name that they have on this host
-	fates    map[string]fate // of new workers, by host
+	placedOn string          // if set, workers attach with this host in their names
+	fates    map[string]fate // what happens to a new worker on each host
 
 	reportErr, listErr, tokenErr error
 	omitsEnded                   bool
@@ -68,7 +68,7 @@ func simulate(t *testing.T, c Config, script func(*world)) {
 	})
 }
 
-// run starts a pool's process.
+// run starts the pool in the background, as a new process would.
 func (w *world) run(c Config) {
 	c.ID, c.Say = "p", func(string) {}
 	w.pool = New(c, w, w, w)
@@ -252,7 +252,7 @@ func TestPendingWorkersAreCancelledNewestFirst(t *testing.T) {
 		w.lists = 0
 		w.after(5*time.Minute, 4)
 		w.equal("lists", w.lists, 10)
-		w.wanted = 1 // as between two stages
+		w.wanted = 1 // demand drops briefly, as it does between two stages
 		w.after(10*time.Second, 4)
 		w.wanted = 4
 		w.after(time.Minute, 4)

@@ -12,9 +12,11 @@ import (
 	"syscall"
 )
 
-// CheckOwner refuses a file that belongs to another user. The info describes the file at path.
+// CheckOwner returns an error if the file at path belongs to another user. The parameter info must describe that
+// file.
 func CheckOwner(path string, info fs.FileInfo) error {
-	if info.Mode()&fs.ModeDevice != 0 { // only root creates devices, and after sudo the terminal belongs to another user
+	// Accept any device. Only root can create one, and after sudo the terminal belongs to another user.
+	if info.Mode()&fs.ModeDevice != 0 {
 		return nil
 	}
 	if o := ownerOf(info); o.user != 0 && int(o.user) != os.Geteuid() && !isAlias(o, path) {
@@ -23,7 +25,7 @@ func CheckOwner(path string, info fs.FileInfo) error {
 	return nil
 }
 
-// owner is a user on one file system.
+// owner identifies a file's owner: a user ID on a specific file system.
 type owner struct {
 	device uint64
 	user   uint32
@@ -37,8 +39,8 @@ func ownerOf(info fs.FileInfo) owner {
 // aliases caches the owners for which isAlias has returned true.
 var aliases sync.Map
 
-// isAlias reports whether files that this user creates next to path get the given owner. Some file systems map
-// users, such as NFS with root_squash, and SMB.
+// isAlias reports whether the given owner is really this user. Some file systems, such as SMB or NFS with
+// root_squash, map users to other IDs. To find out, it creates a file next to path and checks that file's owner.
 func isAlias(o owner, path string) bool {
 	if _, known := aliases.Load(o); known {
 		return true
@@ -58,7 +60,7 @@ func isAlias(o owner, path string) bool {
 }
 
 // CheckFolder is like CheckOwner, for a folder whose name Millrace has chosen. It also refuses a symbolic link, so
-// the info must come from Lstat.
+// info must come from Lstat.
 func CheckFolder(path string, info fs.FileInfo) error {
 	if !info.IsDir() {
 		return fmt.Errorf("%s is a link or a file, not a folder", path)
@@ -70,7 +72,7 @@ func CheckFolder(path string, info fs.FileInfo) error {
 // target belongs to another user.
 func Stat(path string) (fs.FileInfo, error) {
 	for len(path) > 1 && os.IsPathSeparator(path[len(path)-1]) {
-		path = path[:len(path)-1] // with a trailing slash, Lstat would follow the link
+		path = path[:len(path)-1] // remove trailing slashes, with which Lstat would follow the link
 	}
 	info, err := os.Lstat(path)
 	if err == nil {
@@ -79,7 +81,8 @@ func Stat(path string) (fs.FileInfo, error) {
 	if err != nil || info.Mode()&fs.ModeSymlink == 0 {
 		return info, err
 	}
-	if target, err := filepath.EvalSymlinks(path); err == nil { // a link to a pipe has no such path
+	// Resolving fails for a link to a pipe. The link's own path is used then.
+	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target
 	}
 	if info, err = os.Stat(path); err != nil {
@@ -88,9 +91,10 @@ func Stat(path string) (fs.FileInfo, error) {
 	return info, CheckOwner(path, info)
 }
 
-// OpenFolder opens the folder that was checked, or fails if the path now leads elsewhere.
+// OpenFolder opens the folder at path. It fails if that is no longer the folder described by checked, the result
+// of an earlier Stat.
 func OpenFolder(path string, checked fs.FileInfo) (*os.Root, error) {
-	dir, err := os.OpenRoot(path + "/") // without the slash, a named pipe could block
+	dir, err := os.OpenRoot(path + "/") // the slash keeps this from blocking if path is a named pipe
 	if err != nil {
 		return nil, err
 	}
@@ -101,8 +105,8 @@ func OpenFolder(path string, checked fs.FileInfo) (*os.Root, error) {
 	return dir, nil
 }
 
-// MakeFolder creates a folder with mode 700, and its parents. An existing folder must pass Stat, and gets
-// that mode too.
+// MakeFolder creates a folder and its parents with mode 700. If the folder exists, MakeFolder verifies its owner
+// with Stat and changes its mode to 700.
 func MakeFolder(path string) error {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return err
@@ -117,6 +121,6 @@ func MakeFolder(path string) error {
 // Protect gives a regular file mode 600. It leaves pipes and terminals alone.
 func Protect(file *os.File) {
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
-		_ = file.Chmod(0o600) // some file systems have no modes
+		_ = file.Chmod(0o600) // ignore the error, because some file systems have no modes
 	}
 }

@@ -46,7 +46,7 @@ func Clip(text string, maxBytes int) string {
 	for maxBytes > 0 && !utf8.RuneStart(text[maxBytes]) {
 		maxBytes--
 	}
-	return strings.Clone(text[:maxBytes]) // a slice would keep the whole text in memory
+	return strings.Clone(text[:maxBytes]) // copy, because a substring would keep the whole text in memory
 }
 
 // ClipFailure returns a copy of f that is within the limits, or nil for nil.
@@ -67,7 +67,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 	clipped.Widenings = clipWidenings(f.GetWidenings())
 	if call := f.GetCall(); call != nil {
 		clipped.Call = &pb.PythonCall{Function: Clip(call.GetFunction(), jobspec.MaxPathBytes)}
-		if len(call.GetArgument()) <= MaxArgumentBytes { // a truncated argument would be useless
+		if len(call.GetArgument()) <= MaxArgumentBytes { // omit a longer argument, because it would be useless if truncated
 			clipped.Call.Argument = call.GetArgument()
 		}
 	}
@@ -83,8 +83,8 @@ func ClipBadRecord(bad *pb.BadRecord) *pb.BadRecord {
 	}
 }
 
-// ClipNotes returns copies of the first notes. An oversized note loses its values and remedies, because
-// clipping would change their meaning.
+// ClipNotes returns copies of the first notes, up to the given number. An oversized note loses its values and
+// remedies, because clipping would change their meaning.
 func ClipNotes(notes []*pb.Note, most int) (clipped []*pb.Note) {
 	for _, n := range notes[:min(len(notes), most)] {
 		if encoded, err := proto.Marshal(n); err != nil || len(encoded) > maxNoteBytes {

@@ -29,9 +29,10 @@ func Fingerprint(f *pb.Failure) string {
 	return Clip(text, maxFingerprintBytes)
 }
 
-// SetInput sets a failure's input, and names it at the end of the message's first line.
+// SetInput records which input caused a failure. It also appends the input's name to the first line of the
+// failure's message.
 func SetInput(f *pb.Failure, input string) {
-	line, _, _ := strings.Cut(f.Message, "\n") // an excerpt of the query may follow
+	line, _, _ := strings.Cut(f.Message, "\n") // use only the first line, as an excerpt of the query may follow
 	f.Input = input
 	f.Message = line + inputSuffix(f) + f.Message[len(line):]
 }

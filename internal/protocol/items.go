@@ -30,13 +30,13 @@ func ClipItem(it *pb.Item) *pb.Item {
 	}
 }
 
-// ItemStates are the states of items, the most notable first.
+// ItemStates lists the states of items in the order in which they are shown, most important first.
 var ItemStates = []pb.ItemState{
 	pb.ItemState_ITEM_STATE_FAILED, pb.ItemState_ITEM_STATE_RUNNING, pb.ItemState_ITEM_STATE_UNFINISHED,
 	pb.ItemState_ITEM_STATE_RETRIED, pb.ItemState_ITEM_STATE_DONE,
 }
 
-// CompareItems sorts items by state, and then the slowest first.
+// CompareItems orders items by their state. Within a state, slower items come first.
 func CompareItems(a, b *pb.Item) int {
 	return cmp.Or(slices.Index(ItemStates, a.State)-slices.Index(ItemStates, b.State), cmp.Compare(b.Time.AsDuration(), a.Time.AsDuration()))
 }

@@ -6,8 +6,7 @@ import (
 	"unicode/utf8"
 )
 
-// tailBytes is the size of the sample that decides whether a batch's output is text. The sample is the
-// end of that output.
+// tailBytes is how many bytes at the end of a batch's output are examined to decide whether the output is text.
 const tailBytes = 512
 
 // Joiner is a writer that inserts a newline between two outputs, if the first is text
@@ -21,7 +20,7 @@ type Joiner struct {
 // Next begins a new output.
 func (s *Joiner) Next() { s.atStart = true }
 
-// Tail returns the last written bytes that JoinAfter needs to decide whether to insert a newline.
+// Tail returns the last few bytes written. JoinAfter needs them to decide whether to insert a newline.
 func (s *Joiner) Tail() []byte {
 	if _, size := utf8.DecodeLastRune(s.tail); isText(s.tail) {
 		return bytes.Clone(s.tail[len(s.tail)-size:])

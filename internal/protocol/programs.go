@@ -13,11 +13,11 @@ const (
 	MaxOutputBytes = 2 << 10
 	// MaxPrograms limits the running programs in the progress of a lease or a job.
 	MaxPrograms = 16
-	// listedLines limits BadRecord.output.
+	// listedLines limits the number of lines in BadRecord.output.
 	listedLines = 5
 )
 
-// CallsProgram reports whether a stage's calls are runs of a program.
+// CallsProgram reports whether a stage's calls (see workpb.Calls) each run an external program.
 func CallsProgram(s *workpb.StagePlan) bool {
 	step := int(s.GetCalls().GetStep())
 	return step < len(s.GetSteps()) && s.Steps[step].GetCommand().GetEach()
@@ -29,13 +29,14 @@ func Tail(text string, limit int) string {
 	return strings.Clone(strings.ToValidUTF8(text[max(0, len(text)-limit):], ""))
 }
 
-// lastLines returns as much of a program's output as fits into a list of failures.
+// lastLines returns the last few lines of a program's output, short enough to show in a list of failures.
 func lastLines(output string) string {
 	lines := strings.Split(Tail(strings.TrimRight(output, "\r\n"), MaxProgressBytes), "\n")
 	return strings.Join(lines[max(0, len(lines)-listedLines):], "\n")
 }
 
-// ClipPrograms returns a copy of a list that is within the limits. Programs that wait for a child come first.
+// ClipPrograms returns a copy of a list of running programs, truncated to the limits. Programs that wait for a
+// child process come first.
 func ClipPrograms(programs []*pb.RunningProgram) (clipped []*pb.RunningProgram) {
 	var waiting, others []*pb.RunningProgram
 	for _, p := range programs {

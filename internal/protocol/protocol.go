@@ -1,5 +1,5 @@
-// Package protocol has the versions and limits on which Millrace's processes agree. It decides how a message that is
-// too large is shortened, and how outputs of text are joined. It sends nothing.
+// Package protocol has the versions and limits on which Millrace's processes agree. It decides how an oversized
+// message is shortened, and how text outputs are concatenated. It sends nothing.
 package protocol
 
 import (
@@ -14,12 +14,13 @@ import (
 // coordinator accepts workers of its own version and the previous one.
 const Version uint32 = 1
 
-// PlanVersion keeps older workers away from plans that they would misread. A worker lists it among its processors,
-// and adds it to the requirements of each stage that it plans. It changes whenever plans change incompatibly.
+// PlanVersion keeps older workers away from plans that they would misread. Each worker advertises this version in
+// its list of processors. The planning worker makes the version a requirement of every stage. Change it whenever
+// plans change incompatibly.
 const PlanVersion = "plan:4"
 
-// MaxInlineFiles is the maximum number of fragments that a worker puts into a plan. A longer list is stored as a
-// file list.
+// MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer
+// list goes into a separate object in the store.
 const MaxInlineFiles = 1_000
 
 // PoolLabel is the label whose value is the name of a worker's pool.
@@ -28,8 +29,8 @@ const PoolLabel = "pool"
 const (
 	// MaxHostBytes limits the name of a worker's host. An ssh host may include a user and a port.
 	MaxHostBytes = 520
-	// MaxUsableHosts limits Pool.usable_hosts. Two hosts are enough, because at least one of them differs from any
-	// given host.
+	// MaxUsableHosts limits Pool.usable_hosts. Two hosts are enough: whichever host the coordinator wants to
+	// avoid, one of the two is a different host.
 	MaxUsableHosts = 2
 	// HostPlaceholder stands for the host in a worker's --name.
 	HostPlaceholder = "{host}"
@@ -43,8 +44,8 @@ func WorkerName(pattern, host string) string {
 }
 
 const (
-	// MaxMessageBytes limits a coordinator's response, and a request that is sent in pieces. The largest messages
-	// are jobs and plans with many files.
+	// MaxMessageBytes limits the size of a coordinator's response. It also limits the total size of a request that
+	// is sent in pieces. The largest messages are jobs and plans with many files.
 	MaxMessageBytes = 64 << 20
 	// MaxPieceBytes limits the data in one request to a coordinator.
 	MaxPieceBytes = 1 << 20
@@ -53,12 +54,12 @@ const (
 // MaxQuestions limits each list in an InspectRequest.
 const MaxQuestions = 16
 
-// ScannedTable returns the table whose fragments a stage reads; nil for the job's own input.
+// ScannedTable returns the table whose files a stage reads. It returns nil if the stage reads the job's own input.
 func ScannedTable(job *workpb.JobContext) *workpb.Table {
 	return cmp.Or(job.GetStage().GetScan().GetTable(), job.GetPlan().GetTable())
 }
 
-// Scanned returns the source and the format of the fragments that a stage reads.
+// Scanned returns the source that a stage reads, and the plan that describes the format of that source's files.
 func Scanned(job *workpb.JobContext) (*pb.Source, *workpb.Plan) {
 	t := ScannedTable(job)
 	if t == nil {
@@ -83,9 +84,10 @@ func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
 	return columns
 }
 
-// Prefixes of messages. A view omits them if its layout already conveys the same information.
+// Prefixes of messages. The code that displays a message may omit its prefix if the layout already makes the
+// meaning clear.
 const (
-	// OneBatchLabel precedes the reason why a stage is one batch.
+	// OneBatchLabel precedes the reason why a stage runs as a single batch.
 	OneBatchLabel = "one batch: "
 	// ErrorLabel precedes the error with which the program exits. Later lines only add details.
 	ErrorLabel = "millrace: "

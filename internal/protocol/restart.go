@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// The limits of the widenings that a worker reports.
+// The limits on the widenings that a worker reports. A widening says that a column needs a wider type than was
+// guessed.
 const (
 	maxWidenings         = 100
 	maxWidenedNameBytes  = 256
@@ -27,8 +28,8 @@ func Restartable(spec *pb.JobSpec) bool {
 	return spec.GetFollow() == nil && !slices.ContainsFunc(jobspec.Stages(spec), runsCode)
 }
 
-// clipWidenings applies the limits. It drops a widening whose column name or new type is too
-// long, because clipping would change its meaning.
+// clipWidenings truncates a list of column type widenings to the limits. It drops a widening whose column name or
+// new type is too long, because clipping would change its meaning.
 func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
@@ -43,8 +44,8 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	return clipped
 }
 
-// maxDescribed limits the widenings that a note explains. The suggested flag lists all of
-// them.
+// maxDescribed limits how many widened columns the text of a restart note explains. The flag that the note
+// suggests still lists all of them.
 const maxDescribed = 3
 
 // RestartNote explains why a job has restarted, and which flag avoids the restart. All widenings must belong to
@@ -72,12 +73,13 @@ func RestartNote(list []*pb.Widening) *pb.Note {
 		"types", strings.Join(types, ", "), "unit", TimeUnit(format), "format", format)
 }
 
-// onlyReorders reports whether a widening changes the order of day and month, and keeps the type.
+// onlyReorders reports whether a column keeps its type, and only the order of day and month in its date format
+// changes.
 func onlyReorders(w *pb.Widening) bool {
 	return w.GetTimeFormat() != "" && w.GetWider() == w.GetGuessed()
 }
 
-// TimeUnit says whether a detected format is that of a "date" or a "timestamp".
+// TimeUnit returns "timestamp" if a detected time format includes the time of day, and "date" otherwise.
 func TimeUnit(format string) string {
 	if strings.Contains(format, "%M") {
 		return "timestamp"

@@ -1,6 +1,6 @@
-// Package protolist estimates the memory that the lists of an encoded protobuf message take once
-// it is decoded. That can be a hundred times the message's size, since an empty entry is encoded in
-// two bytes. Its callers decide how much is too much.
+// Package protolist estimates how much memory the repeated fields of an encoded protobuf message will need after
+// decoding. That can be a hundred times the message's size, since an empty entry is encoded in two bytes. Its
+// callers decide how much is too much.
 package protolist
 
 import (
@@ -11,24 +11,26 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// The estimated memory for one entry of a decoded list or map, without its text.
+// The estimated bytes of memory for one entry of a decoded list or map, not counting the content of strings.
 const (
 	messageEntryBytes = 256
 	scalarEntryBytes  = 32
-	packedEntryBytes  = 8 // the decoder allocates a packed list at its exact size
+	packedEntryBytes  = 8 // no allowance for growth, as a packed list is allocated at its exact size
 )
 
-// Bytes estimates the memory for the lists and maps of an encoded message. The count ends at
-// malformed data, and at the depth that the decoder rejects.
+// Bytes estimates the memory for the lists and maps of an encoded message. It stops counting at
+// malformed data, and at the nesting depth that the decoder rejects.
 //
-// It returns an error if a packed list or a single message is encoded in several parts. No encoder
-// does that, and the decoder would copy the whole list for each part, which takes quadratic time.
+// It returns an error if a packed list or a non-repeated message field is encoded in several parts.
+// No encoder does that, and the decoder would copy the whole list for each part, which takes
+// quadratic time.
 func Bytes(data []byte, message protoreflect.MessageDescriptor) (int64, error) {
 	return messageBytes(data, message, protowire.DefaultRecursionLimit)
 }
 
 func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64, _ error) {
-	seen := make([]protowire.Number, 0, 16) // the packed lists and single messages so far
+	// seen lists the fields so far that may occur only once: packed lists and non-repeated messages.
+	seen := make([]protowire.Number, 0, 16)
 	for len(data) > 0 && depthLeft > 0 {
 		number, wireType, size := protowire.ConsumeField(data)
 		if size < 0 {
@@ -66,7 +68,7 @@ func mergesParts(field protoreflect.FieldDescriptor) bool {
 	return field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated
 }
 
-// entryBytes estimates one occurrence of a field, without the lists inside it.
+// entryBytes estimates the memory for one occurrence of a field, not counting the lists nested inside it.
 func entryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	switch {
 	case field.Cardinality() != protoreflect.Repeated:
@@ -79,7 +81,7 @@ func entryBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
 	return scalarEntryBytes
 }
 
-// countVarints counts the numbers in a packed list. Only the last byte of each is below 0x80.
+// countVarints counts the varints in a packed list. Each varint has exactly one byte below 0x80: its last byte.
 func countVarints(packed []byte) (n int64) {
 	for _, b := range packed {
 		if b < 0x80 {

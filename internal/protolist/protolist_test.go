@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A request is measured before it is decoded, and can nest deeply enough to overflow the stack.
+// Bytes runs on a request before the decoder does, so it must itself survive nesting that is deep enough to
+// overflow the stack.
 func TestBytesLimitsItsDepth(t *testing.T) {
 	stage := (&pb.Stage{}).ProtoReflect().Descriptor()
 	repeat := stage.Fields().ByName("repeat")
@@ -44,7 +45,8 @@ func TestBytesChargesPackedNumbersTheirMemory(t *testing.T) {
 	}
 }
 
-// The decoder copies a packed list for each of its parts.
+// A packed list that is encoded in several parts must be refused, because the decoder would copy the list once for
+// each part.
 func TestBytesRefusesAListInParts(t *testing.T) {
 	options := &pb.CommandOptions{OkExit: []uint32{1}}
 	for field, part := range map[string]proto.Message{"CommandOptions.ok_exit": options, "Stage.command_options": &pb.Stage{CommandOptions: options}} {

@@ -31,10 +31,12 @@ func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock fu
 		return unlock, err
 	}
 	busy := s.refuseIfRunning(ctx, func(r *Record) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
-	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err)) // the other run may have no record
+	// The other run may keep no record. In that case busy is nil, and the error can't name that run.
+	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err))
 }
 
-// refuseIfRunning returns an error if a running job uses a bookmark.
+// refuseIfRunning returns an error if a running job uses a certain bookmark. The function uses reports whether a
+// job uses that bookmark.
 func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) error {
 	running, err := s.Running(ctx)
 	if i := slices.IndexFunc(running, uses); i >= 0 {
@@ -44,7 +46,8 @@ func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) er
 	return err
 }
 
-// Unfinished returns the earlier run that a new incremental job continues first, or nil.
+// Unfinished returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
+// if there is none.
 func (s *Store) Unfinished(ctx context.Context, h *recordpb.Header) (newest *Record) {
 	s.eachIncomplete(ctx, h, func(r *Record) {
 		hasWork := r.Job.GetRetriable() && (r.killed || r.Job.GetStats().GetBatchesDone() > 0)
@@ -65,7 +68,8 @@ func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
 	return all, err
 }
 
-// RemoveBookmark deletes a bookmark and the records that it keeps, or returns ErrNotFound.
+// RemoveBookmark deletes a bookmark, and the run records that were kept for it. It returns ErrNotFound if there is
+// no such bookmark.
 func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	state, err := bookmark.Load(ctx, s.objects, id)
 	if err == nil && state.GetId() == "" {
@@ -85,7 +89,8 @@ func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
 	return nil
 }
 
-// isAwaited reports whether a bookmark may still need this record, for a retry of the job's set-aside records.
+// isAwaited reports whether a bookmark may still need this run's record, so that the job's dead letters can be
+// retried.
 func (r *Record) isAwaited(ctx context.Context) bool {
 	if r.AwaitedBy == "" || r.Removed {
 		return false
@@ -94,8 +99,8 @@ func (r *Record) isAwaited(ctx context.Context) bool {
 	return err != nil || slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
 }
 
-// leftPendingCommit reports whether the job may have died in the commit of its bookmark. The next run must finish that
-// commit, because readers may have taken some of its files.
+// leftPendingCommit reports whether the job may have died while it was committing its bookmark. The next run must
+// finish that commit, because readers may already have consumed some of the output files.
 func (r *Record) leftPendingCommit(ctx context.Context) bool {
 	if !r.killed || !r.Identity.GetIncremental() {
 		return false

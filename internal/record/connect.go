@@ -20,9 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Connect returns a client for the record's job, which works until the caller calls disconnect. If the job is
-// running, the client talks to its process. Otherwise Connect starts a coordinator without workers, which reads
-// the record.
+// Connect returns a client for the record's job. The caller must call disconnect when it is done. If the job is
+// running, the client talks to the job's process. Otherwise Connect starts a coordinator without workers, which
+// answers from the record.
 func (r *Record) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
 	if conn, _ := r.dial(ctx); conn != nil {
 		live := &liveConn{process: conn, record: r}
@@ -45,15 +45,18 @@ func (r *Record) view(ctx context.Context) (_ *viewer, stop func(), _ error) {
 	return &viewer{cluster.Client.Conn(), r, stored != nil}, func() { cluster.Close() }, nil
 }
 
-// answerWithin is how long a running job may take to answer. Its process may be suspended.
+// answerWithin is how long to wait for a running job to answer. The limit is needed because the job's process may
+// be suspended.
 const answerWithin = 2 * time.Second
 
-// dial connects to the coordinator of a running job, and returns the job's status. Both are nil if that fails.
+// dial connects to the coordinator of a running job, and returns the connection and the job's status. Both are nil
+// if it can't connect.
 func (r *Record) dial(ctx context.Context) (*grpc.ClientConn, *pb.Job) {
 	if r.Socket == "" {
 		return nil, nil
 	}
-	if _, err := private.Stat(filepath.Dir(r.Socket)); err != nil { // the job runs on another machine
+	// If the socket's folder is missing or isn't ours, the job runs on another machine.
+	if _, err := private.Stat(filepath.Dir(r.Socket)); err != nil {
 		return nil, nil
 	}
 	socket := r.Socket
@@ -119,7 +122,8 @@ func (v *viewer) NewStream(ctx context.Context, desc *grpc.StreamDesc, method st
 	switch r := v.record; {
 	case !v.hasLog:
 		return nil, v.errNoLog()
-	case method == pb.JobService_WatchJob_FullMethodName && (r.runs() || r.diedInCommit(ctx)): // without a worker, the watch would never end
+	// Refuse to watch an unfinished job: this coordinator has no worker, so the watch would never end.
+	case method == pb.JobService_WatchJob_FullMethodName && (r.runs() || r.diedInCommit(ctx)):
 		return nil, rpc.Errorf(api.Conflict, "job %s doesn't run on this machine now: millrace get %[1]s shows its state", r.id())
 	case method == pb.JobService_ReadResult_FullMethodName && !r.HasBatches:
 		return nil, rpc.Errorf(api.Conflict, "the result of job %s went to its output, and was not kept", r.id())
@@ -141,7 +145,8 @@ func (v *viewer) status(logged *pb.Job) *pb.Job {
 	return job
 }
 
-// detail returns the job's last saved JobDetail. It includes the history, which is not in the log.
+// detail returns the job's last saved JobDetail, or else the detail from the log. Only the saved detail includes
+// the job's history.
 func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail {
 	r, detail := v.record, &pb.JobDetail{}
 	if r.killed || r.runs() || r.store.get(ctx, r.detailName(), detail) != nil {

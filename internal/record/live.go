@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A run closes its socket before it writes its record. So a reader polls for the record every pollEvery, for up to
-// recordedWithin.
+// A run closes its socket before it writes its final record. A client that loses the connection therefore polls
+// for that record, at intervals of pollEvery and for at most recordedWithin.
 const pollEvery, recordedWithin = 50 * time.Millisecond, time.Minute
 
 // liveConn is a connection to a running job. When the job's process ends, its record answers instead.
@@ -23,7 +23,7 @@ type liveConn struct {
 
 	mu    sync.Mutex
 	ended *viewer // nil until the process has ended
-	stop  func()  // stops that viewer
+	stop  func()  // stops the viewer in the field ended
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -36,13 +36,15 @@ func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any
 		return err
 	}
 	if reply, is := reply.(*pb.CancelJobResponse); is && ended.record.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
-		reply.Job = ended.status(nil) // the cancellation ended the process before it could reply
+		// The cancellation succeeded, but ended the process before it could reply. So reply from the record.
+		reply.Job = ended.status(nil)
 		return nil
 	}
 	return ended.Invoke(ctx, method, request, reply, options...)
 }
 
-// NewStream implements grpc.ClientConnInterface. An api.Client opens a broken stream again.
+// NewStream implements grpc.ClientConnInterface. It needn't handle a stream that breaks later, because api.Client
+// then opens a new stream.
 func (c *liveConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
 	if stream, err := c.process.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
 		return stream, err

@@ -23,17 +23,19 @@ import (
 var ErrLocked = errors.New("another run is using it")
 
 const (
-	// leaseTime is how long a lock in a bucket stays after a run on another machine has died.
+	// leaseTime is how long a lock in a bucket stays valid without renewal, for example after a run on another
+	// machine has died.
 	leaseTime = time.Minute
 	// A file lock is tried lockTries times, because isLocked in another process may hold it for a moment.
 	lockTries, lockPause = 20, 10 * time.Millisecond
-	// LockSuffix ends the name of a lock's file, which is empty.
+	// LockSuffix is the suffix of a lock file's name. The file itself is empty.
 	LockSuffix  = "lock"
 	leaseSuffix = "lease-"
 )
 
-// Lock takes a lock in the store at a location, until this process calls unlock or dies. It uses a file lock where
-// possible, and otherwise a lease. The name of the file or lease begins with prefix.
+// Lock takes a lock in the store s, whose path or URL is given by the parameter at. The lock is held until this
+// process calls unlock or dies. It is a file lock where possible, and otherwise a lease: an object that is renewed
+// periodically. The name of the file or lease begins with prefix.
 func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(), err error) {
 	if location.IsURL(at) {
 		return lease(ctx, s, prefix+leaseSuffix)
@@ -42,7 +44,8 @@ func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(),
 		switch unlock, err = lockFile(filepath.Join(at, prefix+LockSuffix)); {
 		case errors.Is(err, errors.ErrUnsupported):
 			return lease(ctx, s, prefix+leaseSuffix)
-		case !errors.Is(err, ErrLocked) && !errors.Is(err, fs.ErrNotExist): // a store removes its empty folders
+		// ErrNotExist is retried too, because the store may have just removed the lock's folder for being empty.
+		case !errors.Is(err, ErrLocked) && !errors.Is(err, fs.ErrNotExist):
 			return unlock, err
 		}
 		<-time.After(lockPause)
@@ -50,7 +53,7 @@ func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(),
 	return nil, fmt.Errorf("%w: let it finish", err)
 }
 
-// lockFile creates and locks a file. Unlock removes it.
+// lockFile creates and locks a file. The returned function unlocks and removes the file.
 func lockFile(path string) (unlock func(), err error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, err
@@ -69,14 +72,16 @@ func lockFile(path string) (unlock func(), err error) {
 		return nil, errors.ErrUnsupported
 	}
 	opened, _ := file.Stat()
-	if named, _ := os.Stat(path); err != nil || !os.SameFile(opened, named) { // its last holder may have removed it
+	// The lock counts only if path still names the locked file, which the previous holder may have removed.
+	if named, _ := os.Stat(path); err != nil || !os.SameFile(opened, named) {
 		file.Close()
 		return nil, ErrLocked
 	}
 	return unlock, nil
 }
 
-// isLocked reports whether a process may hold a lock. It writes nothing, so it must trust this machine's clock.
+// isLocked reports whether some process may hold the lock. It writes nothing, so it can't learn the store's time,
+// and judges a lease's age by this machine's clock.
 func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
 	if file, err := os.Open(filepath.Join(at, prefix+LockSuffix)); err == nil {
 		defer file.Close()
@@ -90,7 +95,7 @@ func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
 	return false
 }
 
-// holder is the content of a lease.
+// holder identifies the process that holds a lock. It is stored in the lease object.
 type holder struct {
 	Host string
 	// Namespace is the PID namespace. Process IDs from different containers can't be compared.
@@ -101,12 +106,12 @@ type holder struct {
 func thisProcess() holder {
 	h := holder{Process: os.Getpid()}
 	h.Host, _ = os.Hostname()
-	h.Namespace, _ = os.Readlink("/proc/self/ns/pid") // only Linux has it
+	h.Namespace, _ = os.Readlink("/proc/self/ns/pid") // stays empty on systems other than Linux
 	return h
 }
 
 func (h holder) put(ctx context.Context, s store.Store, name string) error {
-	text, _ := json.Marshal(h) // it has only strings and a number
+	text, _ := json.Marshal(h) // can't fail, because h has only strings and a number
 	return s.Create(ctx, name, bytes.NewReader(framing.Single(text)))
 }
 
@@ -162,7 +167,8 @@ func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
 		}
 	}
 	for _, other := range others {
-		if err := checkLease(ctx, s, other, now); errors.Is(err, store.ErrMissing) { // it was just renewed or released
+		// The other lease was just renewed under a new name, or released. List the leases again.
+		if err := checkLease(ctx, s, other, now); errors.Is(err, store.ErrMissing) {
 			return checkLeases(ctx, s, prefix, own)
 		} else if err != nil {
 			return err
@@ -174,7 +180,7 @@ func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
 	return nil
 }
 
-// checkLease fails if a lease is valid.
+// checkLease returns ErrLocked if another run's lease is still valid.
 func checkLease(ctx context.Context, s store.Store, lease store.Object, now time.Time) error {
 	if now.Sub(lease.Changed) >= leaseTime {
 		return nil

@@ -21,7 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Record is the record of one run. A local run's job counts as ended unless a process is running it now.
+// Record holds the stored state of one run. A local run's job is treated as ended unless a process is running it
+// now.
 type Record struct {
 	*recordpb.Header
 	store  *Store
@@ -49,7 +50,7 @@ func (r *Record) Store() *Store { return r.store }
 
 // RanIn reports whether the job was started in the given folder, even if under a different path.
 func (r *Record) RanIn(folder string) bool {
-	own, _ := os.Stat(r.WorkDir) // a missing folder matches nothing
+	own, _ := os.Stat(r.WorkDir) // ignore errors, because SameFile is false for a missing folder
 	other, _ := os.Stat(folder)
 	return os.SameFile(own, other)
 }
@@ -63,8 +64,8 @@ func (r *Record) Stored(ctx context.Context) (*coordinator.Stored, error) {
 	return stored, err
 }
 
-// Create adds the record of a job that is about to start, and locks it. It fails with ErrLocked if another run
-// has just taken its key.
+// Create adds the record of a job that is about to start, and locks the record. It fails with ErrLocked if another
+// run has just taken the same key.
 func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err error) {
 	r = &Record{Header: h, store: s}
 	if r.unlock, err = Lock(ctx, s.objects, s.at, r.lockName()); err != nil {
@@ -126,18 +127,19 @@ func (r *Record) refresh(ctx context.Context) error {
 		return nil
 	}
 	if !isLocked(ctx, r.store.objects, r.store.at, r.lockName()) {
-		return r.reread(ctx) // it may have ended just now
+		return r.reread(ctx) // reread the header, because the job may have ended normally just now
 	}
 	if conn, job := r.dial(ctx); conn != nil {
 		conn.Close()
-		if r.Job.Stats = job.GetStats(); !api.Ended(job.GetState()) { // an ended job's client may still be writing
+		// Don't adopt an ended status yet, because the run may still be writing the job's result.
+		if r.Job.Stats = job.GetStats(); !api.Ended(job.GetState()) {
 			r.Job = job
 		}
 	}
 	return nil
 }
 
-// reread reads the header of a job that no other process runs.
+// reread reloads the record's header. The caller must know that no other process is running the job.
 func (r *Record) reread(ctx context.Context) error {
 	now, err := r.store.read(ctx, r.id())
 	if err != nil {
@@ -165,7 +167,7 @@ func (r *Record) Save(ctx context.Context) error {
 	return r.write(ctx)
 }
 
-// write replaces the header, so that a reader finds the old or the new one at any time.
+// write replaces the stored header. At every moment, a reader finds either the old header or the new one.
 func (r *Record) write(ctx context.Context) error {
 	if err := r.store.replace(ctx, headerName(r.id(), 1-r.slot), r.Header); err != nil {
 		return err
@@ -184,12 +186,14 @@ type Ending struct {
 	Printed bool
 }
 
-// End stores the outcome of a run. The job keeps its batches and variables only if the header marks it as
-// retriable.
+// End stores the outcome of a run. The job's finished batches and environment variables are kept only if the
+// header marks the job as retriable.
 func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	hasLog := r.HasBatches
 	switch r.Socket = ""; {
-	case !r.Job.Retriable && hasLog: // save first, so that after a kill the header doesn't list deleted batches
+	// Save the header before deleting the batches, so that a kill in between can't leave a header that promises
+	// them.
+	case !r.Job.Retriable && hasLog:
 		if err = r.Save(ctx); err == nil {
 			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
 		}
@@ -202,10 +206,12 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 		}
 		r.HasBatches = err == nil
 	}
-	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy) // a retry may have failed before its plan
+	// Fall back to the earlier bookmark ID, because a retry that failed before planning reports no bookmark.
+	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy)
 	if r.AwaitedBy = ""; r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
 		r.AwaitedBy, r.Job.Expires = bookmarkID, nil
-		// Remove the record from the output's index, so that later runs needn't read it.
+		// Remove the job from the index of incomplete jobs, so that later runs with the same output needn't read
+		// its record.
 		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry()))
 	}
 	if e.Detail != nil {

@@ -45,7 +45,7 @@ func TestRetention(t *testing.T) {
 	for _, c := range []struct {
 		ages []time.Duration // the record's age at each pruning
 		left budget
-		want string // for each record: has batches, has only its record, has only its key, or is gone
+		want string // one letter per record, for what is left: its batches, only the record, only its key, or nothing
 	}{
 		{[]time.Duration{0}, plenty, "bbbrrr"},
 		{[]time.Duration{6 * day}, plenty, "bbbrr-"},
@@ -96,7 +96,7 @@ func TestAKilledRunMayHaveRunLongerThanItIsKept(t *testing.T) {
 	}
 }
 
-// watched calls a function after each deletion, and before each listing.
+// watched is a store that calls a function after each deletion, and before each listing.
 type watched struct {
 	store.Store
 	see func(name string)
@@ -113,7 +113,7 @@ func (w watched) List(ctx context.Context, prefix, after string) iter.Seq2[store
 }
 
 // A process can be killed between any two changes, so a record must always have a header. A store can have any
-// number of records, so a run must not list them.
+// number of records, so a run must not list all headers.
 func TestARunAlwaysHasAHeaderAndListsNoOthers(t *testing.T) {
 	s, ctx := newHome(t), t.Context()
 	s.pruneIfDue(ctx, 0)

@@ -26,8 +26,8 @@ const (
 	// record.
 	keepBatches, keepKey = 7 * day, 30 * day
 
-	// A run prunes the store if the last pruning was pruneEvery ago. Runs also prune about once per
-	// pruneEveryBytes that they add.
+	// A run prunes the store if the last pruning was more than pruneEvery ago. In addition, the store is pruned
+	// about once for every pruneEveryBytes that runs add to it.
 	pruneEvery, pruneEveryBytes = day, 256 << 20
 	// maxPruned limits the records that one run prunes. The next run does the rest.
 	maxPruned = 2_000
@@ -40,8 +40,8 @@ const (
 // budget has two size limits in bytes: one for records with finished batches, and one for all other records.
 type budget struct{ batches, others int64 }
 
-// homeBudget limits the size of the state folder. The record that exceeds a limit is kept, and older records are
-// pruned.
+// homeBudget limits the size of the state folder. Records are counted from newest to oldest. The record that
+// crosses a limit is kept, and all older records of its kind are pruned.
 var homeBudget = budget{batches: 4 << 30, others: 1 << 30}
 
 func (r *Record) expires() time.Time {
@@ -57,7 +57,7 @@ func (r *Record) IsGone() bool {
 	return r.Removed || mayExpire && time.Now().After(r.expires())
 }
 
-// Remove deletes the record, and its job's uncommitted output. Its key stays in use.
+// Remove deletes the record, and the job's uncommitted output. The job's key stays taken.
 func (r *Record) Remove(ctx context.Context) error {
 	return r.whileLocked(ctx, func() error { return r.remove(ctx) })
 }
@@ -79,11 +79,13 @@ func (r *Record) remove(ctx context.Context) error {
 // empty deletes everything in the record except its header and its key.
 func (r *Record) empty(ctx context.Context) error {
 	if r.HasBatches || r.killed {
-		stored, _ := r.Stored(ctx)       // a damaged record can be removed too
-		_ = r.discardOutput(ctx, stored) // so can a record whose output is unreachable
-		r.Removed = true                 // mark it first, so that a half-deleted log isn't trusted after a kill
+		stored, _ := r.Stored(ctx) // ignore the error, so that a damaged record can be removed too
+		// Ignore the error, so that the record can be removed even if its output is unreachable.
+		_ = r.discardOutput(ctx, stored)
+		// Mark the record as removed first, so that a half-deleted log isn't trusted after a kill.
+		r.Removed = true
 		if err := r.write(ctx); err != nil {
-			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full
+			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full, so free some space and try again
 			if err = r.write(ctx); err != nil {
 				return err
 			}
@@ -123,7 +125,8 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	return cmp.Or(err, r.write(ctx))
 }
 
-// release stores a job without its batches and variables, and deletes its uncommitted output. The job may be nil.
+// release rewrites the stored job without its batches and environment variables, and deletes the job's uncommitted
+// output. The parameter stored may be nil.
 func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
 	left := r.discardOutput(ctx, stored)
 	if stored != nil {
@@ -160,7 +163,7 @@ func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) 
 	return target.Discard(ctx, nil, nil, job)
 }
 
-// measure sets SizeBytes.
+// measure computes the disk space that the record takes, and stores it in r.SizeBytes.
 func (r *Record) measure(ctx context.Context) {
 	r.SizeBytes = 3 * blockBytes // the header and the folders
 	for o := range r.Objects().List(ctx, "", "") {
@@ -168,8 +171,9 @@ func (r *Record) measure(ctx context.Context) {
 	}
 }
 
-// pruneIfDue prunes the store occasionally, after a run has added addedBytes to it. It uses a random draw instead
-// of a shared counter, for which runs would have to wait. It ignores errors, because a later run prunes again.
+// pruneIfDue prunes the store occasionally. The parameter addedBytes is how much the run has added: the more it
+// is, the likelier a pruning. A random draw decides, because a shared counter would make runs wait for each other.
+// Errors are ignored, because a later run prunes again.
 func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 	hasPruned := false
 	for o := range s.objects.List(ctx, prunedName, "") {
@@ -178,7 +182,8 @@ func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 		}
 	}
 	if hasPruned && s.isHome {
-		if swept, err := store.OpenFolder(s.at); err == nil { // opening removes the half-written objects of killed runs
+		// Open the folder only for the side effect: this removes the half-written objects of killed runs.
+		if swept, err := store.OpenFolder(s.at); err == nil {
 			swept.Close()
 		}
 	}
@@ -197,7 +202,7 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 		case r.isAwaited(ctx):
 		case r.Removed && age > keepKey:
 			change = r.Erase
-		case r.Removed && r.WorkDir == "": // only its key is left
+		case r.Removed && r.WorkDir == "": // nothing to prune: the record is already reduced to its key
 		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
 			change = r.remove
 		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > keepBatches:
@@ -241,7 +246,8 @@ func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
 		if r.SizeBytes == 0 && s.isHome {
 			r.measure(ctx)
 		}
-		// Drop the status, because the statuses of all jobs may not fit in memory. Lock reads the header again.
+		// Keep only the essential fields of the status, because the full statuses of all jobs may not fit in
+		// memory. Record.Lock reloads the full header before any change.
 		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()}
 		records = append(records, r)
 	}

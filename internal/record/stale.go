@@ -19,18 +19,19 @@ func (r *Record) HasCommitted(ctx context.Context) bool {
 	return r.Committed != nil || r.diedInCommit(ctx)
 }
 
-// diedInCommit reports whether the job's log may have a commit that its header lacks.
+// diedInCommit reports whether the run may have been killed while committing its output. The job's log then shows
+// a commit that the header doesn't.
 func (r *Record) diedInCommit(ctx context.Context) bool {
 	if !r.killed {
 		return false
 	}
-	stored, _ := r.Stored(ctx) // a job with a damaged log is never retried
+	stored, _ := r.Stored(ctx) // ignore the error, because a job with a damaged log is never retried
 	return stored != nil && stored.MayHaveCommitted()
 }
 
-// Supersede gives up the incomplete jobs whose retries are stale after the given job's commit, both in this store
-// and in the state folder. It skips running jobs and ignores errors. In those cases Successor detects the commit
-// later.
+// Supersede is called after a job has committed its output. It marks as not retriable the incomplete jobs whose
+// retry would now be stale, both in this store and in the state folder. It skips running jobs and ignores errors,
+// because Successor detects such cases when a retry starts.
 func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 	if !s.isHome && by.Identity.GetOutput() != 0 {
 		if home, err := Existing(ctx, ""); err == nil {
@@ -46,8 +47,9 @@ func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 	})
 }
 
-// ClearOutput gives up the jobs whose uncommitted files would block a new job's output folder, and returns their
-// IDs. It spares jobs that have committed. If the new job fails anyway, it also spares jobs with finished batches.
+// ClearOutput frees the output folder for a new job. It abandons the incomplete jobs that have uncommitted files
+// there, and returns their IDs. It spares jobs that have committed. If failsAnyway says that the new job is
+// certain to fail, it also spares jobs with finished batches.
 func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnyway bool) (ids []string) {
 	s.eachIncomplete(ctx, of, func(r *Record) {
 		stays := failsAnyway && r.HasBatches || r.HasCommitted(ctx)
@@ -75,9 +77,11 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 	}
 }
 
-// RunningSuccessor returns the ID of a running job whose commit will make a retry stale, or "".
+// RunningSuccessor returns the ID of a running job whose commit will make a retry of r stale, or "" if there is
+// none.
 func (r *Record) RunningSuccessor(ctx context.Context) string {
-	entries, _ := r.store.entries(ctx, outputPrefix(r.Header)) // Successor reports any store error
+	// Ignore the error, because the caller also calls Successor, which reports it.
+	entries, _ := r.store.entries(ctx, outputPrefix(r.Header))
 	for _, entry := range entries {
 		if other, err := r.store.Find(ctx, entry.Name); err == nil && other.runs() && r.isSupersededBy(ctx, other.Header) {
 			return other.id()
@@ -86,7 +90,8 @@ func (r *Record) RunningSuccessor(ctx context.Context) string {
 	return ""
 }
 
-// Successor returns the ID of a job that makes a retry stale, or "". It looks in the state folder too.
+// Successor returns the ID of a job whose commit has made a retry of r stale, or "" if there is none. It searches
+// both r's store and the state folder.
 func (r *Record) Successor(ctx context.Context) (string, error) {
 	if r.SupersededBy != "" || outputOf(r.Header) == 0 || r.Removed {
 		return r.SupersededBy, nil
@@ -96,7 +101,7 @@ func (r *Record) Successor(ctx context.Context) (string, error) {
 		return id, err
 	}
 	home, err := Existing(ctx, "")
-	if err != nil { // --store must work without a home folder
+	if err != nil { // ignore the error, because --store must work without a home folder
 		return "", nil
 	}
 	defer home.Close()

@@ -1,18 +1,18 @@
 // Package record remembers the runs of this machine's user, in the state folder or in --store. It decides where a
-// record lies, which process may change it, when a retry is stale, and how long each part stays. Package runner
-// runs the jobs.
+// record is stored, which process may change it, when a retry is stale, and how long each part is kept. Package
+// runner runs the jobs.
 //
 //	runs/ID/log/, jobs/            a coordinator's store with one job
 //	runs/ID/detail                 the job's last JobDetail
 //	runs/index/headers/ID.N        a Header; N alternates, because an object can't be replaced
 //	runs/index/locks/ID.…          the lock of the process that runs or changes the job
 //	runs/index/locks/HASH.…        the lock of the process that uses a bookmark
-//	runs/index/keys/HASH           the ID of a key's job
-//	runs/index/outputs/HASH/ID     an incomplete job of that output
-//	runs/index/pruned              its time is that of the last pruning
+//	runs/index/keys/HASH           the ID of the job that has this key
+//	runs/index/outputs/HASH/ID     an incomplete job that writes to this output
+//	runs/index/pruned              rewritten at each pruning, to record the time
 //	bookmarks/                     see package bookmark
 //
-// A run finds all that it needs by name, so its cost doesn't depend on the number of records.
+// A run looks up every object that it needs by name, so its cost doesn't depend on the number of records.
 package record
 
 import (
@@ -42,7 +42,7 @@ import (
 )
 
 const (
-	// IndexPrefix begins the names of the objects that belong to no job's own store.
+	// IndexPrefix is the prefix of the objects that index the runs, such as headers, locks and keys.
 	IndexPrefix  = store.RunsPrefix + "index/"
 	lockPrefix   = IndexPrefix + "locks/"
 	headerPrefix = IndexPrefix + "headers/"
@@ -56,8 +56,9 @@ func outputPrefix(h *recordpb.Header) string {
 	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
 }
 
-// outputOf returns the hash under which an incomplete job is indexed for later jobs, or 0. A job with a bookmark
-// is indexed by its bookmark, unless it writes to a folder, where it can also block other jobs.
+// outputOf returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
+// if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes
+// to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
 func outputOf(h *recordpb.Header) uint64 {
 	if h.Folder != "" {
 		return h.Identity.GetOutput()
@@ -68,15 +69,16 @@ func outputOf(h *recordpb.Header) uint64 {
 // ErrNotFound means that a store has no such record.
 var ErrNotFound = errors.New("no such run")
 
-// Store holds records.
+// Store holds the records of runs.
 type Store struct {
 	objects store.Store
 	at      string // an absolute path, or a URL
-	isHome  bool   // it is the state folder
+	isHome  bool   // the store is the user's state folder
 }
 
-// Open opens the store at a path or URL, or the state folder for "". It creates a missing folder. Its writes to
-// the state folder survive a crash of the process, but not of the machine.
+// Open opens the store at a path or URL. An empty string selects the state folder. Open creates the folder if it
+// is missing. Writes to the state folder aren't synced, so they survive a crash of the process, but not of the
+// machine.
 func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, at != "") }
 
 // OpenSynced is Open with writes that survive a crash of the machine.
@@ -112,7 +114,7 @@ func openStore(ctx context.Context, at string, synced bool) (s *Store, err error
 	if s = (&Store{at: at, isHome: at == ""}); s.isHome {
 		s.at, err = store.MakeStateFolder()
 	} else if !location.IsURL(at) {
-		s.at, err = filepath.Abs(at) // a retry changes the working directory
+		s.at, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory
 	}
 	switch {
 	case err != nil:
@@ -147,8 +149,8 @@ func (s *Store) Find(ctx context.Context, id string) (*Record, error) {
 	return r, nil
 }
 
-// OfKey returns the record of a key's job, or ErrNotFound. The record may have been removed or expired: see
-// IsGone.
+// OfKey returns the record of the job with the given key, or ErrNotFound. The record may have been removed or
+// expired: see IsGone.
 func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
 	id, err := framing.ReadSingle(ctx, s.objects, keyName(key), framing.MaxFrame)
 	if errors.Is(err, store.ErrMissing) {
@@ -222,8 +224,8 @@ func (s *Store) Put(ctx context.Context, h *recordpb.Header) error {
 // maxSkew is how far a store's clock may be behind this machine's.
 const maxSkew = 15 * time.Minute
 
-// since yields the record for each entry of an index folder, most recently written first. It may skip entries that
-// were written before oldest.
+// since yields the record for each index entry under prefix, most recently written first. It may skip entries that
+// were written before the time oldest.
 func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Record, error] {
 	return func(yield func(*Record, error) bool) {
 		entries, err := s.entries(ctx, prefix)
@@ -246,8 +248,8 @@ func isUnusable(err error) bool {
 	return errors.Is(err, ErrNotFound) || errors.Is(err, store.ErrDamaged)
 }
 
-// entries lists a folder of the index, most recently written first. Each entry's name is a job ID, without
-// duplicates.
+// entries lists a folder of the index, most recently written first. It reduces each entry's name to the job ID,
+// and removes duplicates.
 func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Object, _ error) {
 	for o, err := range s.objects.List(ctx, prefix, "") {
 		if err != nil {
@@ -269,13 +271,16 @@ func isID(id string) bool {
 
 func headerName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
 
-// read returns a record as it is stored. Both slots are full only during a Save, when either header is valid.
+// read returns a record as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
+// during a Save, and either one is valid then.
 func (s *Store) read(ctx context.Context, id string) (*Record, error) {
 	if !isID(id) {
 		return nil, ErrNotFound
 	}
 	var damage error
-	for _, slot := range []int{0, 1, 0} { // a Save may come between two reads
+	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
+	// reads.
+	for _, slot := range []int{0, 1, 0} {
 		r := &Record{Header: &recordpb.Header{}, store: s, slot: slot}
 		switch err := s.get(ctx, headerName(id, slot), r.Header); {
 		case err == nil && r.id() == id:
@@ -301,7 +306,8 @@ func (s *Store) create(ctx context.Context, name string, content []byte) error {
 	return s.objects.Create(ctx, name, bytes.NewReader(framing.Single(content)))
 }
 
-// replace writes an object that may already exist. An existing object is missing for a moment during the call.
+// replace writes an object that may already exist. It deletes the old object first, so the name is briefly
+// missing.
 func (s *Store) replace(ctx context.Context, name string, m proto.Message) error {
 	content, err := proto.Marshal(m)
 	if err == nil {

@@ -15,15 +15,16 @@ import (
 // linger is how long a closed connection may take to deliver its last bytes.
 const linger = 10 * time.Second
 
-// Connect waits for a partner: an executor if the lease is a keeper's, and otherwise the keeper. The context
-// limits only that wait. Closing the connection unblocks its Read and Write, and the partner still gets the bytes
-// that were written.
+// Connect returns a relayed connection between a stream's keeper and one of its executors. The lease says which of
+// the two the caller is, and Connect waits for the other side. The context limits only that wait. Closing the
+// connection unblocks its Read and Write, and the other side still gets the bytes that were written.
 func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
 	calling, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	keep := context.AfterFunc(ctx, cancel)
 	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(calling)
 	if err == nil {
-		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) { // Recv has the reason for EOF
+		// If Send returns EOF, the call has failed, and Recv returns the reason.
+		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) {
 			_, err = stream.Recv()
 		}
 	}
@@ -44,7 +45,7 @@ func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *w
 	return &conn{in, out, cancel}, nil
 }
 
-// conn is a call that has a partner.
+// conn is a Relay call that the server has paired with another worker's call.
 type conn struct {
 	*io.PipeReader
 	*io.PipeWriter
@@ -57,14 +58,16 @@ func (c *conn) Close() error {
 	return errors.Join(c.PipeReader.Close(), c.PipeWriter.Close())
 }
 
-// download copies the partner's bytes until the call ends.
+// download copies the bytes from the other worker until the call ends.
 func download(from workpb.RelayService_RelayClient, to io.Writer) error {
 	for {
 		response, err := from.Recv()
 		if err != nil {
 			return err
 		}
-		_, _ = to.Write(response.GetData()) // after Close, discard the data but keep the call open for the upload
+		// After Close, this write fails. Keep receiving anyway, so that the call stays open until the upload has
+		// finished.
+		_, _ = to.Write(response.GetData())
 	}
 }
 
@@ -76,7 +79,8 @@ func upload(to workpb.RelayService_RelayClient, from io.Reader) error {
 		if err != nil {
 			return to.CloseSend()
 		}
-		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil { // Read gets the reason
+		// Drop the error from Send, because the connection's Read reports why the call failed.
+		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil {
 			return errLost
 		}
 	}

@@ -64,7 +64,8 @@ func inWorld(t *testing.T, test func(*world)) {
 
 const keeps, executes = pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_EXECUTE
 
-// call starts a call, which waits for a minute. The channel gets its connection, or nil if it fails.
+// call calls Connect in the background, with a timeout of one minute. The returned channel gets the connection, or
+// nil if Connect fails.
 func (w *world) call(worker string, kind pb.LeaseKind, job uint64) <-chan io.ReadWriteCloser {
 	connected := make(chan io.ReadWriteCloser, 1)
 	go func() {

@@ -18,8 +18,8 @@ import (
 // maxData limits the data in one message, in bytes.
 const maxData = 32 << 10
 
-// CallBytes is the memory that the server holds for a call, besides gRPC's window: a message that was read,
-// one that is being sent, and gRPC's write buffer.
+// CallBytes is the memory that the server needs for one call, in addition to gRPC's flow control window. It covers
+// a message that was received, a message that is being sent, and gRPC's write buffer.
 const CallBytes = 4 * maxData
 
 var (
@@ -42,15 +42,15 @@ type job struct {
 
 // call is one end of a connection.
 type call struct {
-	keeper  string // the keeper's worker; empty for an executor
+	keeper  string // the worker's name if the caller is a keeper; empty for an executor
 	ctx     context.Context
 	end     context.CancelCauseFunc
-	partner chan *call  // gives an executor its keeper
-	data    chan []byte // from the worker; closed after its last message
+	partner chan *call  // on an executor's call, receives the keeper's call when the two are paired
+	data    chan []byte // the data that this call's worker sends; closed after its last message
 }
 
-// Serve waits for a call's partner, and copies bytes until one of the two calls or ctx ends. The caller must have
-// read and checked the proof, and its handler must return when Serve returns.
+// Serve pairs a call with a call from the other side, and copies bytes until either call or ctx ends. The caller
+// must already have read and checked the proof. The gRPC handler must return as soon as Serve returns.
 func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
 	c := &call{partner: make(chan *call, 1), data: make(chan []byte)}
 	c.ctx, c.end = context.WithCancelCause(ctx)
@@ -65,7 +65,7 @@ func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream work
 	if partner == nil {
 		return context.Cause(c.ctx)
 	}
-	// Both goroutines may block on a frozen worker. The handler's return releases them.
+	// Both goroutines may block if the worker is frozen. They are unblocked when the gRPC handler returns.
 	sent := make(chan error, 1)
 	go func() { sent <- c.send(stream, partner.data) }()
 	go c.receive(stream)
@@ -79,8 +79,9 @@ func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream work
 	}
 }
 
-// add registers a call. A keeper's call replaces the waiting keeper call. If the keeper has moved to another
-// worker, add also ends the old keeper's connections, so that the executors call again.
+// add registers a call. A new call from a keeper replaces any keeper's call that still waits for an executor. If
+// the keeper has moved to another worker, add also ends the old keeper's connections, so that the executors
+// reconnect.
 func (p *Pairs) add(number uint64, c *call) *job {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -23,8 +23,8 @@ func Errorf(code api.Code, format string, args ...any) *api.Error {
 // which can't hold a fault for each of 100,000 files.
 const maxFaultsInError = 100
 
-// Invalid returns the first faults as an *api.Error with the code Invalid, or nil if there are
-// none.
+// Invalid returns an *api.Error with the code Invalid that lists the first maxFaultsInError faults. It returns nil
+// if there are no faults.
 func Invalid(f jobspec.Faults) error {
 	switch {
 	case len(f) == 0:
@@ -46,7 +46,7 @@ func RequireSink(spec *pb.JobSpec) error {
 	return Errorf(api.Invalid, "a stream on a cluster needs a sink: add sink.files (--output FOLDER), sink.kafka, sink.postgres or sink.webhook; or print its results with millrace run")
 }
 
-// Restarted returns the error for the reader of a result whose job has restarted.
+// Restarted returns the error that a client gets if a job restarts while the client is reading its result.
 func Restarted(id string) error {
 	return Errorf(api.Stale, "job %s has started again with wider column types: discard its rows, and read the result again", id)
 }
@@ -61,7 +61,8 @@ func Explain(ctx context.Context, c Client, id string) (*workpb.ExplainJobRespon
 	return explain(ctx, c, &workpb.ExplainJobRequest{Id: id})
 }
 
-// Waiting returns why a job's batches are waiting. It polls, like a client with AllowStale.
+// Waiting returns the reasons why a job's batches are waiting. It is meant for polling, so it sets AllowStale and
+// may get an outdated answer.
 func Waiting(ctx context.Context, c Client, id string) ([]string, error) {
 	response, err := explain(ctx, c, &workpb.ExplainJobRequest{Id: id, AllowStale: true})
 	return response.GetWaiting(), err
@@ -82,7 +83,7 @@ func Batch(ctx context.Context, c Client, request *workpb.GetBatchRequest) (*wor
 	return decoded(workpb.NewPlanServiceClient(c.Conn()).GetBatch(ctx, request))
 }
 
-// decoded turns the error of a call into an *api.Error.
+// decoded passes on a gRPC call's response, and converts the call's error to an *api.Error.
 func decoded[T any](response T, err error) (T, error) {
 	if err != nil {
 		return response, api.AsError(err)

@@ -32,8 +32,8 @@ func checkIncremental(spec *pb.JobSpec) error {
 	return nil
 }
 
-// continueEarlier finishes an earlier, unfinished run of the same incremental job. If it returns nil without
-// finishing that run, the new job reads that run's input too, and supersedes the run.
+// continueEarlier finishes an earlier, unfinished run of the same incremental job. It may also return nil without
+// finishing that run. The new job then reads the earlier run's input too, and supersedes that run.
 func (c *recording) continueEarlier(ctx context.Context) error {
 	if !c.spec.GetIncremental() || c.local.IfChanged == Restart {
 		return nil
@@ -55,7 +55,8 @@ func (c *recording) continueEarlier(ctx context.Context) error {
 	return changeDirectory(c.header.WorkDir)
 }
 
-// isHopeless reports whether a continued job has failed with an error that a new job wouldn't have.
+// isHopeless reports whether a continued earlier job has failed for a reason that wouldn't affect a new job, such
+// as changed input.
 func isHopeless(job *pb.Job, err error) bool {
 	switch api.CodeOf(err) {
 	case api.Failed:
@@ -66,7 +67,8 @@ func isHopeless(job *pb.Job, err error) bool {
 	return errors.Is(err, store.ErrDamaged)
 }
 
-// closeSummary reports on a continued job, because the run's summary describes only the new one.
+// closeSummary reports the outcome of a continued earlier job, and resets r.summary. The run's final summary
+// describes only the new job.
 func (r *run) closeSummary() {
 	job := r.latest.Swap(nil)
 	if r.summary.Job = job; api.Finished(job.GetState()) {
@@ -82,7 +84,7 @@ func (r *run) closeSummary() {
 	r.told, r.summary = nil, &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
 }
 
-// confirmsResult reports whether this client commits the job's bookmark, once it has written the result.
+// confirmsResult reports whether this client must commit the job's bookmark after it has written the result.
 func (r *run) confirmsResult() bool {
 	isIncremental := r.spec.GetIncremental() || r.receipt.GetIdentity().GetIncremental()
 	return isIncremental && r.readsResult() && !r.isDry
@@ -118,7 +120,8 @@ func (r *run) commitResult(calls context.Context, job *pb.Job) error {
 	return r.Output.Confirm(func(receipt []byte) error { return r.client.Confirm(calls, job, receipt) })
 }
 
-// ownFolders returns the folders of the user's stores, which are never input.
+// ownFolders returns the folders where Millrace keeps the user's records and bookmarks. Jobs never read these
+// folders as input.
 func (l Local) ownFolders() (folders []string) {
 	if home, err := store.StateFolder(); err == nil {
 		folders = append(folders, home)
@@ -129,7 +132,8 @@ func (l Local) ownFolders() (folders []string) {
 	return folders
 }
 
-// viewBookmarks opens the user's store for a job that must not change it.
+// viewBookmarks opens the store with the user's bookmarks, for a job that must not change them. Writes go only to
+// memory.
 func (l Local) viewBookmarks(ctx context.Context) (_ store.Store, err error) {
 	at := l.Store
 	if at == "" {

@@ -35,7 +35,7 @@ type fingerprint struct {
 	Input string            // the hash of the files' names and versions
 }
 
-// fingerprintWith returns the fingerprint of a job's code and of some files.
+// fingerprintWith returns the fingerprint of a job's code and of the given input files.
 func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	f := fingerprint{Code: map[string]string{}}
 	for _, stage := range jobspec.Stages(spec) {
@@ -56,7 +56,8 @@ func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	return f
 }
 
-// inputFiles lists the files of a job's input and tables. It ignores errors, which the job reports.
+// inputFiles lists the files of a job's input and tables. It ignores errors, because the job reports them when it
+// runs.
 func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Fragment) {
 	if len(spec.GetSource().GetFiles()) > 0 {
 		files = filesIn(ctx, spec.GetSource(), spec.GetTimeZone())
@@ -67,7 +68,8 @@ func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Fragment
 	return files
 }
 
-// filesIn lists a source. A Delta or Iceberg table counts as one file that is named after its snapshot.
+// filesIn lists the files of a source. A Delta or Iceberg table counts as one file that is named after its
+// snapshot.
 func filesIn(ctx context.Context, src *pb.Source, zone string) []*workpb.Fragment {
 	if l, err := source.FindLake(ctx, src, source.Options{}); l != nil && err == nil {
 		if s, err := l.Chosen(ctx, zone); err == nil {
@@ -80,7 +82,8 @@ func filesIn(ctx context.Context, src *pb.Source, zone string) []*workpb.Fragmen
 
 func hashOf(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
 
-// DefinitionsIn returns the current versions of job files or query files. It omits paths that are no regular files.
+// DefinitionsIn returns the current version of each given job file or query file. It skips paths that are not
+// regular files.
 func DefinitionsIn(paths ...string) (found []*recordpb.Definition) {
 	for _, path := range paths {
 		version := fileVersion(path)
@@ -91,7 +94,8 @@ func DefinitionsIn(paths ...string) (found []*recordpb.Definition) {
 	return found
 }
 
-// maxHashedBytes is the maximum size of a code file that is compared by its content.
+// maxHashedBytes is the size up to which a code file is compared by its content. Larger files are compared by size
+// and modification time.
 const maxHashedBytes = 4 << 20
 
 // fileVersion returns a string that changes whenever the file changes. It is empty if there is no such file.

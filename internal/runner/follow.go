@@ -43,7 +43,8 @@ func (r *run) follow(ctx, calls context.Context) error {
 		readErr = r.readResult(calls, job)
 		if r.Output.Err() != nil {
 			r.cancel(calls, "the result could not be written")
-		} else if readErr != nil && r.stillRuns(calls, id) { // without a reader, the job may never end
+			// Stop waiting after a read error, because the job may never end without a reader.
+		} else if readErr != nil && r.stillRuns(calls, id) {
 			stopWatching(r.readFailed(id, readErr))
 		}
 	}
@@ -51,12 +52,15 @@ func (r *run) follow(ctx, calls context.Context) error {
 		return err
 	}
 	job = r.latest.Load()
-	isDelivered := job.GetHasEarlierResult() && r.confirmsResult() // a failed retry has nothing to add
+	// If a retry of an incremental job fails, the earlier result was already delivered, and there is nothing to
+	// add.
+	isDelivered := job.GetHasEarlierResult() && r.confirmsResult()
 	if r.readsResult() && api.HasResult(job) && !isDelivered {
 		if job.GetKept() {
 			readErr = r.readResult(calls, job)
 		}
-		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed { // a mixed result was read during a failed retry
+		// Don't commit a result that was streamed to the client during a retry that then failed.
+		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed {
 			readErr = r.commitResult(calls, job)
 		}
 	}
@@ -76,7 +80,8 @@ func (r *run) observe(calls context.Context, id string) (end func()) {
 	return r.endObservation
 }
 
-// interrupt stops a cluster whose job is kept in a store. It first lets the observer read the job one last time.
+// interrupt stops the embedded cluster, and leaves the job in its store. It first lets the observer (see
+// Options.Observe) read the job one last time.
 func (r *run) interrupt(cluster *embedded.Cluster, cause error) {
 	r.observing.Lock()
 	defer r.observing.Unlock()
@@ -93,8 +98,8 @@ func (r *run) stillRuns(calls context.Context, id string) bool {
 	return err == nil && !api.Ended(job.GetState())
 }
 
-// readFailed returns the error for a result that can't be read while its job runs. A job on a
-// cluster is not cancelled, because it may have another reader.
+// readFailed returns the error to report when reading the result of a running job fails. For a job on a cluster,
+// the error says that the job is still running. That job is not cancelled, because it may have another reader.
 func (r *run) readFailed(id string, err error) error {
 	if r.summary.GetLocal() != nil {
 		return fmt.Errorf("read the result: %w", err)
@@ -151,7 +156,7 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 		return fmt.Errorf("the result doesn't count as delivered: %w", readErr)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)
-	case r.spec.GetFollow() != nil: // an interrupted stream ends in the state done, so check ctx
+	case r.spec.GetFollow() != nil: // an interrupted stream still ends as done, so only ctx shows the interruption
 		return context.Cause(ctx)
 	}
 	return nil
@@ -191,7 +196,9 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	}
 	r.noteChanges(job)
 	r.emitNotices(job)
-	if jobspec.SkipsExisting(r.spec) && recordsSetAside(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) { // a failed run has no output
+	// Warn that some outputs may lack records. That isn't so if only whole program runs failed, because a failed
+	// run writes no output.
+	if jobspec.SkipsExisting(r.spec) && recordsSetAside(job) > 0 && !view.OnlyRunsFailed(job.GetStats()) {
 		r.note(note.IncompleteOutputs.New())
 	}
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
@@ -223,7 +230,8 @@ func (r *run) watch(calls context.Context, id string) error {
 		r.restoreNames(job)
 		r.latest.Store(job)
 		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
-		if job.GetFollows() && !r.Explain && !api.Ended(job.GetState()) { // a stream may never end, so report as it runs
+		// A stream may never end, so emit its notices and dead letters while it runs.
+		if job.GetFollows() && !r.Explain && !api.Ended(job.GetState()) {
 			r.emitNotices(job)
 			r.emitLetters(calls, job) //nolint:errcheck // the next status tries again, and so does report
 		}
@@ -235,13 +243,13 @@ func (r *run) watch(calls context.Context, id string) error {
 // waits. It is also the time between two such requests.
 const explainInterval = time.Second
 
-// silenceToExplain is how long the runner goes without a status of a running job before it also asks why the job
-// waits.
+// silenceToExplain is how long the runner waits for the next status of a running job. After that, it asks the
+// coordinator why the job waits, even if the job didn't look idle.
 const silenceToExplain = 5 * time.Second
 
 // explainWaits asks the coordinator periodically why an idle job waits. It emits an event whenever the reasons
-// change. If the coordinator's store fails, as on a full disk, the coordinator sends no statuses, and answers this
-// request with the store's error.
+// change. It also asks when no status arrives. That happens if the coordinator's store fails, for example on a
+// full disk, and the coordinator then answers with the store's error.
 func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *atomic.Pointer[time.Time]) {
 	var emitted []string
 	for ticks := time.Tick(explainInterval); ; {
@@ -253,7 +261,8 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *a
 		var reasons []string
 		since := idleSince.Load()
 		if isIdle := since != nil && time.Since(*since) >= explainInterval; isIdle || time.Since(*heardAt.Load()) >= silenceToExplain {
-			switch waiting, err := rpc.Waiting(ctx, r.client, id); { // r.watch reports other errors
+			// Only an error from the coordinator's store is shown here. r.watch reports all other errors.
+			switch waiting, err := rpc.Waiting(ctx, r.client, id); {
 			case err != nil && api.CodeOf(err) == api.Unavailable && api.AsError(err).Answered:
 				reasons = []string{api.AsError(err).Message}
 			case isIdle:
@@ -356,8 +365,8 @@ func keyOf(entry *pb.LogEntry) logKey {
 	return logKey{entry.GetWorker(), entry.GetBatch(), entry.GetTime().AsTime().UnixNano()}
 }
 
-// logEntries returns the current entries of a job's log. It ignores errors, because a missed entry is merely
-// emitted twice.
+// logEntries returns the current entries of a job's log, so that a retry doesn't emit them again. It ignores
+// errors, because the only harm is that an entry is emitted twice.
 func logEntries(ctx context.Context, client *api.Client, id string) map[logKey]bool {
 	entries := map[logKey]bool{}
 	for page := range client.Logs(ctx, id, false) {

@@ -10,7 +10,7 @@ import (
 
 func isGenerated(stage *pb.Stage) bool { return jobspec.IsGenerated(stage.GetPython()) }
 
-// attachments returns the files that a job's generated modules need on every worker.
+// attachments returns the files that accompany a job's generated Python modules. Every worker needs these files.
 func attachments(spec *pb.JobSpec) (paths []string) {
 	for _, stage := range jobspec.Stages(spec) {
 		if path := jobspec.Directive(stage, "attach"); path != "" {
@@ -20,7 +20,8 @@ func attachments(spec *pb.JobSpec) (paths []string) {
 	return paths
 }
 
-// addAttachments adds a job's attachments, for the folder in which its programs run.
+// addAttachments adds the files from attachments to the upload list. Workers put them in the folder in which the
+// job's programs run.
 func (u *uploadList) addAttachments(spec *pb.JobSpec) error {
 	for _, path := range attachments(spec) {
 		info, err := os.Stat(path)

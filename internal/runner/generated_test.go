@@ -7,7 +7,8 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// A comment in a user's file must not upload another file.
+// A directive such as "# millrace-attach:" counts only at the start of a generated module. A comment in a user's
+// file must not cause another file to be uploaded.
 func TestOnlyTheStartOfAGeneratedModuleHasDirectives(t *testing.T) {
 	for _, c := range []struct{ function, module, want string }{
 		{"<script>:f", "# millrace-version: 1\n# millrace-attach: /a b\nf = 1", "/a b"},

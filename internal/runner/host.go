@@ -20,8 +20,9 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// RunHost runs the batches of another machine's Run until ctx ends. The config has the worker's name, resources and
-// connection. RunHost changes the working directory and the environment of the process.
+// RunHost is the host's side of `run --ssh`: it runs batches for a job that another machine has started, until ctx
+// ends. The config has the worker's name, resources and connection. RunHost changes the working directory and the
+// environment of the process.
 func RunHost(ctx context.Context, config agent.Config) error {
 	conn, err := config.Dial("")
 	if err != nil {
@@ -53,7 +54,8 @@ func RunHost(ctx context.Context, config agent.Config) error {
 	})
 }
 
-// hostExchange lets the hosts of one run reach each other, with the keys that the origin has sent.
+// hostExchange returns the network over which the hosts of one run exchange data. It is secured with the keys that
+// the origin has sent.
 func hostExchange(listen string, keys identity.Content) (holder.Network, error) {
 	if len(keys) == 0 {
 		return holder.Network{}, nil
@@ -65,7 +67,8 @@ func hostExchange(listen string, keys identity.Content) (holder.Network, error) 
 	return holder.Secured(listen, keeper), nil
 }
 
-// enterWorkDir makes programs find their files and their time zone as they would on the origin.
+// enterWorkDir fetches the programs' files from the origin. It then sets this process's working directory and
+// environment, so that programs find the same files and time zone as on the origin.
 func enterWorkDir(ctx context.Context, client *origin.Client) error {
 	if err := client.FetchPrograms(ctx); err != nil {
 		return err

@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// runOnHosts calls runOn for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
-// interruption, so a later run can continue it.
+// runOnHosts calls runOn for a job whose batches run on Local.Hosts. If all hosts are lost, the job stops as if it
+// had been interrupted, so a later run can continue it.
 func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config, runOn runFunc) error {
 	setup, programs, err := hostSetup(r.spec, local)
 	if err != nil {
@@ -42,7 +42,8 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 	return err
 }
 
-// noteUnsentValues warns if a list after ::: seems to name local files, which the hosts won't get.
+// noteUnsentValues warns if the values after ::: on the command line seem to name local files. The values are only
+// text, so the hosts won't get these files.
 func (r *run) noteUnsentValues(setup *originpb.GetSetupResponse) {
 	for _, list := range r.spec.GetSource().GetLists() {
 		value := cmp.Or(list.GetValues()...)
@@ -53,20 +54,24 @@ func (r *run) noteUnsentValues(setup *originpb.GetSetupResponse) {
 	}
 }
 
-// inputScopes returns the files that a job's source and tables name. It lists no folder.
+// inputScopes returns the paths and patterns of a job's source and tables, without listing any folder.
 func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope) {
 	limits := duckdb.DefaultLimits
-	limits.Exceeded = nil // the planner has parsed the same queries
+	// Don't end the process if a query exceeds DuckDB's limits here. The planner has already parsed the same
+	// queries.
+	limits.Exceeded = nil
 	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &workpb.Table{Source: spec.GetSource()}) {
-		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // after an error, planning has failed too
-			_ = scope.AddLake(ctx, source.Options{}) // a host reports the files that it lacks
+		// Skip an invalid source, because the planner has failed on it too.
+		if scope, err := source.ScopeOf(t.GetSource()); err == nil {
+			// Ignore the error, because a host reports any file that it can't read.
+			_ = scope.AddLake(ctx, source.Options{})
 			scopes = append(scopes, scope)
 		}
 	}
 	return scopes
 }
 
-// hostSetup returns the settings of a job's hosts, and origin.Config.Programs.
+// hostSetup returns the settings for a job's hosts. Its second result is the value for origin.Config.Programs.
 func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {

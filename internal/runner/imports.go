@@ -10,18 +10,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
 
-// localImports returns the files that a Python file imports from its own folder or package, directly or indirectly.
-// For an imported package, it returns all files of the package. Installed modules are omitted. It also
-// searches the folders in more.
+// localImports returns the files that a Python file imports from its own folder or package, directly or
+// indirectly. For an imported package, it returns all files of the package. Installed modules are omitted. The
+// optional arguments are further folders to search.
 func localImports(path string, more ...string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
 	found := []string{filepath.Clean(path)}
-	for next := 0; next < len(found); { // each round starts Python once
+	// Parse all newly found files in one round, so that Python starts only once per round.
+	for next := 0; next < len(found); {
 		var texts []string
 		for _, file := range onlyModules(slices.Clone(found[next:])) {
-			if text, err := os.ReadFile(file); err == nil { // an error appears later, when the file is uploaded
+			// Skip an unreadable file. The error is reported later, when the file is uploaded.
+			if text, err := os.ReadFile(file); err == nil {
 				texts = append(texts, string(text))
 			}
 		}
@@ -42,8 +44,8 @@ func onlyModules(files []string) []string {
 	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
 }
 
-// importedFiles returns the files that a module imports directly. The parameter folder is the folder of the first
-// module, at which the search began.
+// importedFiles returns the files that a module imports directly. The parameter folder is not this module's
+// folder, but the folder of the file that was passed to localImports.
 func importedFiles(module outline.Module, folder string, more []string, isFirst bool) (all []string) {
 	if !module.Parsed && isFirst { // the imports are unknown, so any file in the folder may be needed
 		all, _ = filepath.Glob(filepath.Join(folder, "*.py"))
@@ -52,11 +54,12 @@ func importedFiles(module outline.Module, folder string, more []string, isFirst 
 		var files []string
 		if name[0] != '.' {
 			files = moduleFiles(filepath.Join(folder, name))
-		} else if !isFirst { // its whole package is already listed
+		} else if !isFirst { // skip a relative import, because the module's whole package is already listed
 			continue
 		}
 		if top := packageOf(folder, name); top != "" && len(files) == 0 {
-			files = onlyModules(moduleFiles(top + "/")) // the folder may also have the job's data and results
+			// Take only Python files, because the folder may also hold the job's data and results.
+			files = onlyModules(moduleFiles(top + "/"))
 		}
 		for i := 0; i < len(more) && len(files) == 0; i++ {
 			files = moduleFiles(filepath.Join(more[i], name))
@@ -66,8 +69,9 @@ func importedFiles(module outline.Module, folder string, more []string, isFirst 
 	return all
 }
 
-// packageOf returns the folder of the enclosing package to which an import refers, by name or by leading dots. The
-// import appears in a module in folder. It returns "" if there is no such package.
+// packageOf resolves an import that refers to a package enclosing the importing module, either by name or by
+// leading dots. The parameter folder is the importing module's folder. The result is the package's folder, or ""
+// if there is no such package.
 func packageOf(folder, name string) string {
 	if name[0] == '.' {
 		folder = filepath.Join(folder, strings.Repeat("../", len(name)-1))

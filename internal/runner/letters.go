@@ -13,8 +13,8 @@ import (
 
 // lettersRead is how far a run has read the dead letters of a stream.
 type lettersRead struct {
-	next    int64 // for ReadDeadLettersRequest.from
-	records int64 // the stream's count of set-aside records at the last complete read
+	next    int64 // where the next read starts; see ReadDeadLettersRequest.from
+	records int64 // how many dead letters the stream had at the last complete read
 }
 
 // emitLetters emits the dead letters of a job that has ended, or a stream's new dead letters.
@@ -42,7 +42,8 @@ func (r *run) emitAllLetters(calls context.Context, job *pb.Job) error {
 	return nil
 }
 
-// emitNewLetters emits the dead letters that follow the last emitted letter, even if an earlier call failed.
+// emitNewLetters emits a stream's dead letters that have not been emitted yet. It resumes after the last emitted
+// letter, even if an earlier call failed midway.
 func (r *run) emitNewLetters(calls context.Context, job *pb.Job) error {
 	calls, cancel := context.WithCancel(calls)
 	defer cancel()

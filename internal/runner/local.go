@@ -33,7 +33,8 @@ type Local struct {
 	Slots int
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// AddSlots allows more slots for programs and functions, if the job's concurrency needs them.
+	// AddSlots allows more than Slots batches at once, if the concurrency of the job's programs or functions
+	// requires that.
 	AddSlots bool
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
@@ -44,7 +45,8 @@ type Local struct {
 	// Logger receives the logs of the embedded coordinator and worker.
 	Logger *slog.Logger
 
-	// Hosts run the batches instead of this machine, if any are given. HostArgs are the flags of their workers.
+	// Hosts are the ssh hosts that run the batches. If there are none, this machine runs them. HostArgs are the
+	// flags for the hosts' workers.
 	Hosts    []ssh.Host
 	HostArgs []string
 	// Files are further files and folders that programs need on the hosts.
@@ -69,17 +71,19 @@ type Local struct {
 	OutputFile     string
 	FilledTimeZone bool
 
-	// DryRunOf is the job whose commands this job prints, or nil. Store is then only read.
+	// DryRunOf is set in a dry run. It is the real job, whose commands this job only prints. A dry run reads Store
+	// but doesn't change it.
 	DryRunOf *pb.JobSpec
 
 	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
 	IfChanged string
 
-	// PrintsResults makes a stream end with the existing data, and a webhook print its requests. No bookmark changes.
+	// PrintsResults previews a job without side effects. A stream stops at the end of the existing data, and a
+	// webhook sink prints its requests instead of sending them. Bookmarks stay unchanged.
 	PrintsResults bool
 
-	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are read
-	// only once, for both the plan and the run. Revise can't be used with Store.
+	// Revise, if set, is called with the job's plan before the job runs, and may change the job's stages. Input
+	// pipes are copied once, and serve both the plan and the run. Revise can't be used with Store.
 	Revise func(*workpb.ExplainJobResponse) error
 }
 
@@ -90,7 +94,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
 	dropStageLabels(spec)
 	gpus := len(local.GPUs)
-	if len(local.Hosts) > 0 { // each host checks its own GPUs
+	if len(local.Hosts) > 0 { // skip the check for GPUs here, because each host checks its own
 		gpus = math.MaxInt
 	}
 	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec), checkStore(spec, local))
@@ -101,7 +105,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	return r.end(ctx, err)
 }
 
-// runLocal chooses where the job is kept, and runs it.
+// runLocal runs the job as a retry, as a run without a record, or as a recorded run.
 func (r *run) runLocal(ctx context.Context, local Local) error {
 	switch r.isDry = local.isDry(); {
 	case local.Retries != nil:
@@ -115,15 +119,15 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 // isDry reports whether the job only shows what a real run would do.
 func (l Local) isDry() bool { return l.PrintsResults || l.DryRunOf != nil }
 
-// checkStore refuses --store if the job could delete the store, or if the job is a stream that would start over
-// despite it.
+// checkStore refuses --store in two cases: if the job could delete the store along with its output, and if the job
+// is a stream that has no bookmark to resume from.
 func checkStore(spec *pb.JobSpec, local Local) error {
 	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.Store != "" {
 		return invalid("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
 	}
 	mayOverwrite := spec.GetIncremental() || jobspec.StartsOver(spec)
 	if files := spec.GetSink().GetFiles(); local.Store != "" && files != nil && mayOverwrite {
-		workDir, _ := os.Getwd() // without it, the paths are compared as they are
+		workDir, _ := os.Getwd() // on an error, relative paths are compared as they are
 		if _, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(local.Store))); inside {
 			return invalid("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
 		}
@@ -198,7 +202,8 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 	return cluster, err
 }
 
-// runUnrecorded runs a job that only looks at its input.
+// runUnrecorded runs a job without keeping a record. It is used for dry runs, for jobs that are only planned, and
+// for Local.Revise.
 func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
 	if jobspec.HasBookmark(r.spec) {
 		if config.Bookmarks, err = local.viewBookmarks(ctx); err != nil {
@@ -240,8 +245,8 @@ func (r *run) cancelOnInterrupt(ctx, calls context.Context) (stop func() bool) {
 	})
 }
 
-// hasBegun reports whether a stream may have written results, and so must end with a checkpoint. Its first
-// results can be faster than the status in r.latest.
+// hasBegun reports whether a stream may have written results, and so must end with a checkpoint. It asks the
+// coordinator, because the first results can be written before r.latest is updated.
 func (r *run) hasBegun(calls context.Context) bool {
 	calls, cancel := context.WithTimeout(calls, time.Second)
 	defer cancel()

@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// peakMemory returns the peak memory of this process and of its largest child process, in bytes.
-// getrusage includes the parent's peak in a child's peak. So the second result is 0 (unknown) unless a
-// child process used more memory than this process.
+// peakMemory returns the peak memory of this process and of its largest child process, in bytes. The peak that
+// getrusage reports for a child includes the memory of this process. So the second result is 0 (unknown) unless a
+// child used more memory than this process.
 func peakMemory() (own, child int64) {
 	own, child = maxResident(unix.RUSAGE_SELF), maxResident(unix.RUSAGE_CHILDREN)
 	if child <= own {

@@ -7,14 +7,15 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// slotsForNeeds returns the number of slots needed to give a job's stages their cores, and to use all GPUs.
+// slotsForNeeds returns the number of slots that a job needs so that each stage gets the cores it asks for, and
+// all GPUs are used.
 func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 	if !local.AddSlots {
 		return local.Slots
 	}
 	cpus, leases, concurrency := 0, 1, 0
 	for _, stage := range jobspec.Stages(spec) {
-		cpus += int(stage.GetCpus()) // the stages may run in one lease
+		cpus += int(stage.GetCpus()) // add up the cores, because the stages may run together in one lease
 		if stage.GetCpus() > 0 {
 			concurrency = max(concurrency, int(jobspec.LimitsOf(spec, stage).GetConcurrency()))
 		}

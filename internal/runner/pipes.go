@@ -114,7 +114,9 @@ func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]st
 			err := errors.Join(r.copyPipe(from, &countingWriter{file, &copied}), file.Close())
 			if err != nil {
 				err = fmt.Errorf("read %s: %w", name, err)
-			} else if r.spec.GetIncremental() { // the planner would wait for more of a recent file's last line
+				// Backdate the copy. Otherwise the planner would assume that the file is still being written, and wait
+				// for the rest of its last line.
+			} else if r.spec.GetIncremental() {
 				err = os.Chtimes(to, time.Time{}, time.Now().Add(-time.Hour))
 			}
 			done <- err
@@ -211,7 +213,7 @@ func redirectedFile(stdin *os.File) (string, bool) {
 	if err != nil || !opened.Mode().IsRegular() {
 		return "", false
 	}
-	named, err := os.Stat(path) // the file may have been deleted or replaced
+	named, err := os.Stat(path) // check that the file hasn't been deleted or replaced since it was opened
 	return path, err == nil && os.SameFile(opened, named)
 }
 

@@ -20,12 +20,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A receipt is the record that a submission leaves on the client: a header with the paths of the job's code
-// and output file. A retry takes local paths only from there, so a coordinator can't make the client read
-// or write other files.
+// A receipt is the record that the client saves when it submits a job to a cluster. It is a header with the paths
+// of the job's code and output file. A retry takes local paths only from the receipt, so a coordinator can't make
+// the client read or write other files.
 
-// clusterID matches the job IDs that a coordinator assigns. Any other ID could name a local run's record, or a
-// path.
+// clusterID matches the job IDs that a coordinator assigns. No receipt is saved under any other ID, because such
+// an ID could name a local run's record, or a path.
 var clusterID = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
 
 // startReceipt saves the receipt of the job that was just submitted.
@@ -54,9 +54,9 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	r.saveReceipt(ctx, false)
 }
 
-// keepFirstPaths copies the paths from the job's first receipt into h, when a key is submitted again. The job
-// still refers to its Python stages by those paths, and `millrace retry` looks for the job in the first working
-// directory.
+// keepFirstPaths handles a submission that repeats an earlier key. It copies the paths from the job's first
+// receipt into h. The job still refers to its Python stages by those paths, and `millrace retry` looks for the job
+// in the first working directory.
 func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 	records, err := record.Existing(ctx, "")
 	if err != nil {
@@ -68,7 +68,8 @@ func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 		return
 	}
 	h.Modules = first.Modules
-	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 { // upload names are relative to the new directory
+	// If programs were uploaded, keep the new working directory, because their names are relative to it.
+	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 {
 		return
 	}
 	if h.Output.GetFile() != "" {
@@ -91,7 +92,8 @@ func sharedScripts(spec *pb.JobSpec) map[string]string {
 	return versions
 }
 
-// editedScripts updates the versions of sharedScripts in a receipt, and returns the paths that have changed.
+// editedScripts returns the paths of the scripts in a receipt that have changed since the receipt was saved. It
+// also updates their versions in the receipt.
 func editedScripts(h *recordpb.Header) []string {
 	before := maps.Clone(h.GetCode())
 	for path := range before {
@@ -115,15 +117,17 @@ func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
 	ctx = context.WithoutCancel(ctx)
 	if records, err := record.Open(ctx, ""); err == nil {
 		defer records.Close()
-		_ = records.Put(ctx, h) // a cluster works without a home folder, and a retry says that the receipt is missing
+		// Ignore the error, because submitting must work without a home folder. A later retry reports that the
+		// receipt is missing.
+		_ = records.Put(ctx, h)
 	}
 }
 
-// maxResent is the maximum number of program files that a retry lists. If there are more, the retry lists only the
-// files with a new size or time, so that the request stays small.
+// maxResent is the number of program files up to which a retry request lists all of them. Above that, it lists
+// only the files whose size or time has changed, so that the request stays small.
 const maxResent = 1000
 
-// addCode puts the current versions of a receipt's files into a retry.
+// addCode adds the current versions of the job's code files to a retry request. The receipt h names these files.
 func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
 	request.Modules = map[string]string{}
 	var unreadable error
@@ -152,7 +156,8 @@ func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
 		r.notef("the job keeps its earlier version of a file: %v", unreadable)
 	}
 	for _, file := range u.files {
-		file.SameAs = 0 // SameAs indexes this list, which differs from the job's list
+		// Clear SameAs, because it is an index into this list, which differs from the job's list.
+		file.SameAs = 0
 	}
 	request.Programs = u.files
 	return nil

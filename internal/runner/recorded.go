@@ -33,12 +33,15 @@ import (
 )
 
 const (
-	// maxKeptBytes limits the result that a run keeps in the state folder, and the batches that it copies there.
+	// maxKeptBytes limits the size of a result that a run keeps in the state folder. It also limits the finished
+	// batches that an incomplete run copies there.
 	maxKeptBytes = 1 << 30
-	// maxQueryResult is the largest result that a job without a log keeps, in bytes. Queries are cheap to repeat,
-	// and should not need temporary space for a large result.
+	// maxQueryResult is the largest result, in bytes, that is kept for a job whose batches aren't logged as it
+	// runs, such as a plain query. Queries are cheap to repeat, and should not need temporary space for a large
+	// result.
 	maxQueryResult = 128 << 20
-	// minSpareBytes is the free space that the state folder needs to take a job's batches while it runs.
+	// minSpareBytes is how much free space the state folder must have for a running job's batches to be logged
+	// there.
 	minSpareBytes = 256 << 20
 	// socketName is the coordinator's socket in the run's temporary folder.
 	socketName = "socket"
@@ -49,15 +52,18 @@ type recording struct {
 	*run
 	local  Local
 	header *recordpb.Header
-	store  *record.Store       // nil without a writable state folder
-	record *record.Record      // locked; nil until the job starts, and if nothing is kept
+	store  *record.Store // nil without a writable state folder
+	// record is locked while it is set. It is nil until the job starts, and stays nil if the run keeps no record.
+	record *record.Record
 	retry  *pb.RetryJobRequest // nil for a new job
 }
 
-// isDurable reports whether the user has asked for a record, so that the run fails without one.
+// isDurable reports whether the user has explicitly asked for a record, with --store or --key. Such a run fails if
+// it can't keep a record.
 func (l Local) isDurable() bool { return l.Store != "" || l.Key != "" && !l.TemporaryKey }
 
-// runRecorded runs a new job, or continues the job of its key.
+// runRecorded runs a job with a record. If the run's key belongs to an incomplete job, it continues that job
+// instead of starting a new one.
 func (r *run) runRecorded(ctx context.Context, local Local) (err error) {
 	if local.TemporaryKey && (local.Keep == 0 || r.readsPipe()) {
 		local.Key = ""
@@ -91,7 +97,7 @@ func (r *run) readsPipe() bool { return ReadsStdin(r.spec) || len(pipeInputs(r.s
 // printsResult reports whether the result goes to standard output.
 func (r *run) printsResult(local Local) bool { return r.readsResult() && local.OutputFile == "" }
 
-// newHeader describes the job that is about to start.
+// newHeader returns the record header for the job that is about to start.
 func (r *run) newHeader(local Local) *recordpb.Header {
 	h := &recordpb.Header{
 		Job: &pb.Job{
@@ -101,11 +107,11 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
 		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code, Definitions: local.Definitions,
 	}
-	h.WorkDir, _ = os.Getwd() // a retry reports a missing folder
+	h.WorkDir, _ = os.Getwd() // ignore the error: a later retry reports the missing folder
 	h.Modules = pythonFiles(r.spec, h.WorkDir)
 	spec := proto.CloneOf(r.spec)
 	ensureSource(spec).Folder = absolute(h.WorkDir, spec.GetSource().GetFolder())
-	if spec.GetFollow() != nil && ReadsStdin(spec) { // as in copyPipes
+	if spec.GetFollow() != nil && ReadsStdin(spec) { // mark standard input in the same way as copyPipes does later
 		spec.Source.Stdin = true
 	}
 	if files := spec.GetSink().GetFiles(); files != nil {
@@ -113,7 +119,9 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 		h.Folder = files.Folder
 	}
 	if r.printsResult(local) && slices.Contains([]string{output.Table, output.CSV}, r.Output.Format) {
-		spec.Sink = nil // the job is the same on a terminal and in a pipe
+		// Leave the format out of the job's identity, so that the job is the same whether it prints to a terminal
+		// or to a pipe.
+		spec.Sink = nil
 	}
 	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, LocalTimeZone: local.FilledTimeZone, RealPaths: jobspec.RealPaths(spec)})
 	if h.Output.File = local.OutputFile; r.Output.CanReset() {
@@ -123,8 +131,8 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 	return h
 }
 
-// openStore opens the store for the run's record. A run that keeps no record needs it too, because the run can
-// make other jobs stale.
+// openStore opens the store for the run's record. Even a run that keeps no record needs the store, to mark the
+// earlier jobs that its output supersedes.
 func (c *recording) openStore(ctx context.Context) (err error) {
 	switch l := c.local; {
 	case l.Key != "" && c.readsPipe():
@@ -142,7 +150,7 @@ func (c *recording) openStore(ctx context.Context) (err error) {
 			return invalid("--key needs a place for the job's record: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
 		}
 	case l.Keep > 0:
-		c.store, _ = record.Open(ctx, "") // the job runs without a record
+		c.store, _ = record.Open(ctx, "") // on an error, the job runs without a record
 	case c.header.Identity.GetOutput() != 0:
 		c.store, _ = record.Existing(ctx, "")
 	}
@@ -172,7 +180,8 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	}
 	ending := record.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
 	err = cmp.Or(err, cluster.Close())
-	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) { // the lock has expired
+	// This run's lock has expired and another run has taken over the job, so leave the record alone.
+	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
 		return embedded.ErrTakenOver
 	}
 	ending.Stored = cluster.Stored()
@@ -182,7 +191,8 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	return err
 }
 
-// begin records that the job runs, and tells the cluster where to keep it.
+// begin marks the job as running in its record, and sets the fields of config that say where the job's state is
+// stored.
 func (c *recording) begin(ctx context.Context, config *embedded.Config) (err error) {
 	h := c.header
 	config.JobID, config.ReadsEdited = h.Job.GetId(), c.readsEdited()
@@ -209,7 +219,7 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 	return err
 }
 
-// create adds the record of a new job, and returns how much of its result is to be kept.
+// create adds the record of a new job, and returns the maximum number of result bytes to keep.
 func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	h := c.header
 	if h.Folder != "" && !sharesFolder(c.spec) && sink.HasStaging(ctx, h.Folder) {
@@ -224,7 +234,9 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 		return 0, nil
 	case len(c.copies) > 0, c.spec.GetSource().GetStdin():
 		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
-	case h.Job.Follows: // a failed stream saves its checkpoint; a killed stream has a checkpoint in its bookmark
+	// A stream needs no log. If it fails, it saves its checkpoint at the end. If it is killed, its bookmark has a
+	// checkpoint.
+	case h.Job.Follows:
 		retainBytes = maxQueryResult
 	case c.local.Store != "":
 		h.HasBatches, retainBytes = true, math.MaxInt64
@@ -239,7 +251,8 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	return retainBytes, err
 }
 
-// failsAnyway reports whether the job's input is missing, or its output folder has files that it may not replace.
+// failsAnyway reports whether the new job is certain to fail, because its input is missing or its output folder
+// has files that it may not replace.
 func (c *recording) failsAnyway(ctx context.Context) bool {
 	all := source.Options{Uncommitted: true}
 	if src := c.spec.GetSource(); len(src.GetFiles()) > 0 && c.spec.GetFollow() == nil && !jobspec.ReadsPostgres(src) {
@@ -266,7 +279,7 @@ func (c *recording) inspect(calls context.Context) *pb.JobDetail {
 	if c.record == nil || c.summary.GetWallTime() == nil {
 		return nil
 	}
-	// Ignore errors, because the log has most of the detail.
+	// Ignore errors, because most of the detail can also be read from the job's log.
 	seen, _ := c.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{c.header.Job.GetId()}})
 	return cmp.Or(seen.GetJobs()...)
 }
@@ -286,9 +299,9 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	switch {
 	case c.record == nil:
 		return nil
-	case e.Stored == nil && c.retry == nil && job == nil: // the job was refused
+	case e.Stored == nil && c.retry == nil && job == nil: // the job was refused, so there is nothing to record
 		return c.record.Erase(ctx)
-	case e.Stored == nil || job == nil: // the record is like that of a killed run
+	case e.Stored == nil || job == nil: // the outcome is unknown, so leave the record as a killed run would
 		return nil
 	}
 	if c.local.Store == "" && note.StoreFull.Caused(job.GetFailure()) {
@@ -334,7 +347,8 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 	case api.Ended(job.GetState()) && !job.GetRetriable() && !api.HasResult(job):
 		return "it ended while its result was committed to the output"
 	case c.header.HasBatches:
-	case c.pipeIsClosed() && !interrupted: // Ctrl-C also ends a pipe's reader
+	// After Ctrl-C, a closed pipe is no obstacle, because Ctrl-C also ends the pipe's reader.
+	case c.pipeIsClosed() && !interrupted:
 		return "the reader of its output had read enough"
 	case stored.Bytes() > maxKeptBytes:
 		return fmt.Sprintf("its finished batches exceed %d GiB (a job with --store has no such limit)", maxKeptBytes>>30)
@@ -345,7 +359,8 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 // maxStatusBytes limits the size of the job's status in a header.
 const maxStatusBytes = 32 << 10
 
-// forHeader returns a job's status with the client's notes, and without secrets.
+// forHeader returns the job's status as it is saved in the record's header: with the client's notes added, and
+// secrets removed.
 func (r *run) forHeader(job *pb.Job) *pb.Job {
 	job = proto.CloneOf(job)
 	r.restoreNames(job)

@@ -18,7 +18,8 @@ type ClusterRetry struct {
 	Job *pb.Job
 	// Request has the user's changes.
 	Request *pb.RetryJobRequest
-	// Receipt names the job's code on this machine. Without it, the retry reads no local file.
+	// Receipt is the record that this machine saved when it submitted the job. It lists the job's code files. If
+	// it is nil, the retry reads no local file.
 	Receipt *recordpb.Header
 	// Wait makes Retry wait for the job, as Follow does.
 	Wait bool
@@ -50,7 +51,7 @@ func Retry(ctx context.Context, client *api.Client, c ClusterRetry, o Options) e
 	return r.end(ctx, err)
 }
 
-// reopen sends a retry with the job's current code.
+// reopen sends a retry request that includes the current version of the job's code.
 func (r *run) reopen(ctx context.Context, c ClusterRetry) (*pb.RetryJobResponse, error) {
 	if c.LacksOnlyOutput() {
 		return &pb.RetryJobResponse{Job: c.Job}, nil
@@ -77,8 +78,9 @@ func (r *run) notePrintedAgain() {
 	}
 }
 
-// onlyPrintsAgain reports whether a submission with a repeated key has no output file, and its job is done. The
-// earlier receipt is then kept, because it may name an output file.
+// onlyPrintsAgain reports whether a submission with a repeated key merely prints the result again: the job is
+// done, and the submission names no output file. The earlier receipt is then kept, because it may name an output
+// file.
 func (r *run) onlyPrintsAgain(s Submission) bool {
 	return r.latest.Load().GetState() == pb.JobState_JOB_STATE_DONE && s.Receipt.GetOutput().GetFile() == ""
 }

@@ -37,7 +37,7 @@ type Reopened struct {
 }
 
 // Reopen prepares the retry of a locked record, or returns an error that says why no retry is possible. It adds
-// edited Python files to changes.
+// the text of any edited Python files to the request in the parameter changes.
 func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest) (*Reopened, error) {
 	spec, err := specToRetry(ctx, rec)
 	if err != nil {
@@ -59,8 +59,9 @@ func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest
 	return reopen(rec, spec, changes)
 }
 
-// checkWithoutSession refuses the retry of a stage that needs the Python session that submitted it. An incremental
-// job with a sink doesn't need the session, unless its function was too large for the spec.
+// checkWithoutSession refuses to retry a stage that can only run with the Python session that submitted it. An
+// incremental job with a sink can run without that session, unless its function was too large to embed in the
+// spec.
 func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) error {
 	wayOut := fmt.Sprintf("repeat that call with key=%q", rec.Key)
 	switch {
@@ -98,7 +99,8 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	cannot := func(reason string) error {
 		return rpc.Errorf(api.Conflict, "job %s can't be retried, because %s: %s", id, reason, wayOut)
 	}
-	running := rec.RunningSuccessor(ctx) // check this first, because a running job may commit at any time
+	// Look for running jobs before committed jobs, because a running job may commit between the two checks.
+	running := rec.RunningSuccessor(ctx)
 	switch later, err := rec.Successor(ctx); {
 	case rec.Job.GetFollows() && (!rec.Job.GetRetriable() || rec.Version != protocol.PlanVersion):
 		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one. "+
@@ -158,7 +160,8 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 // adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
 func (c *recording) adopt(o *Reopened) error {
 	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
-	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir { // compare the text, because the plan's paths are spelled this way
+	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
+	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir {
 		return nil
 	}
 	if !o.record.RanIn(".") {
@@ -172,7 +175,8 @@ func (c *recording) adopt(o *Reopened) error {
 
 func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
 
-// findKey adopts the incomplete job of the run's key, if there is one. If that job is complete, the run is over.
+// findKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
+// complete, findKey returns true, and the run has nothing more to do.
 func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	h := c.header
 	if !h.TemporaryKey {
@@ -228,7 +232,8 @@ func (c *recording) adoptLike(ctx context.Context, old *record.Record) error {
 	return c.adopt(reopened)
 }
 
-// restart discards the job of the run's key, unless a new job would duplicate that job's output.
+// restart discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
+// would duplicate the earlier job's output.
 func (c *recording) restart(ctx context.Context, changed []string) error {
 	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
 	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
@@ -246,8 +251,8 @@ func (c *recording) erase(ctx context.Context) error {
 	return old.Erase(ctx)
 }
 
-// repeatResult ends a run whose key has a complete job. If the result goes to standard output, it prints the
-// result again.
+// repeatResult handles a run whose key belongs to a job that is already complete. If the result goes to standard
+// output, it prints the result again.
 func (c *recording) repeatResult(ctx context.Context, old *record.Record, changed []string) error {
 	id := old.Job.GetId()
 	var detail string
@@ -280,8 +285,8 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 	return orInterrupted(ctx, c.follow(ctx, ctx))
 }
 
-// goOn retries the job in the cluster's log, and waits for it to end. If the job's result is already complete,
-// goOn only delivers the result.
+// goOn continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
+// job's result is already complete, goOn only delivers the result.
 func (c *recording) goOn(ctx, calls context.Context) error {
 	c.started = time.Now()
 	job, err := c.client.Get(calls, c.retry.GetId())
@@ -289,7 +294,9 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		return err
 	}
 	c.latest.Store(job)
-	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) { // no explicit retry: a container may just have restarted
+	// With --retries 0, an interrupted job continues only on an explicit retry. The same command may have been
+	// repeated just because its container was restarted.
+	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) {
 		return refusal(api.Conflict, note.StartedOnce.New("job", job.GetId(), "store", location.Redacted(c.local.Store)))
 	}
 	retry := &pb.RetryJobResponse{Job: job}
@@ -307,7 +314,8 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
 	if c.summarizeRetry(retry); retry.GetFolder() != "" {
-		if c.summary.Output = nil; err == nil { // the summary would include the earlier run's files
+		// Leave the output out of the summary, because its totals would include the earlier run's files.
+		if c.summary.Output = nil; err == nil {
 			c.notef("%s", view.RetrySummary(c.summary))
 		}
 	}
@@ -375,7 +383,8 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 // depend on how their paths are spelled.
 func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
 	limits := duckdb.DefaultLimits
-	limits.Exceeded = nil // the job reports a query that can't be parsed
+	// Don't end the process if a query exceeds DuckDB's limits here. The job itself reports such a query.
+	limits.Exceeded = nil
 	files := inputFiles(duckdb.WithLimits(ctx, limits), spec)
 	for _, f := range files {
 		f.Path = filepath.Base(f.Path)
@@ -383,14 +392,15 @@ func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
 	return fingerprintWith(nil, files).Input
 }
 
-// MayReplace reports whether a run with a key may start although its output file exists. It may if the key's job
-// has written that file, or if that job is complete, so that the run writes nothing.
+// MayReplace reports whether a run with a key may start although its output file exists. That is allowed if the
+// earlier job with this key wrote the file. It is also allowed if that job is complete, because the run then
+// writes nothing.
 func (l Local) MayReplace(ctx context.Context) bool {
 	if l.Key == "" || FileVersion(l.OutputFile) == "" {
 		return false
 	}
 	s, err := record.Existing(ctx, l.Store)
-	if err != nil { // the run reports a store that it can't open
+	if err != nil { // drop the error, because the run itself reports a store that it can't open
 		return false
 	}
 	defer s.Close()
@@ -412,6 +422,7 @@ func FileVersion(path string) string {
 	if err != nil {
 		return ""
 	}
-	o, _ := b.Stat(context.Background(), key) // without a version, the file is not replaced
+	// On an error the version is empty, which means that the file won't be replaced.
+	o, _ := b.Stat(context.Background(), key)
 	return o.Version
 }

@@ -53,12 +53,12 @@ type Options struct {
 	Stdin *os.File
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
-	// Explained receives the plan of such a job.
+	// Explained receives the job's plan if Explain is set.
 	Explained func(*workpb.ExplainJobResponse)
 	// Analyzed receives the details of a job that is done. It may be nil.
 	Analyzed func(*pb.JobDetail)
-	// Observe, if set, is called when a job has started. The client remains usable until the returned function is
-	// first called.
+	// Observe, if set, is called when a job has started. The observer may use the client until the runner first
+	// calls the returned function.
 	Observe func(client *api.Client, id string) (end func())
 
 	// Each Want field turns on one kind of event. These events are optional, because they need extra
@@ -84,8 +84,8 @@ type run struct {
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 
-	// takesEarlierResult means that the command only wants the result that a job produced before an unsuccessful
-	// retry. Another command started that retry, so its failure doesn't fail this command.
+	// takesEarlierResult means that the job's last retry has failed, and this command only fetches the result from
+	// before that retry. Another command started the retry, so the retry's failure doesn't fail this command.
 	takesEarlierResult bool
 
 	told    []*pb.Note // the job's notices that were already emitted
@@ -93,16 +93,16 @@ type run struct {
 
 	answer      *pb.SubmitJobResponse // nil until a job is submitted
 	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
-	nothingToDo bool                  // the job of a repeated key is complete, and its result is in place
+	nothingToDo bool                  // the key belongs to a complete job, whose result is already in the output
 
 	isDry   bool   // see Local.isDry
 	abandon func() // stops a local job if its store can't record the cancellation; may be nil
 
-	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
-	endObservation func()     // the latest result of Observe
+	observing      sync.Mutex // held while Observe runs, so that an interruption can't miss endObservation
+	endObservation func()     // the function that the latest call of Observe returned
 
 	emitting sync.Mutex
-	notices  []*pb.Note // the first notices that were emitted, for the record
+	notices  []*pb.Note // the first few notices that were emitted, to be saved in the run's record
 	ended    bool       // the final event was emitted, so later events are dropped
 }
 
@@ -119,7 +119,8 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 	}
 	r.takesEarlierResult = job.GetHasEarlierResult() && r.readsResult()
 	r.started = job.GetSubmitted().AsTime()
-	// Shift the start, so that the wall time stops at the job's end.
+	// The wall time is measured until now. Move its start forward by the time since the job ended, so that only
+	// the job's own duration counts.
 	if job.GetEnded() != nil {
 		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
 	}
@@ -159,7 +160,7 @@ func (r *run) emit(event *pb.Event) {
 
 func (r *run) note(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
 
-// notice emits a note so that --quiet doesn't hide it.
+// notice emits a note with the severity Notice, which --quiet doesn't hide.
 func (r *run) notice(n *pb.Note) {
 	n = proto.CloneOf(n)
 	n.Severity = note.Notice
@@ -182,7 +183,7 @@ func (r *run) emitActivity(activity *pb.Activity) {
 
 func (r *run) emitProgramOutput(entry *pb.LogEntry) {
 	if text := r.withNames(entry.GetText()); text != entry.GetText() {
-		entry = proto.CloneOf(entry) // the worker may still use the entry
+		entry = proto.CloneOf(entry) // edit a copy, because the worker may still use the entry
 		entry.Text = text
 	}
 	r.emit(&pb.Event{Kind: &pb.Event_ProgramOutput{ProgramOutput: entry}})

@@ -34,8 +34,8 @@ func (r *run) slots(local Local) int {
 	return slots
 }
 
-// slotsForConcurrency returns the number of slots for a job's concurrency. If it can't provide enough, it also
-// returns the name of the limit that prevents it.
+// slotsForConcurrency returns the number of slots that a job needs for its concurrency. If a limit allows fewer
+// slots, it returns that smaller number and the name of the limit.
 func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
 	stages, wanted := slotStages(spec)
 	overlapping := pipelineSlots(spec, local.Slots)
@@ -73,7 +73,8 @@ func pipelineSlots(spec *pb.JobSpec, cores int) int {
 	return own + common
 }
 
-// slotStages returns the stages whose calls each take a slot, and their highest concurrency.
+// slotStages returns the stages that need one slot for each concurrent call, and the highest concurrency among
+// these stages.
 func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
 	for _, s := range jobspec.Stages(spec) {
 		if jobspec.RunsUsersCode(s) && !sharesProcess(s) {
@@ -87,8 +88,8 @@ func sharesProcess(s *pb.Stage) bool {
 	return s.GetPythonOptions().GetThreads() || writtenKind(s) == outline.Async
 }
 
-// writtenKind returns the kind of a stage's function, if the function's own file shows it. Only the planner looks
-// beyond that file.
+// writtenKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
+// file shows it. Unlike the planner, it doesn't look at other files.
 func writtenKind(s *pb.Stage) outline.Kind {
 	if _, name, ok := jobspec.SplitPython(s.GetPython()); ok && !isGenerated(s) {
 		return outline.Of(s.GetPythonOptions().GetModule()).Names[name]
@@ -96,7 +97,8 @@ func writtenKind(s *pb.Stage) outline.Kind {
 	return outline.Plain
 }
 
-// hostStages returns a job's stages, each with one host's share of its concurrency.
+// hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
+// hosts.
 func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
 	own := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
 	for _, s := range jobspec.Stages(own) {

@@ -40,7 +40,8 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 		}
 		if program, err := exec.LookPath(word); err == nil {
 			if files.code = append(files.code, program); i == 0 && program != word && !isPython {
-				continue // a local file of that name is not the program
+				// The program is on the PATH, so ignore a local file with the same name.
+				continue
 			}
 		}
 		isLocal := isPython || !filepath.IsAbs(word)
@@ -58,7 +59,7 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 
 func pythonPath() []string { return filepath.SplitList(os.Getenv("PYTHONPATH")) }
 
-// varies replaces a placeholder or a variable in a word. No path contains this byte.
+// varies stands for a placeholder or a shell variable inside a command's word. No real path contains this byte.
 const varies = "\x00"
 
 var (
@@ -69,13 +70,14 @@ var (
 	scriptOption = regexp.MustCompile(`^-[a-z]*c$`)
 )
 
-// commandWords returns the words of a stage's command, and then the parts of them that may be paths.
+// commandWords returns the words of a stage's command. It appends the parts of these words that may be paths, such
+// as app.toml in --config=app.toml.
 func commandWords(stage *pb.Stage) []string {
 	line := variable.ReplaceAllString(stage.GetCommand(), varies)
 	if jobspec.HasShell(stage.GetCommandOptions()) {
 		return scriptWords(line)
 	}
-	words, _ := jobspec.SplitCommand(line) // jobspec.Check reports a malformed command
+	words, _ := jobspec.SplitCommand(line) // ignore the error, because jobspec.Check reports a malformed command
 	for i, word := range words {
 		if i > 0 && scriptOption.MatchString(words[i-1]) {
 			words = append(words, scriptWords(word)...)
@@ -97,8 +99,8 @@ func scriptWords(script string) []string {
 
 var interpreter = regexp.MustCompile(`^((ba|da|k|z)?sh|source|[gm]?awk|python|pypy|perl|ruby|node|php|lua|julia|Rscript)[0-9.]*$`)
 
-// interpreted returns the files that the interpreters in a command may run, whatever their extensions, as
-// in "sh job" or "python -m job". It searches the folders for modules.
+// interpreted returns the script files that a command passes to an interpreter, as in "sh job" or "python -m job".
+// These files may have any extension. Modules are looked up in the given folders.
 func interpreted(words, folders []string) (files []string) {
 	awaitsScript := false
 	for i, word := range words {

@@ -29,7 +29,8 @@ type Submission struct {
 	// Key makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
 	// it is incomplete. Key may be empty.
 	Key string
-	// Receipt names the server and the client's output. Submit fills in the rest and saves it. It may be nil.
+	// Receipt is the local record of this submission, for later retries. The caller sets the server and the
+	// output, and Submit fills in the rest and saves it. It may be nil.
 	Receipt *recordpb.Header
 	// Delivered is the ID of a complete job whose result is already in the output file, or "".
 	Delivered string
@@ -37,7 +38,8 @@ type Submission struct {
 	Request []api.SubmitOption
 	// Upload sends the job's input, tables and programs to the cluster.
 	Upload bool
-	// Files are further files and folders for the job's programs. They imply Upload.
+	// Files are additional files and folders to upload for the job's programs. If there are any, Upload is
+	// implied.
 	Files []string
 	// Tables names the tables to upload even without Upload.
 	Tables []string
@@ -196,7 +198,9 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 			return invalid("%v", err)
 		}
 	}
-	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.Queries(spec)) > 0 { // their paths stay as they were given
+	// Input paths, table paths and paths in queries stay as they were given. Only the folder that they are
+	// relative to is made absolute.
+	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.Queries(spec)) > 0 {
 		s := ensureSource(spec)
 		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
 	}

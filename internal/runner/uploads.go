@@ -52,7 +52,7 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	return r.uploadOrCancel(ctx, files)
 }
 
-// uploadOrCancel sends files if the job waits for them. If that fails, it cancels the job.
+// uploadOrCancel uploads the files if the job is waiting for them. If the upload fails, it cancels the job.
 func (r *run) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error) {
 	if !r.latest.Load().GetUploading() {
 		return nil
@@ -151,8 +151,8 @@ func newUploadList(workDir string) *uploadList {
 	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
 }
 
-// collectUploads lists the local files to upload with a job: its input files, tables and programs, and
-// more files for the programs.
+// collectUploads lists the local files to upload with a job: its input files, tables and programs. The optional
+// arguments are additional files that the programs need.
 func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...string) ([]*pb.Upload, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
@@ -192,7 +192,8 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 	return u.files, err
 }
 
-// withoutURLs returns a source with only its local entries. Workers read the URLs directly.
+// withoutURLs returns a copy of a source without its URLs. URLs need no upload, because workers read them
+// directly.
 func withoutURLs(src *pb.Source) *pb.Source {
 	local := proto.CloneOf(cmp.Or(src, &pb.Source{}))
 	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolute(src.GetFolder(), entry)) })
@@ -238,8 +239,8 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 	return nil
 }
 
-// lakeProblem checks that no Parquet or Avro file belongs to a Delta, Hudi or Iceberg table. The workers can't
-// check that, because they get only the files.
+// lakeProblem returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg table. The
+// workers can't detect this, because they get only the data files.
 func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
 	if l, _ := source.FindLake(ctx, src, source.Options{}); l != nil {
 		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", l.Name, formats.Of(l.Format).Title)
@@ -252,7 +253,8 @@ func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) 
 
 // addPrograms adds the files that a stage's program or function needs.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
-	files := filesOf(stage, nil).sent // workers have their own PYTHONPATH
+	// Don't search this machine's PYTHONPATH, because workers have their own.
+	files := filesOf(stage, nil).sent
 	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
 		if isGenerated(stage) || len(files) <= 1 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
@@ -271,7 +273,8 @@ func (u *uploadList) addPrograms(stage *pb.Stage) error {
 	return nil
 }
 
-// addWithImports adds a program's file and, for a Python file, its local modules.
+// addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
+// file imports.
 func (u *uploadList) addWithImports(path string) error {
 	for _, file := range append(localImports(path), path) {
 		if err := u.addProgramFile(file); err != nil {

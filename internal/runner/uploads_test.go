@@ -10,7 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A file that a command names by a relative path is uploaded once. A word with a placeholder names no file.
+// If a command names a file by a relative path, the file is uploaded once. A word with a placeholder is not
+// treated as a file.
 func TestProgramsOfACommand(t *testing.T) {
 	folder := t.TempDir()
 	t.Chdir(folder)

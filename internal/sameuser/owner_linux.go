@@ -20,7 +20,7 @@ type socketID struct {
 // anyCookie makes the kernel look up a socket by its addresses alone.
 const anyCookie = -1
 
-// request is a message with an inet_diag_req_v2.
+// request is a netlink message that contains an inet_diag_req_v2.
 type request struct {
 	Header           unix.NlMsghdr
 	Family, Protocol uint8
@@ -36,7 +36,7 @@ type socket struct {
 	User, Inode    uint32
 }
 
-// ownerOf returns the user ID of the socket at an address that is connected to peer.
+// ownerOf returns the user ID of the socket with the given local address and peer address.
 func ownerOf(at, peer *net.TCPAddr) (int, error) {
 	s, err := lookUp(requestFor(at, peer))
 	switch {
@@ -46,7 +46,9 @@ func ownerOf(at, peer *net.TCPAddr) (int, error) {
 		return 0, fmt.Errorf("ask the kernel with sock_diag: %w", err)
 	case s.State == unix.BPF_TCP_LISTEN: // the kernel found only the listening socket
 		return 0, errNotAccepted
-	case s.Inode != 0: // otherwise no process holds the socket, and the kernel may report root
+	// Trust the user ID only if the socket has an inode. Without one, no process holds the socket, and the kernel
+	// may report root.
+	case s.Inode != 0:
 		return int(s.User), nil
 	case s.State == unix.BPF_TCP_SYN_RECV, s.State == unix.BPF_TCP_ESTABLISHED:
 		return 0, errNotAccepted
@@ -74,11 +76,12 @@ func lookUp(r request) (s socket, err error) {
 		return s, err
 	}
 	defer unix.Close(kernel)
-	message, _ := binary.Append(nil, binary.NativeEndian, r) // r has a fixed size
+	message, _ := binary.Append(nil, binary.NativeEndian, r) // can't fail, because r has a fixed size
 	if _, err := unix.Write(kernel, message); err != nil {
 		return s, err
 	}
-	answer := make([]byte, unix.SizeofNlMsghdr+binary.Size(s)) // the kernel drops the rest
+	// The kernel drops the part of its answer that doesn't fit into this buffer.
+	answer := make([]byte, unix.SizeofNlMsghdr+binary.Size(s))
 	n, err := unix.Read(kernel, answer)
 	if err != nil {
 		return s, err

@@ -52,7 +52,8 @@ func TestTheConnectionCountsAndNotThePort(t *testing.T) {
 		t.Skip("SKIPPED: only root can act as another user")
 	}
 	client, l := dial(t, "127.0.0.1:0", "127.0.0.1")
-	runtime.LockOSThread() // the thread ends with the test
+	// Never unlock the thread, so that it ends with the test and its changed user ID affects nothing else.
+	runtime.LockOSThread()
 	if err := syscall.Setfsuid(5021); err != nil {
 		t.Fatal(err)
 	}

@@ -1,6 +1,6 @@
 // Package sqlsecret finds credentials in a job's queries, so that the job is refused before it is stored. It
-// searches the whole text, because comments and invalid SQL are stored too. It guards against accidents, and
-// knows only the forms that DuckDB's users write.
+// searches the whole text, because comments and invalid SQL are stored too. It only guards against accidents, and
+// recognizes only the usual ways to write credentials in DuckDB.
 package sqlsecret
 
 import (
@@ -25,14 +25,15 @@ const (
 		"if the URL is only data, split it, as in 'https:' || '//…'"
 )
 
-// Parts of patterns. They match text in lower case.
+// Building blocks for the regular expressions that find secrets. They expect text in lower case.
 const (
-	// connection matches a statement or a call that opens a database, up to any position in its first string.
+	// connection matches the start of a statement or call that opens a database. The match may end anywhere inside
+	// the first string literal.
 	connection = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
 	// password matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
 	// are taken for a port.
 	password = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
-	// value is the start of a parameter's value, as opposed to a wildcard or a placeholder.
+	// value matches the first character of a parameter's real value. It doesn't match a wildcard or a placeholder.
 	value = `([\w+/-]|%[0-9a-f]{2})`
 )
 
@@ -53,7 +54,8 @@ var forms = sync.OnceValue(func() []form {
 	}
 })
 
-// Check returns a fault for each query that holds a secret. No fault quotes the query.
+// Check returns a fault for each query that contains a secret. The faults never quote the query, so they don't
+// reveal the secret.
 func Check(spec *pb.JobSpec) jobspec.Faults { return checkStages("stages", spec.GetStages()) }
 
 func checkStages(list string, stages []*pb.Stage) (faults jobspec.Faults) {

@@ -30,8 +30,8 @@ func DeleteAll(ctx context.Context, s Store, prefix string) error {
 	return DeleteIf(ctx, s, prefix, func(Object) bool { return true })
 }
 
-// DeleteIf deletes the objects whose names begin with a prefix and that meet a condition. If a deletion fails, it
-// continues with the other objects, and returns the first error.
+// DeleteIf deletes each object under a prefix for which the function obsolete returns true. If a deletion fails,
+// it continues with the other objects, and returns the first error.
 func DeleteIf(ctx context.Context, s Store, prefix string, obsolete func(Object) bool) error {
 	var group errgroup.Group
 	group.SetLimit(deletesAtOnce)

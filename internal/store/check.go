@@ -66,11 +66,11 @@ func (t trial) createAgain(ctx context.Context) error {
 	return t.expectContent(ctx, "one", "first")
 }
 
-// contestedObjects is the number of objects that createConcurrently creates. It is enough to catch nearly every
-// store whose Create checks for the name and writes in two separate steps.
+// contestedObjects is the number of objects that createConcurrently creates. Some stores check that a name is free
+// and then write in a separate step. This many races expose nearly every such store.
 const contestedObjects = 128
 
-// createConcurrently creates many objects, each twice at the same time.
+// createConcurrently races two Creates for each of many names, and checks that they never both succeed.
 func (t trial) createConcurrently(ctx context.Context) error {
 	results := make([][2]error, contestedObjects)
 	var group sync.WaitGroup
@@ -93,7 +93,9 @@ func (t trial) createConcurrently(ctx context.Context) error {
 			decided = true
 		}
 	}
-	if !decided { // a busy store may fail some requests, but not all
+	// A busy store may fail some requests. But if no race had a clear winner, nothing was tested, so return the
+	// errors.
+	if !decided {
 		return errors.Join(results[0][:]...)
 	}
 	return nil

@@ -13,7 +13,7 @@ var ErrDamaged = errors.New("damaged")
 // Damage is the error for a damaged object. It wraps ErrDamaged.
 type Damage struct {
 	Object  string // empty for an inline output
-	Problem string // a sentence that calls the object "it"
+	Problem string // what is wrong, as a sentence such as "it is missing"
 }
 
 // Error names the object and its problem.
@@ -35,13 +35,14 @@ const DamageAdvice = "submit the job again (with a new --key, if it would contin
 
 type damageKey struct{}
 
-// WatchDamage returns a context in which reads store the first damage that they find in *first. The returned read
-// error is not enough, because it may pass through DuckDB or a user's program, which can reword or ignore it.
+// WatchDamage returns a context that records damage. The first Damage that a read finds under this context is
+// stored in the given pointer. The read's own error is not enough, because it may pass through DuckDB or a user's
+// program, which can reword or ignore it.
 func WatchDamage(ctx context.Context, first *atomic.Pointer[Damage]) context.Context {
 	return context.WithValue(ctx, damageKey{}, first)
 }
 
-// Damaged returns the error for a damaged object, and reports it to the context's WatchDamage.
+// Damaged returns the error for a damaged object. If ctx comes from WatchDamage, it also records the damage there.
 func Damaged(ctx context.Context, object, problem string) error {
 	d := &Damage{object, problem}
 	if first, ok := ctx.Value(damageKey{}).(*atomic.Pointer[Damage]); ok {
@@ -50,8 +51,9 @@ func Damaged(ctx context.Context, object, problem string) error {
 	return d
 }
 
-// ReadIntact is like ReadAll, for bytes that have a checksum. If intact rejects the bytes, it reads them once
-// more, because they may have been corrupted in transit. A missing object counts as damaged.
+// ReadIntact is like ReadAll, for bytes that have a checksum. The function intact verifies the checksum. If the
+// check fails, ReadIntact reads the bytes once more, because they may have been corrupted in transit. A missing
+// object counts as damaged.
 func ReadIntact(ctx context.Context, s Store, name string, offset, length int64, intact func([]byte) bool) ([]byte, error) {
 	for range 2 {
 		data, err := ReadAll(ctx, s, name, offset, length)

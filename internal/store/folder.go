@@ -36,7 +36,9 @@ const (
 	tempFolder        = ".aside" // holds temporary files; not a valid object name
 	abandonedAfter    = 15 * time.Minute
 	maxDurableFolders = 10_000
-	maxLinkTries      = 100 // for Folder.link, as a concurrent Delete can remove the folder
+	// maxLinkTries limits the tries of Folder.link, which retries if a concurrent Delete removes the object's
+	// folder.
+	maxLinkTries = 100
 )
 
 // OpenFolder opens a store in a folder. It creates the folder, but not its parent.
@@ -75,9 +77,9 @@ func openFolder(path string, synced bool) (*Folder, error) {
 	return f, nil
 }
 
-// prepare checks that the file system has hard links, and removes the temporary files of
-// crashed processes. It measures their age by the file system's clock. If it removes the file
-// of a live but stalled writer, that writer's Create fails.
+// prepare checks that the file system has hard links, and removes the temporary files of crashed processes. It
+// recognizes these files by their age, measured with the file system's clock. It may also remove the file of a
+// live but stalled writer, whose Create then fails.
 func (f *Folder) prepare() error {
 	if err := f.root.Mkdir(tempFolder, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
@@ -143,8 +145,8 @@ func (f *Folder) publish(file tempFile, name string) error {
 	return cmp.Or(f.sync(f.root.Open, path.Dir(name)), err)
 }
 
-// isSameFile reports whether an object is the given file. If the reply to a link is lost, the
-// NFS client retries and gets EEXIST for its own link.
+// isSameFile reports whether an object is the given file. This detects a false EEXIST on NFS: if the reply to a
+// link request is lost, the client retries, and collides with the link that it has just made.
 func (f *Folder) isSameFile(name string, file fs.FileInfo) bool {
 	there, err := f.root.Lstat(name)
 	return err == nil && os.SameFile(there, file)
@@ -197,8 +199,8 @@ func (f *Folder) link(file, name string) error {
 	}
 }
 
-// makeFolder durably creates a folder and its parents. It also syncs existing folders once,
-// because the process that created them may not have done so yet.
+// makeFolder durably creates a folder and its parents. It also syncs an existing folder once, because the process
+// that created the folder may not have synced it yet.
 func (f *Folder) makeFolder(name string) error {
 	if name == "." || f.isDurable(name) {
 		return nil

@@ -42,8 +42,8 @@ func (l lister) folder(ctx context.Context, name string) bool {
 	return true
 }
 
-// sortKey orders entries as their objects' full names are ordered. A folder's name continues
-// with a slash, which sorts after "-" and before the letters.
+// sortKey returns a key that sorts directory entries in the order of their objects' full names. A folder's key
+// ends in a slash, because the slash affects the order: "a-b" sorts before "a/x".
 func sortKey(entry fs.DirEntry) string {
 	if entry.IsDir() {
 		return entry.Name() + "/"

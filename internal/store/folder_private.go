@@ -38,8 +38,8 @@ func openPrivate(path string) (*os.Root, error) {
 	return root, nil
 }
 
-// protectRoot gives a store's folder mode 700. A folder with other uses, such as the working directory,
-// keeps its mode.
+// protectRoot gives a store's folder mode 700. It leaves the mode alone if the folder also has other uses, such as
+// being the working directory.
 func protectRoot(root *os.Root, mode fs.FileMode) error {
 	if mode&0o077 == 0 {
 		return nil
@@ -57,9 +57,9 @@ func protectRoot(root *os.Root, mode fs.FileMode) error {
 	return nil
 }
 
-// forbiddenModes returns the permission bits that topFolders must not have. A project's own "log" or "runs" folder
-// may stay readable, because the store creates private files in it. In a copy of a store the files may be
-// readable, so the folders must be private.
+// forbiddenModes returns the permission bits that the folders in topFolders must not have. If the store shares a
+// project's folder, the project's own "log" or "runs" folder may stay readable, because the store's files in it
+// are private. If the store has been copied, its files may be readable, so the folders must be private.
 func forbiddenModes(root *os.Root) fs.FileMode {
 	isOpen := func(name string) bool {
 		info, err := root.Lstat(name)

@@ -17,8 +17,8 @@ import (
 	"time"
 )
 
-// Memory is a store for one process. It keeps objects in memory up to a budget, and spills the
-// content of the rest to a folder.
+// Memory is a store for one process. It keeps objects in memory up to a budget, and spills any further objects to
+// a folder.
 type Memory struct {
 	folder *Folder      // nil if the budget is unlimited
 	free   atomic.Int64 // the unused budget, in bytes
@@ -33,7 +33,8 @@ type memoryObject struct {
 	file string // the random name of the spilled content, or ""
 }
 
-// chunks holds an object's content as it was written, because joining it would copy it again.
+// chunks holds an object's content in the pieces in which it was written. Joining the pieces would cost another
+// copy.
 type chunks [][]byte
 
 // Write appends a copy of p.
@@ -80,9 +81,8 @@ func (m *Memory) Create(ctx context.Context, name string, content io.Reader) err
 // bufferStepBytes is how much is read between two checks of the memory budget.
 const bufferStepBytes = 256 << 10
 
-// write keeps content in memory, or in a file once it exceeds the budget. It charges the budget
-// as it reads, because other Creates run concurrently. After an error, the caller must release
-// the object.
+// write stores content in memory, or in a file if the memory budget runs out. It deducts from the budget while it
+// reads, because other Creates run concurrently. After an error, the caller must release the object.
 func (m *Memory) write(ctx context.Context, content io.Reader) (o memoryObject, err error) {
 	for err == nil && m.free.Load() >= 0 {
 		var n int64

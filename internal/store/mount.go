@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Mount returns a view of base in which all names with the prefix refer to the other store. A listing includes
-// these names only if it asks for the prefix. Closing the view closes only base.
+// Mount returns a view of base in which all names with the prefix refer to the other store. List includes these
+// names only if its own prefix begins with that prefix. Closing the view closes only base.
 func Mount(base Store, prefix string, other Store) Store { return mount{base, prefix, other} }
 
 // Unmount returns the base of a view from Mount. It returns any other store unchanged.

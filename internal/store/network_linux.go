@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// networkSystems are the types of file systems whose bytes cross a network.
+// networkSystems lists the magic numbers of network file systems, as statfs reports them.
 var networkSystems = []uint32{
 	unix.NFS_SUPER_MAGIC, unix.SMB_SUPER_MAGIC, unix.SMB2_SUPER_MAGIC, unix.CIFS_SUPER_MAGIC, unix.CEPH_SUPER_MAGIC,
 	unix.AFS_FS_MAGIC, unix.AFS_SUPER_MAGIC, unix.V9FS_MAGIC, unix.OCFS2_SUPER_MAGIC,

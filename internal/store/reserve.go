@@ -9,13 +9,14 @@ import (
 	"syscall"
 )
 
-// Cancelling and removing jobs frees space, but needs space in the log first. So all other
-// objects leave a reserve free: reserveBytes, or 1/reserveDivisor of a small file system.
+// Cancelling or removing a job frees space, but must first be written to the log. So part of the disk is reserved
+// for the log, and other objects may not use it. The reserve is reserveBytes, or 1/reserveDivisor of the file
+// system if that is less.
 const (
 	reserveBytes   = 64 << 20
 	reserveDivisor = 50
-	// A writer checks the free space again after recheckBytes, or after 1/recheckDivisor of
-	// the spare space if that is less, because other writers use the same space.
+	// Writers share the free space, so each writer checks it repeatedly. The next check comes after recheckBytes,
+	// or after 1/recheckDivisor of the spare space if that is less.
 	recheckBytes   = 4 << 20
 	recheckDivisor = 1024
 
@@ -35,7 +36,8 @@ func Spare(s Store) int64 {
 // Spare returns the free bytes above the log's reserve.
 func (f *Folder) Spare() int64 { return f.freeAbove(reserveBytes) }
 
-// freeAbove returns the free bytes above a floor, or above the reserve if that is lower.
+// freeAbove returns how many bytes can be written while leaving floor bytes free. The floor is capped at the size
+// of the log's reserve.
 func (f *Folder) freeAbove(floor int64) int64 {
 	available, total := diskSpace(f.root.Name())
 	if total == 0 { // the file system doesn't report its size
@@ -44,10 +46,11 @@ func (f *Folder) freeAbove(floor int64) int64 {
 	return available - min(floor, reserveBytes, total/reserveDivisor)
 }
 
-// guard wraps an object's content in a reader that fails before the object uses the reserve.
-// Log entries may use the whole reserve.
+// guard wraps an object's content in a reader that fails if the object would use the disk space reserved for the
+// log. Log entries themselves may use the whole reserve.
 func (f *Folder) guard(name string, content io.Reader) io.Reader {
-	if inRun, ok := strings.CutPrefix(name, RunsPrefix); ok { // each run has a log of its own
+	// Strip runs/ID/ from the name, because each run has its own log under that prefix.
+	if inRun, ok := strings.CutPrefix(name, RunsPrefix); ok {
 		_, name, _ = strings.Cut(inRun, "/")
 	}
 	snapshot := strings.HasPrefix(name, snapshotPrefix)
@@ -65,14 +68,14 @@ type guarded struct {
 	checkAt  int64 // the value of read at which the free space is checked next
 }
 
-// Read fails with ENOSPC if the bytes that it has read would use the reserve.
+// Read fails with ENOSPC if writing the bytes just read would use the disk space reserved for the log.
 func (g *guarded) Read(p []byte) (int, error) {
 	n, err := g.Reader.Read(p)
 	if g.read += int64(n); g.read < g.checkAt {
 		return n, err
 	}
 	floor := int64(reserveBytes)
-	if g.snapshot { // a snapshot frees space, so it may use half of what is left
+	if g.snapshot { // a snapshot lets old log entries be deleted, so it may use half of the remaining space
 		floor = g.read
 	}
 	spare := g.folder.freeAbove(floor) - int64(n)
@@ -83,8 +86,8 @@ func (g *guarded) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// FullError is the error of Create if the store's disk or its quota is full. Its text names no object, so it
-// stays the same while a job waits.
+// FullError is the error that Create returns if the store's disk or quota is full. Its text doesn't name the
+// object, so a job that waits for space keeps showing the same message.
 type FullError struct{ Reason string }
 
 // Error returns the reason.
@@ -93,13 +96,14 @@ func (e FullError) Error() string { return e.Reason }
 // Unwrap returns ENOSPC.
 func (e FullError) Unwrap() error { return syscall.ENOSPC }
 
-// asFull returns an error of the folder as a FullError if it comes from a full disk, and otherwise unchanged.
+// asFull converts err to a FullError if it was caused by a full disk or quota. It returns any other error
+// unchanged.
 func (f *Folder) asFull(err error) error {
 	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return err
 	}
 	if errno, ok := errors.AsType[syscall.Errno](err); ok && !errors.Is(err, errReserved) {
-		err = errno // without the temporary file's name
+		err = errno // drop the temporary file's name from the message
 	}
 	return FullError{fmt.Sprintf("writing in %s: %v", f.root.Name(), err)}
 }

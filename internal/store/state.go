@@ -13,8 +13,8 @@ import (
 // RunsPrefix is where `millrace run` keeps jobs. Package record describes the objects there.
 const RunsPrefix = "runs/"
 
-// StateFolder returns the default folder for this user's persistent state,
-// $XDG_STATE_HOME/millrace. It doesn't create the folder, and refuses one that another user has made.
+// StateFolder returns the default folder for this user's persistent state, $XDG_STATE_HOME/millrace. It doesn't
+// create the folder. It fails if the folder exists and belongs to another user.
 func StateFolder() (string, error) {
 	state := os.Getenv("XDG_STATE_HOME")
 	if state == "" {
@@ -31,8 +31,8 @@ func StateFolder() (string, error) {
 	return state, nil
 }
 
-// MakeStateFolder creates the state folder and a path of folders in it, and closes them to other users. It
-// returns the absolute path of the last one.
+// MakeStateFolder creates the state folder, and the named subfolders nested inside each other. Only this user can
+// access them. It returns the absolute path of the innermost folder.
 func MakeStateFolder(names ...string) (string, error) {
 	path, err := StateFolder()
 	if err != nil {

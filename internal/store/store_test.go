@@ -39,7 +39,7 @@ func TestSpillFreesItsSpace(t *testing.T) {
 	defer s.Close()
 	check := func(what string, err, want error, spilled int) {
 		t.Helper()
-		entries, _ := os.ReadDir(where) // one entry is the folder for temporary files
+		entries, _ := os.ReadDir(where) // includes the folder for temporary files, which is subtracted below
 		if !errors.Is(err, want) || len(entries)-1 != spilled {
 			t.Errorf("%s: got %v and %d files, want %v and %d", what, err, len(entries)-1, want, spilled)
 		}

@@ -9,13 +9,13 @@ import (
 	"syscall"
 )
 
-// Child is a child's side of its supervisor.
+// Child is the child process's connection to its supervisor.
 type Child struct {
 	// Supervisor is a random number that is the same for all children of one supervisor. It is not 0.
 	Supervisor uint64
 	// Crash describes how the last successfully started child ended. It is nil for the first child.
 	Crash *Crash
-	// Files are Config.Files.
+	// Files are the files that the supervisor has passed in Config.Files.
 	Files []*os.File
 	// Drain and Stop are closed when Config.Drain and Config.Stop are closed.
 	Drain, Stop chan struct{}
@@ -29,8 +29,8 @@ type Child struct {
 // IsChild reports whether a supervisor has started this process, and Join has not been called yet.
 func IsChild() bool { return os.Getenv(childVariable) != "" }
 
-// Join connects a child to its supervisor, and decodes Config.Settings into settings. From then on the
-// process ends with the supervisor.
+// Join connects a child to its supervisor, and decodes Config.Settings into the given value. From then on, this
+// process exits if the supervisor does.
 func Join(settings any) (*Child, error) {
 	os.Unsetenv(childVariable)
 	orders := json.NewDecoder(inherit(ordersFD))
@@ -41,7 +41,7 @@ func Join(settings any) (*Child, error) {
 	}
 	if err == nil {
 		crash := inherit(crashFD)
-		defer crash.Close() // the runtime keeps a copy
+		defer crash.Close() // safe to close, because SetCrashOutput duplicates the descriptor
 		err = debug.SetCrashOutput(crash, debug.CrashOptions{})
 	}
 	if err != nil {
@@ -72,8 +72,8 @@ func (c *Child) obey(orders *json.Decoder) {
 	die()
 }
 
-// Started tells the supervisor that the child has started successfully. Later children get the settings from the
-// last call of Started.
+// Started tells the supervisor that the child has started successfully. If this child is replaced, the next child
+// gets the settings from the last call of Started.
 func (c *Child) Started(settings any) error {
 	encoded, err := json.Marshal(settings)
 	if err == nil {
@@ -82,8 +82,8 @@ func (c *Child) Started(settings any) error {
 	return err
 }
 
-// Exits announces that the process is about to exit, and must not be replaced. Any other exit is a
-// crash, whatever its status: a user's function may call os.Exit.
+// Exits tells the supervisor that this process is about to exit on purpose, and must not be replaced. An exit
+// without this call counts as a crash even if its status is 0, because a user's function may call os.Exit.
 func (c *Child) Exits() { c.send(report{Exits: true}) }
 
 func (c *Child) restart(reason string, note []byte) {
@@ -91,7 +91,8 @@ func (c *Child) restart(reason string, note []byte) {
 	die()
 }
 
-// send sends a report. If that fails, the supervisor is gone, which obey notices.
+// send sends a report to the supervisor. It ignores errors: they mean that the supervisor is gone, and then obey
+// ends this process.
 func (c *Child) send(r report) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -15,15 +15,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// childVariable is set in the environment of a child.
+// childVariable is the environment variable that marks a process as a supervised child.
 const childVariable = "MILLRACE_SUPERVISED"
 
 // The descriptors that a child inherits after the standard ones.
 const (
-	ordersFD    = 3 + iota // the briefing, then orders; closed when the supervisor exits
-	reportsFD              // reports
+	ordersFD    = 3 + iota // messages from the supervisor; closed when the supervisor exits
+	reportsFD              // messages to the supervisor
 	crashFD                // the Go runtime's copy of its crash message
-	firstFileFD            // Config.Files
+	firstFileFD            // the first of Config.Files
 )
 
 // process is the supervisor's side of a child.
@@ -37,15 +37,15 @@ type process struct {
 	lastWords string // the first line of the crash message
 }
 
-// start starts a child with this process's arguments and standard streams. The child stays in the
-// process group, so that a terminal suspends and resumes both.
+// start starts a child with this process's arguments and standard streams. The child stays in this process group,
+// so that a terminal suspends and resumes the two processes together.
 func start(files []*os.File) (_ *process, err error) {
 	program, err := executable()
 	if err != nil {
 		return nil, err
 	}
 	p := &process{ended: make(chan syscall.WaitStatus, 1)}
-	var orders, reports, crash *os.File // the child's ends
+	var orders, reports, crash *os.File // the child's ends of the three pipes
 	var errs [3]error
 	orders, p.orders, errs[0] = os.Pipe()
 	p.reports, reports, errs[1] = os.Pipe()
@@ -82,7 +82,8 @@ func (p *process) close() {
 // send sends a message to the child. It ignores errors: they mean that the child has ended, which wait reports.
 func (p *process) send(message any) { _ = json.NewEncoder(p.orders).Encode(message) }
 
-// readReports merges the child's reports: each one sets only its own field.
+// readReports decodes all of the child's reports into p.said. Each report sets only one field, so the reports
+// accumulate.
 func (p *process) readReports() {
 	for from := json.NewDecoder(p.reports); from.Decode(&p.said) == nil; {
 	}
@@ -97,9 +98,10 @@ func (p *process) readCrash() {
 	_, _ = io.Copy(io.Discard, p.crash)
 }
 
-// collect returns the messages of a child that has ended.
+// collect returns the reports of a child that has ended, and the first line of its crash message.
 func (p *process) collect() (said report, lastWords string) {
-	deadline := time.Now().Add(5 * time.Second) // a process that the child has started may hold the pipes
+	// Don't wait forever, because a process that the child has started may keep the pipes open.
+	deadline := time.Now().Add(5 * time.Second)
 	_, _ = p.reports.SetReadDeadline(deadline), p.crash.SetReadDeadline(deadline)
 	p.readers.Wait()
 	return p.said, p.lastWords

@@ -20,14 +20,15 @@ import (
 type Config struct {
 	// Settings are passed to the child as JSON.
 	Settings any
-	// Files are passed to every child, and stay open between two children.
+	// Files are passed to every child. They stay open when a child is replaced.
 	Files []*os.File
 	// MemoryBytes is the memory limit above which the child is killed. MemoryName describes that limit to users.
 	MemoryBytes int64
 	MemoryName  string
-	// Drain and Stop are closed to ask the child to exit: gracefully, or at once. No child starts afterwards.
+	// Drain is closed to ask the child to exit gracefully. Stop is closed to ask it to exit at once. No new child
+	// starts after either.
 	Drain, Stop <-chan struct{}
-	// Kill is closed after Stop, to kill a child that is still there. It may be nil.
+	// Kill is closed to kill a child that has not exited after Stop. It may be nil.
 	Kill <-chan struct{}
 	// Patience is how long Run keeps trying while no child starts successfully; 0 means forever.
 	Patience time.Duration
@@ -39,7 +40,7 @@ type Config struct {
 type Crash struct {
 	// Count is the number of crashes so far, including this one.
 	Count uint32
-	// Reason completes a sentence whose subject is the child, such as "was killed by SIGKILL".
+	// Reason says what happened to the child, such as "was killed by SIGKILL".
 	Reason string
 	// Note is the child's message to its successor, if it called Child.Restart.
 	Note []byte
@@ -51,13 +52,13 @@ func (c *Crash) Error() string { return "the worker's process " + c.Reason }
 // briefing is the first message to a child.
 type briefing struct {
 	Supervisor uint64
-	Name       string // of the supervisor's process
+	Name       string // the name of the supervisor's process
 	Settings   json.RawMessage
 	Files      int
 	Crash      *Crash // nil for the first child
 }
 
-// order is a later message to a child.
+// order is a message that the supervisor sends to a running child, such as a request to drain.
 type order string
 
 const (
@@ -65,9 +66,9 @@ const (
 	stop  order = "stop"
 )
 
-// report is a message from a child. One field is set.
+// report is a message from a child to its supervisor. Exactly one field is set.
 type report struct {
-	Started json.RawMessage `json:",omitempty"` // the settings for its successors
+	Started json.RawMessage `json:",omitempty"` // the settings for any child that replaces this one
 	Exits   bool            `json:",omitempty"`
 	Restart *Crash          `json:",omitempty"`
 }
@@ -76,11 +77,12 @@ type report struct {
 // child that fails to start.
 const minInterval, maxInterval = 250 * time.Millisecond, 30 * time.Second
 
-// Run runs one child after another, until a child exits cleanly, and returns that child's exit status. It returns
-// a *Crash if the first child crashes before calling Started, or if a started child crashes after Drain. If a
-// later child fails to start, Run tries again, because the settings have worked before.
+// Run starts a child, and replaces it after each crash. When a child exits cleanly, Run returns that child's exit
+// status. It returns a *Crash if the first child crashes before calling Started, or if a started child crashes
+// after Drain. If a later child fails to start, Run tries again, because the settings have worked before.
 func Run(c Config) (status int, err error) {
-	runtime.LockOSThread() // Linux kills the child when the thread that started it ends
+	// Stay on one thread, because Linux kills the child when the thread that started it ends.
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	b := briefing{Supervisor: max(rand.Uint64(), 1), Name: processName(), Files: len(c.Files)}
 	if b.Settings, err = json.Marshal(c.Settings); err != nil {
@@ -95,7 +97,8 @@ func Run(c Config) (status int, err error) {
 		switch started, drains := e.settings != nil, isClosed(c.Drain); {
 		case e.crash == nil:
 			return e.status, nil
-		case drains && !started: // Ctrl-C also reaches a child that doesn't handle signals yet
+		// This is no crash: Ctrl-C also kills a child that is still starting and doesn't handle signals yet.
+		case drains && !started:
 			return 0, nil
 		case drains, !started && b.Crash == nil:
 			return 0, e.crash
@@ -104,7 +107,9 @@ func Run(c Config) (status int, err error) {
 			lastWorked = time.Now()
 		case c.Patience > 0 && time.Since(lastWorked) > c.Patience:
 			return 0, e.crash
-		default: // keep the earlier crash, because no child has reported it yet
+		// This child failed to start. Keep the earlier crash in b.Crash, because no child has reported that crash
+		// yet.
+		default:
 			interval = min(2*interval, maxInterval)
 		}
 		b.Crash.Count = count
@@ -127,10 +132,10 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// ending is how a child has ended.
+// ending describes how a child has ended.
 type ending struct {
-	settings json.RawMessage // nil if it has not started
-	crash    *Crash          // nil if it must not be replaced
+	settings json.RawMessage // from Child.Started; nil if the child never called it
+	crash    *Crash          // nil if the child exited on purpose, and must not be replaced
 	status   int
 }
 
@@ -155,11 +160,11 @@ func (c *Config) runChild(b briefing) ending {
 			p.send(stop)
 		case <-kills:
 			kills, killed = nil, &Crash{Reason: "was killed because it did not stop"}
-			_ = p.Kill() // it may have just ended
+			_ = p.Kill() // ignore the error, because the child may have just ended
 		case <-measure.C:
 			if killed == nil && memoryOf(p.Pid) > c.MemoryBytes {
 				killed = &Crash{Reason: "was killed because it used more memory than " + c.MemoryName}
-				_ = p.Kill() // it may have just ended
+				_ = p.Kill() // ignore the error, because the child may have just ended
 			}
 		case status := <-p.ended:
 			said, lastWords := p.collect()

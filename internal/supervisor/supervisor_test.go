@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// asSupervisor makes the test program a supervisor of a child that hangs.
+// asSupervisor is the environment variable that makes the test binary act as the supervisor of a child that hangs.
 const asSupervisor = "TEST_AS_SUPERVISOR"
 
 func TestMain(m *testing.M) {
@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 }
 
 // act is the child's main function. Its settings are a list of actions, one for each successive child. It writes
-// the previous crash to its file.
+// the reason for the previous crash to the file that it inherits.
 func act() {
 	var deeds []string
 	c, err := Join(&deeds)
@@ -125,7 +125,8 @@ func (w waiter) Read([]byte) (int, error) {
 	return 0, io.EOF
 }
 
-// rest returns the lines that the children write until the supervisor and all holders of the file have ended.
+// rest returns the remaining lines that the children write. It blocks until the supervisor and all other processes
+// that have the pipe open have ended.
 func (s *supervised) rest() string {
 	text, _ := io.ReadAll(s.said)
 	return string(text)
@@ -210,7 +211,7 @@ func TestDrainAndStop(t *testing.T) {
 	}
 }
 
-// The programs hold the file, so rest returns only once they are dead.
+// The child's programs inherit the output pipe, so supervised.rest returns only once they are dead.
 func TestProgramsDieWithTheChild(t *testing.T) {
 	if _, err := exec.LookPath("setsid"); err != nil || runtime.GOOS != "linux" {
 		t.Skip("it needs Linux and setsid")
@@ -234,6 +235,6 @@ func TestChildDiesWithTheSupervisor(t *testing.T) {
 		t.Errorf("the child said %q, %v", line, err)
 	}
 	_ = cmd.Process.Kill()
-	_, _ = io.Copy(io.Discard, out) // returns when the child has closed it too
+	_, _ = io.Copy(io.Discard, out) // returns only when the child has died and closed the pipe too
 	_ = cmd.Wait()
 }

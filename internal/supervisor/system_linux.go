@@ -18,7 +18,8 @@ const measureEvery = 100 * time.Millisecond
 // executable names the running program, even if an upgrade has replaced its file.
 func executable() (string, error) { return "/proc/self/exe", nil }
 
-// attributes makes the child die with the supervisor, even while it is suspended.
+// attributes returns process attributes that kill the child when the supervisor dies, even if the child is
+// suspended.
 func attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} }
 
 // processName returns this process's name in ps.
@@ -53,11 +54,12 @@ func memoryOf(pid int) int64 {
 // reaped returns the PID argument for wait4. It selects any child process, because orphans must be reaped too.
 func reaped(int) int { return -1 }
 
-// adoptOrphans makes this process the parent of every descendant whose own parent ends. The returned
-// function kills them, and their descendants. It spares the children that this process has now, such
-// as the reader of `2> >(tee log)`.
+// adoptOrphans makes this process the parent of every descendant whose own parent ends. The returned function
+// kills these orphans and their descendants. It spares the children that this process already has when
+// adoptOrphans is called, such as the tee in `2> >(tee log)`.
 func adoptOrphans() (kill func()) {
-	// If this fails, only the programs' own guard kills the orphans.
+	// Ignore the error. Without adoption, only the guard process that is started with the user's programs can kill
+	// orphans.
 	_ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 	spared := children()
 	return func() {
@@ -68,7 +70,7 @@ func adoptOrphans() (kill func()) {
 				return
 			}
 			for _, pid := range orphans {
-				_ = syscall.Kill(-pid, syscall.SIGKILL) // its process group, if it leads one
+				_ = syscall.Kill(-pid, syscall.SIGKILL) // kill the orphan's process group, if it leads one
 				_ = syscall.Kill(pid, syscall.SIGKILL)
 			}
 			time.Sleep(pause)
@@ -89,7 +91,8 @@ func children() (pids []int) {
 			continue
 		}
 		stat, _ := os.ReadFile("/proc/" + entry.Name() + "/stat")
-		afterName := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:]) // the state, the parent, and more
+		// After the process name, the first field is the state and the second is the parent's PID.
+		afterName := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
 		if len(afterName) > 1 && string(afterName[1]) == self {
 			pids = append(pids, pid)
 		}

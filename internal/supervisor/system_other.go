@@ -30,8 +30,9 @@ func memoryOf(pid int) int64 {
 	return kibibytes << 10
 }
 
-// reaped returns the PID argument for wait4.
+// reaped returns the PID argument for wait4. On these systems it selects only the child itself.
 func reaped(pid int) int { return pid }
 
-// adoptOrphans does nothing: the programs of a dead child can't be found here. Their input and output are closed.
+// adoptOrphans does nothing, because these systems offer no way to find the programs of a dead child. Those
+// programs only see their input and output close.
 func adoptOrphans() (kill func()) { return func() {} }

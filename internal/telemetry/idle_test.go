@@ -10,7 +10,9 @@ import (
 func TestIdleConnectionsLockNoReaderOut(t *testing.T) {
 	s := serve(t, nil)
 	for address, path := range map[string]string{s.MetricsAddr(): "/metrics", s.ProfilesAddr(): "/debug/pprof/"} {
-		for range 10 * maxReaders { // if they were queued, they would take 50 s to time out
+		// Open many idle connections. If a reader had to queue behind them, it would wait 50 s for them to time
+		// out.
+		for range 10 * maxReaders {
 			idle, err := net.Dial("tcp", address)
 			if err != nil {
 				t.Fatal(err)

@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	// AuditMessage is the message of an audit line.
+	// AuditMessage is the log message that marks a line as part of the audit log.
 	AuditMessage = "audit"
 
-	// maxQueuedBytes limits the lines that wait for the writer. Audit lines may fill the queue up to
+	// maxQueuedBytes limits the total size of the lines that wait to be written. Audit lines have the higher limit
 	// maxAuditBytes, so that other lines can't crowd them out.
 	maxQueuedBytes, maxAuditBytes = 4 << 20, 32 << 20
-	// flushPatience is how long Close waits for a writer that accepts nothing.
+	// flushPatience is how long Close waits for a blocked writer to accept the next line.
 	flushPatience = 2 * time.Second
 )
 
@@ -28,7 +28,7 @@ type LogQueue struct {
 	to      io.Writer
 	handler queueHandler
 	notices *slog.Logger  // bypasses the queue; used only by run
-	written chan struct{} // gets a token after each line, and is closed after the last
+	written chan struct{} // signaled after each written line, and closed after the last line
 
 	mu       sync.Mutex
 	changed  sync.Cond
@@ -36,7 +36,7 @@ type LogQueue struct {
 	bytes    int
 	closed   bool
 	dropped  lineCount // since the start
-	reported lineCount // the part of dropped that was logged
+	reported lineCount // how many of the dropped lines have been reported in the log
 }
 
 // lineCount is a number of log lines, and how many of them are audit lines.

@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 )
 
-// blockedWriter accepts nothing until open is closed.
+// blockedWriter blocks every write until its channel named open is closed.
 type blockedWriter struct {
 	open chan struct{}
 	bytes.Buffer

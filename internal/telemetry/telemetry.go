@@ -26,8 +26,8 @@ import (
 // Addresses are the HOST:PORT addresses to listen on. Port 0 picks a free port. An empty
 // address disables the endpoint.
 type Addresses struct {
-	// Metrics serves /metrics. If the process has a certificate, it uses HTTPS and requires a
-	// client certificate from the cluster's CA. Otherwise it uses HTTP.
+	// Metrics is the address that serves /metrics. If the process has a certificate, the endpoint uses HTTPS and
+	// requires a client certificate from the cluster's CA. Otherwise it uses HTTP.
 	Metrics string
 	// Profiles serves /debug/pprof/ over HTTP.
 	Profiles string
@@ -35,8 +35,8 @@ type Addresses struct {
 
 // The limits on clients.
 const (
-	maxReaders     = 16 // requests to one address at a time
-	maxHandshakes  = 32 // connections to one address that have sent no request yet
+	maxReaders     = 16 // the limit on concurrent requests to one address
+	maxHandshakes  = 32 // the limit on connections to one address that have sent no request yet
 	maxHeaderBytes = 16 << 10
 	readTimeout    = 5 * time.Second
 	idleTimeout    = 2 * time.Minute
@@ -140,7 +140,7 @@ func (s *Server) Run(ctx context.Context, metrics ...prometheus.Collector) error
 	return err
 }
 
-// serve serves HTTP, or HTTPS if there is a keeper.
+// serve serves HTTPS with the certificate that keeper holds, or plain HTTP if keeper is nil.
 func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Keeper, handler http.Handler) error {
 	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
 	if at = limited; keeper != nil {
@@ -148,7 +148,8 @@ func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Ke
 	}
 	server := &http.Server{
 		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
-		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug), // mostly failed handshakes
+		// Log at debug level, because most of these errors are failed handshakes.
+		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:
@@ -158,7 +159,8 @@ func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Ke
 			}
 		},
 	}
-	server.SetKeepAlivesEnabled(false) // each request needs a handshake, which checks the certificate
+	// Force a new handshake for each request, so that the client's certificate is checked every time.
+	server.SetKeepAlivesEnabled(false)
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
 		return err

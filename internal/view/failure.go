@@ -82,14 +82,15 @@ func writeUnlisted(to io.Writer, bad int64, listed int) {
 	}
 }
 
-// OnlyRunsFailed reports whether a job lists bad records, and all of them are the items of failed runs.
+// OnlyRunsFailed reports whether a job lists at least one bad record, and each of them is the input of a failed
+// run of a program.
 func OnlyRunsFailed(stats *pb.JobStats) bool {
 	listed := stats.GetSkipped()
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
 }
 
-// WriteFailedRuns is like WriteSetAside, for failed runs. Each line has a run's item and says how the run ended.
-// The line also has the command, unless steps is 1.
+// WriteFailedRuns is like WriteSetAside, for failed runs of a program. Each line has a run's input and says how
+// the run ended. If the job has several steps, the line also names the command.
 func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
@@ -104,7 +105,7 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	writeUnlisted(to, failed, len(stats.GetSkipped()))
 }
 
-// WithoutCommand removes the command from the start of a program's failure.
+// WithoutCommand removes the command from the start of a program's failure message.
 func WithoutCommand(reason string) string {
 	rest, labelled := strings.CutPrefix(reason, note.CommandLabel)
 	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {

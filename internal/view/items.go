@@ -19,9 +19,11 @@ func Items(stats *pb.JobStats) string {
 	return Count(items.GetDone(), unit, unit+"s")
 }
 
-// inputDone returns Items, and the size of the input if it matters.
+// inputDone returns the text of Items, followed by the bytes read. It omits the bytes if they are unknown, or if
+// the job counts runs of a program.
 func inputDone(stats *pb.JobStats) string {
-	lacksBytes := stats.GetCounters().GetRecordsIn() > 0 && stats.GetCounters().GetBytesIn() == 0 // as rows from a database do
+	// Some inputs, such as rows from a database, have no size in bytes.
+	lacksBytes := stats.GetCounters().GetRecordsIn() > 0 && stats.GetCounters().GetBytesIn() == 0
 	if stats.GetItems().GetUnit() == protocol.UnitRun || lacksBytes {
 		return Items(stats)
 	}
@@ -48,7 +50,8 @@ func Speed(perSecond float64, unit string) string {
 	return Compact(n) + " " + Plain(unit) + "s/" + per
 }
 
-// SlowBatch describes a batch that takes unusually long, with its current record or else its file.
+// SlowBatch describes a batch that takes unusually long. It names the batch's current record if that is known, and
+// otherwise the batch's file.
 func SlowBatch(b *pb.RunningBatch) string {
 	text := fmt.Sprintf("batch %d has run for %s", b.GetBatch(), b.GetAge().AsDuration().Round(time.Second))
 	if at := cmp.Or(b.GetSlowRecord(), b.GetPlace().GetFile()); at != "" {

@@ -28,7 +28,8 @@ func JobState(job *pb.Job) string {
 	return jobspec.ShortName(job.GetState())
 }
 
-// Subject names the part of a job that has failed: "the job" or "the retry".
+// Subject returns the subject for a message about a job's failure: "the job", or "the retry" if a retry has
+// failed.
 func Subject(job *pb.Job) string {
 	if job.GetHasEarlierResult() {
 		return "the retry"
@@ -36,8 +37,8 @@ func Subject(job *pb.Job) string {
 	return "the job"
 }
 
-// Selects reports whether a job matches the filter of a list request. It is for jobs whose coordinator can't be
-// asked.
+// Selects reports whether a job matches the filter of a list request. Callers use it when no coordinator is
+// available to apply the filter.
 func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
 	switch ended := api.Ended(job.GetState()); {
 	case f.Live && ended, f.Ended && !ended,

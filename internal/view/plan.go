@@ -80,7 +80,9 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 	}
 	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
 	switch {
-	case !read, plan.GetTable().GetSource().GetRange() != nil: // the second case is the empty source of a query such as SELECT 42
+	// Write nothing if no stage reads the source, or if the source is the empty placeholder of a query such as
+	// SELECT 42.
+	case !read, plan.GetTable().GetSource().GetRange() != nil:
 		return
 	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
 		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))

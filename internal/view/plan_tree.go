@@ -19,8 +19,8 @@ func isChain(plan *workpb.Plan) bool {
 	})
 }
 
-// wholeTables returns the tables that every batch of the stage reads in full. It includes tables that
-// come from files, and omits those from earlier stages.
+// wholeTables returns the tables that every batch of the stage reads in full. It includes only tables that come
+// from files, not tables that earlier stages produce.
 func wholeTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
@@ -137,9 +137,9 @@ func (t tree) branches(n int, stage *workpb.StagePlan) (branches []branch) {
 	return branches
 }
 
-// producer returns the number of the stage to draw as an input of readerStage. This is normally
-// inputStage, whose output readerStage reads. But inputStage may compute the state of a loop. If that
-// loop ends before readerStage, producer returns the loop's last stage.
+// producer returns the number of the stage to draw as an input of readerStage. This is normally inputStage. The
+// exception is an inputStage that computes the state of a loop: if the loop ends before readerStage, producer
+// returns the loop's last stage.
 func (t tree) producer(inputStage, readerStage int) int {
 	for i, stage := range t.plan.GetStages()[:readerStage-1] {
 		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == inputStage {

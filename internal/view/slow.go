@@ -9,9 +9,9 @@ import (
 )
 
 const (
-	// slowRun is the minimum duration of a job whose summary says why it was slow.
+	// slowRun is how long a job must run before its summary explains why it was slow.
 	slowRun = 10 * time.Second
-	// maxSlowJobs limits the slow jobs for which the view of a cluster shows a reason.
+	// maxSlowJobs is the maximum number of slow jobs that the cluster's overview explains.
 	maxSlowJobs = 3
 )
 
@@ -40,7 +40,7 @@ func slowSummary(job *pb.Job) (text string) {
 	return text
 }
 
-// slowSentences returns the finding and the advice of each reason why a job is or was slow.
+// slowSentences explains why a job is or was slow. For each reason, it returns the finding and the advice.
 func slowSentences(job *pb.Job) (sentences []string) {
 	for _, r := range job.GetStats().GetReasons() {
 		sentences = append(sentences, r.GetFinding(), r.GetAdvice())
@@ -48,7 +48,8 @@ func slowSentences(job *pb.Job) (sentences []string) {
 	return sentences
 }
 
-// slowJobs returns lines with the first reason of some slow jobs. A width of 0 means no limit.
+// slowJobs returns one line for each slow job, up to maxSlowJobs. The line gives the first reason why the job is
+// slow. Lines are clipped to width, unless that is 0.
 func slowJobs(jobs []*pb.Job, width int) (lines []string) {
 	for _, job := range jobs {
 		reasons := job.GetStats().GetReasons()

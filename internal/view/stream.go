@@ -28,7 +28,8 @@ func StreamLimit(stats *pb.JobStats) string {
 	return text
 }
 
-// streamLosses counts the records that a running stream has left out. It is empty if there are none.
+// streamLosses says how many records a running stream has set aside, and how many were late. It returns "" if both
+// numbers are 0.
 func streamLosses(s *pb.StreamStatus) string {
 	if s.GetBadRecords() == 0 && s.GetLateRecords() == 0 {
 		return ""

@@ -29,8 +29,8 @@ func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
 const (
 	// MinWidth is the minimum width of shortened text, in characters.
 	MinWidth = 8
-	// maxReserved is a width in characters. When Table.fit decides which optional columns to show, it
-	// counts a wider text column as this wide. It then shortens the text to make room.
+	// maxReserved is the most characters that Table.fit reserves for a text column when it decides which optional
+	// columns to show. Longer text is shortened to make room.
 	maxReserved = 24
 	// gap separates two columns.
 	gap = "  "

@@ -55,7 +55,7 @@ func until(w *pb.Worker) string {
 	return w.GetUntil().AsTime().Local().Format("Jan 2 15:04")
 }
 
-// PoolTable returns a table with each pool's numbers of workers.
+// PoolTable returns a table with one row for each pool, which shows its wanted, attached and pending workers.
 func PoolTable(pools []*pb.Pool) *Table {
 	t := &Table{Columns: []Column{
 		{Title: "POOL"}, {Title: "LAUNCHER", Optional: 2}, {Title: "WANTED", Right: true}, {Title: "ATTACHED", Right: true}, {Title: "PENDING", Right: true},
@@ -70,7 +70,7 @@ func PoolTable(pools []*pb.Pool) *Table {
 
 func number(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
 
-// unlessZero formats a number for a column that is shown only if a worker has a value.
+// unlessZero formats a number, or returns "" for 0. A table omits an optional column whose cells are all empty.
 func unlessZero(n uint32) string {
 	if n == 0 {
 		return ""

@@ -19,8 +19,9 @@ import (
 // action describes the effect of a button.
 type action struct {
 	on, verb string
-	inRun    bool // it also works in a Run, whose workers and coordinator end with the job
-	call     func(ctx context.Context, c *api.Client, name string) (any, error)
+	// inRun means that the action also works in a Run, whose workers and coordinator end with the job.
+	inRun bool
+	call  func(ctx context.Context, c *api.Client, name string) (any, error)
 }
 
 const onJobs, onWorkers = "jobs", "workers"
@@ -66,7 +67,8 @@ func (s *Site) perform(a action) http.HandlerFunc {
 		if a.on == onWorkers {
 			back = s.Root() + "cluster"
 		}
-		if from, err := url.Parse(r.Referer()); err == nil && from.Path == back { // keep the filters
+		// Go back to the referring URL, so that the page keeps its filters.
+		if from, err := url.Parse(r.Referer()); err == nil && from.Path == back {
 			back = from.RequestURI()
 		}
 		http.Redirect(w, r, back, http.StatusSeeOther)
@@ -75,15 +77,16 @@ func (s *Site) perform(a action) http.HandlerFunc {
 
 func (s *Site) jobPath(id string) string { return s.Root() + "jobs/" + url.PathEscape(id) }
 
-// Entrance returns the path for the user who starts the site. Opening it authorizes the browser to perform
-// actions, and redirects to the first page.
+// Entrance returns the URL path to give to the user who starts the site. Opening this path authorizes the browser
+// to perform actions, and redirects to the first page.
 func (s *Site) Entrance() string { return "/" + s.actionKey }
 
 func sameKey(given, key string) bool {
 	return subtle.ConstantTimeCompare([]byte(given), []byte(key)) == 1
 }
 
-// hasActionKey reports whether a form has the action key, alone or in the printed link.
+// hasActionKey reports whether a form contains the action key. The user may enter either the key itself, or the
+// whole link that ends with the key.
 func (s *Site) hasActionKey(r *http.Request) bool {
 	return sameKey(path.Base(strings.TrimSpace(r.PostFormValue("key"))), s.actionKey)
 }

@@ -21,18 +21,18 @@ import (
 const (
 	// rereadEvery is the time between two reads of a job's files in the store.
 	rereadEvery = 5 * time.Second
-	// lastLogsWithin is how long after a job's end its workers may still store program output.
+	// lastLogsWithin is how long after a job has ended its workers may still write program output to the store.
 	lastLogsWithin = time.Minute
 	// Limits on reading a job's log. They are needed because a log can only be read from its start, and each page
 	// is a separate object in the store.
 	maxLogPages, maxLogBytes = 200, 2 << 20
-	// maxCachedJobs limits the jobs whose content is in memory.
+	// maxCachedJobs is the maximum number of jobs whose page content is cached in memory.
 	maxCachedJobs = 2 * protocol.MaxQuestions
 )
 
-// Cluster is the Source for a coordinator. It has the rights of its client.
+// Cluster is a Source that gets its data from a coordinator. It has the same permissions as its API client.
 type Cluster struct {
-	// First is the ID of the job that the link leads to; empty for the list of jobs.
+	// First is the ID of the job whose page opens first. If it is empty, the list of jobs opens first.
 	First string
 	// Local means that the coordinator serves a run on this machine.
 	Local bool
@@ -113,7 +113,8 @@ func (c *Cluster) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if time.Since(s.read) >= rereadEvery {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callWithin) // other tabs use the result of this read
+		// Finish the read even if this request is cancelled, because other browser tabs use its result.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callWithin)
 		defer cancel()
 		if !s.resultFinal {
 			s.result, s.resultFinal = c.readResult(ctx, detail)
@@ -127,23 +128,27 @@ func (c *Cluster) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	return page.Job{Detail: detail, Result: s.result, Output: s.output, Letters: s.letters.first}
 }
 
-// readResult returns the start of a result, and whether another read would return the same.
+// readResult returns the start of a job's result. It also reports whether this answer is final, so that it need
+// not be read again.
 func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page.Result, final bool) {
 	job := detail.GetJob()
 	if elsewhere := resultElsewhere(detail); elsewhere != nil || !api.HasResult(job) {
 		return elsewhere, true
 	}
-	if !job.GetKept() { // such a result can be read only once
+	// A result that isn't kept can be read only once, so the page must leave it to the job's client.
+	if !job.GetKept() {
 		return &page.Result{Note: "The result went to the client that submitted the job, and was not kept."}, true
 	}
 	preview, err := output.ReadPreview(ctx, c.client, job)
 	if err != nil {
 		return &page.Result{Note: fmt.Sprintf("The result can't be read: %v.", err)}, api.CodeOf(err) == api.Forbidden
 	}
-	return resultOf(preview, mask.Own()), true // mask this process's secrets; only the coordinator knows the job's
+	// Mask only this process's secrets. The job's secrets are known only to the coordinator.
+	return resultOf(preview, mask.Own()), true
 }
 
-// readOutput returns the end of a job's program output, and whether another read would return the same.
+// readOutput returns the end of a job's program output. It also reports whether this answer is final, so that it
+// need not be read again.
 func (c *Cluster) readOutput(ctx context.Context, id string, complete bool) (_ []*pb.LogEntry, final bool) {
 	var end tail
 	pages, bytes := 0, 0

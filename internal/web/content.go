@@ -18,15 +18,15 @@ import (
 	"github.com/millrace/millrace/internal/web/page"
 )
 
-// The limits on what is kept for one job's page.
+// These constants limit the data that is kept in memory for one job's page.
 const (
 	maxTailBytes   = 128 << 10
 	maxLetters     = 20
 	maxRecordBytes = 4 << 10
 )
 
-// withoutOwnKeys hides the secrets of this process's environment in a coordinator's answer. The user's
-// shell may have put them into a command, and the coordinator doesn't know them.
+// withoutOwnKeys masks secrets from this process's environment in a coordinator's answer. The user's shell may
+// have expanded such a secret into a job's command, and the coordinator doesn't know that it is secret.
 func withoutOwnKeys[M proto.Message](m M) M {
 	if len(mask.Own()) == 0 {
 		return m
@@ -48,7 +48,7 @@ func (t *tail) add(entry *pb.LogEntry) {
 	}
 }
 
-// remark returns a line by Millrace itself, to show among the program output.
+// remark returns a log entry with a message from Millrace itself, to show among the program output.
 func remark(format string, args ...any) *pb.LogEntry {
 	return &pb.LogEntry{Time: timestamppb.Now(), Worker: "millrace", Text: fmt.Sprintf(format+"\n", args...)}
 }
@@ -65,11 +65,11 @@ func writeEntries(to io.Writer, entries []*pb.LogEntry) error {
 // letters are a job's first bad records.
 type letters struct {
 	first []*pb.DeadLetter
-	count int64 // the number of letters that the last read expected
+	count int64 // how many dead letters the last read expected to find
 }
 
-// update reads the dead letters again if the job has new letters to show. After an error it keeps the old letters.
-// The page then still shows the number of bad records, and their errors.
+// update reads the job's dead letters again if there are new ones to show. If the read fails, it keeps the old
+// dead letters. The page then still shows the number of bad records, and their errors.
 func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 	next := letters{count: min(job.GetStats().GetCounters().GetRecordsSkipped(), maxLetters)}
 	if job.GetDeadLettersDropped() {

@@ -16,9 +16,9 @@ import (
 const (
 	// pollEvery is how long an answer is cached.
 	pollEvery = time.Second
-	// watchedFor is how long a question is repeated after a tab has last asked it.
+	// watchedFor is how long the poller keeps refreshing an answer after a browser tab has last asked for it.
 	watchedFor = 3 * pollEvery
-	// maxWatched limits the answers in memory.
+	// maxWatched is the maximum number of cached answers.
 	maxWatched = 64
 	// callWithin limits the wait for the coordinator.
 	callWithin = 20 * time.Second
@@ -26,8 +26,8 @@ const (
 
 type inspectFunc func(context.Context, *pb.InspectRequest) (*pb.InspectResponse, error)
 
-// poller answers all open tabs with one call to the coordinator per second. It has no goroutine: the first tab
-// that finds its answer too old makes the call for all tabs.
+// poller serves all open browser tabs with one call to the coordinator per second. It has no goroutine: the first
+// tab that finds its answer too old makes the call for all tabs.
 type poller struct {
 	inspect inspectFunc
 	now     func() time.Time
@@ -36,7 +36,7 @@ type poller struct {
 	watched []*question
 }
 
-// question is a view's request, with the latest answer.
+// question is a page's request to the coordinator, with the latest answer.
 type question struct {
 	request         *pb.InspectRequest
 	asked, answered time.Time
@@ -50,7 +50,8 @@ func newPoller(inspect inspectFunc) *poller { return &poller{inspect: inspect, n
 func (p *poller) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := ctx.Err(); err != nil { // otherwise abandoned requests pile up while the coordinator hangs
+	// Drop a request that the browser has abandoned. Otherwise such requests pile up while the coordinator hangs.
+	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 	now := p.now()
@@ -79,7 +80,8 @@ func (p *poller) forget() {
 	p.watched = nil
 }
 
-// refresh answers a question, and as many of the others as fit into the same call.
+// refresh asks the coordinator for a new answer to the question first. It adds as many of the other questions as
+// fit into the same call.
 func (p *poller) refresh(first *question, others []*question) {
 	all, asked := proto.CloneOf(first.request), []*question{first}
 	for _, q := range slices.SortedFunc(slices.Values(others), oldestFirst) {
@@ -88,7 +90,8 @@ func (p *poller) refresh(first *question, others []*question) {
 			asked = append(asked, q)
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), callWithin) // a closed tab must not fail the others
+	// Don't use a request's context, because closing one browser tab must not fail the call for the other tabs.
+	ctx, cancel := context.WithTimeout(context.Background(), callWithin)
 	defer cancel()
 	rest, err := inspectAll(ctx, p.inspect, all)
 	for _, q := range asked {

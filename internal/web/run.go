@@ -17,22 +17,22 @@ import (
 	"github.com/millrace/millrace/internal/web/page"
 )
 
-// Run is the Source for a job in this process. The job's coordinator stops with the job, so Run keeps
-// its last answer. Call Attach before a Site uses it.
+// Run is the Source for a job in this process. The job's coordinator stops when the job ends, so Run keeps the
+// coordinator's last answer. Call Attach before a Site uses the Run.
 type Run struct {
-	// Preview must be given to the writer of the job's result.
+	// Preview collects the start of the job's result. The caller must pass it to the code that writes the result.
 	Preview output.Preview
 	// Secrets are hidden in the result and the program output. The coordinator masks everything else.
 	Secrets mask.Secrets
 
 	mu      sync.Mutex // held during a call, so that the coordinator can't stop meanwhile
 	id      string
-	client  *api.Client // nil after the job
+	client  *api.Client // nil after the job has ended
 	last    *pb.InspectResponse
 	lastErr error
 	letters letters
 
-	outputMu sync.Mutex // separate from mu, as programs must not wait for a call
+	outputMu sync.Mutex // separate from mu, so that program output never waits for a call
 	output   tail
 }
 
@@ -78,7 +78,7 @@ func (r *Run) entries() []*pb.LogEntry {
 	return slices.Clone(r.output.entries)
 }
 
-// ask calls the coordinator, and hides the buttons that need a cluster.
+// ask calls the coordinator. It edits the answer so that the page hides the buttons that work only on a cluster.
 func (r *Run) ask(ctx context.Context, request *pb.InspectRequest) (*pb.InspectResponse, error) {
 	got, err := r.client.Inspect(ctx, request)
 	if err != nil {
@@ -123,7 +123,8 @@ func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	job := detail.GetJob()
-	if job.GetId() != r.id { // an earlier job in the same store
+	// For an earlier job in the same store, the Run has no result or output to add.
+	if job.GetId() != r.id {
 		return page.Job{Detail: detail}
 	}
 	if r.client != nil {

@@ -29,7 +29,7 @@ func (s *Site) show(build func(*http.Request) (page.View, *pb.Overview, error)) 
 	}
 }
 
-// maxParameterBytes limits a search text or a job's ID.
+// maxParameterBytes is the maximum length of a search text or a job's ID.
 const maxParameterBytes = 200
 
 func parameter(text string) string {
@@ -96,7 +96,8 @@ func (s *Site) jobView(ctx context.Context, id string) (page.View, *pb.Overview,
 	return s.source.job(ctx, got.Jobs[0]), got.Overview, nil
 }
 
-// Report returns a job's page as one file that works offline, and holds no key.
+// Report returns a job's page as one HTML file that works offline. The file contains none of the site's access
+// keys.
 func Report(ctx context.Context, source Source, id string) ([]byte, error) {
 	v, overview, err := New(source).jobView(ctx, id)
 	if err != nil {

@@ -35,13 +35,14 @@ type Source interface {
 type Site struct {
 	source Source
 	poller *poller
-	// The view key is in each page's URL. The action key never appears in a page or in a page's URL.
+	// viewKey permits viewing, and is part of each page's URL. actionKey permits actions, and never appears in a
+	// page or in a page's URL.
 	viewKey, actionKey string
 	pages              http.Handler
 	origins            http.CrossOriginProtection
 }
 
-// New returns a site with new keys.
+// New returns a site with new random access keys.
 func New(source Source) *Site {
 	s := &Site{source: source, poller: newPoller(source.inspect), viewKey: rand.Text(), actionKey: rand.Text()}
 	mux := http.NewServeMux()
@@ -74,7 +75,8 @@ func (s *Site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	host := (&url.URL{Host: r.Host}).Hostname()
 	first, _, hasSlash := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	switch {
-	case !identity.IsLocal(net.JoinHostPort(host, "")): // DNS rebinding: an attacker's name resolves to this machine
+	// Refuse other host names. This prevents DNS rebinding, in which an attacker's name resolves to this machine.
+	case !identity.IsLocal(net.JoinHostPort(host, "")):
 		http.Error(w, "use the address that millrace printed", http.StatusMisdirectedRequest)
 	case s.origins.Check(r) != nil:
 		http.Error(w, "the request comes from another site", http.StatusForbidden)

@@ -39,8 +39,8 @@ func (*echo) job(_ context.Context, detail *pb.JobDetail) page.Job { return page
 func (*echo) writeLogs(context.Context, io.Writer, string) error   { return nil }
 func (e *echo) act(context.Context, action, string) error          { e.actions++; return nil }
 
-// request sends a line such as "POST localhost/VIEW/bad key=ACTION", with the site's keys in place of
-// VIEW and ACTION.
+// request sends the request that a line describes, such as "POST localhost/VIEW/bad key=ACTION". It replaces VIEW
+// and ACTION with the site's keys.
 func (s *Site) request(line, header string) *httptest.ResponseRecorder {
 	parts := strings.Split(strings.NewReplacer("VIEW", s.viewKey, "ACTION", s.actionKey).Replace(line)+" ", " ")
 	r, w := httptest.NewRequest(parts[0], "http://"+parts[1], strings.NewReader(parts[2])), httptest.NewRecorder()
@@ -61,7 +61,7 @@ func TestAccess(t *testing.T) {
 		{"GET localhost/VIEW/jobs/a", "", 200},
 		{"GET [::1]:7480/VIEW/jobs/a", "", 200},
 		{"GET localhost/VIEW/jobs/gone", "", 404},
-		{"GET localhost/VIEW/cluster", "", 502}, // an incomplete answer
+		{"GET localhost/VIEW/cluster", "", 502}, // the source's answer is incomplete
 		{"GET localhost/", "", 401},
 		{"GET localhost/jobs/a", "", 401},
 		{"GET localhost/VIEWx/jobs/a", "", 401},

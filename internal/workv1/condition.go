@@ -7,8 +7,8 @@ type Statistics struct {
 	// Least and Most are the results of comparing the minimum and the maximum with the Condition's value: -1, 0 or
 	// 1.
 	Least, Most int
-	// HasNulls is false if no value is NULL. HasValues is false if all values are NULL. If that is unknown, they
-	// are true.
+	// HasNulls is false if no value is NULL. HasValues is false if all values are NULL. Each field is true if the
+	// answer is unknown.
 	HasNulls, HasValues bool
 }
 

@@ -14,12 +14,12 @@ func (x CutRule) IsFixed() bool { return x == CutRule_CUT_RULE_BATCHES || x.IsSi
 // IsSize reports whether the job sets the size of batches.
 func (x CutRule) IsSize() bool { return x == CutRule_CUT_RULE_RECORDS || x == CutRule_CUT_RULE_BYTES }
 
-// IsAll reports whether each batch reads all outputs, which is the default.
+// IsAll reports whether each batch reads all outputs of the earlier stage, which is the default.
 func (x ReadMode) IsAll() bool {
 	return x == ReadMode_READ_MODE_UNSPECIFIED || x == ReadMode_READ_MODE_ALL
 }
 
-// IsKeyed reports whether a key divides the outputs among the batches.
+// IsKeyed reports whether an earlier stage's records are divided among the batches by key.
 func (x ReadMode) IsKeyed() bool {
 	return x == ReadMode_READ_MODE_HASH || x == ReadMode_READ_MODE_RANGE
 }

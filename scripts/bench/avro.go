@@ -37,7 +37,7 @@ var orderQueries = [][2]string{
 	{"all columns", "SELECT max(COLUMNS(*)) FROM input"},
 }
 
-// avro measures jobs over two topics with the same records.
+// avro compares jobs over two Kafka topics that hold the same records, as JSON and as Avro.
 func (b *bench) avro() error {
 	kafka, err := testservers.Kafka()
 	if err != nil {

@@ -34,7 +34,7 @@ const (
 	threeOfThirty = `SELECT max(c0) AS a, sum(c10 % 100) AS b, sum(c20 % 100) AS c FROM input WHERE c0 % 2 = 0`
 )
 
-// buckets compares queries over objects in MinIO with DuckDB's extension httpfs.
+// buckets runs queries over objects in MinIO, and compares Millrace's speed with DuckDB and its extension httpfs.
 func (b *bench) buckets() error {
 	load, err := tpc.Load("httpfs")
 	if err != nil {

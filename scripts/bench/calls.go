@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// waitingModule has functions that only wait. One of the calls returns the memory use of its own process and of
-// the Millrace process, in kB.
+// waitingModule is a Python module whose functions only wait. The exception is the function memory: for the record
+// "999", it returns the combined peak memory of its own process and the Millrace process, in kB.
 const waitingModule = `import os, time
 def memory(x):
     if x != "999":
@@ -28,7 +28,7 @@ async def waits(x):
     return memory(x)
 `
 
-// numberFile returns a folder with one file of the numbers below n.
+// numberFile returns a folder with one file, which lists the numbers below n.
 func (b *bench) numberFile(n int) (string, error) {
 	return b.once(fmt.Sprint("numbers", n), func(folder string) error {
 		return writeFile(filepath.Join(folder, "numbers.txt"), func(w *bufio.Writer) {
@@ -78,7 +78,8 @@ func (b *bench) calls() error {
 	return nil
 }
 
-// sleepingModule has functions that sleep for as many seconds as their record says.
+// sleepingModule is a Python module whose functions take a number as their record, and sleep for that many
+// seconds.
 const sleepingModule = `import asyncio, time
 def plain(x):
     if x != "0":
@@ -88,8 +89,8 @@ async def waits(x):
         await asyncio.sleep(int(x))
 `
 
-// adjacent puts adjacent slow records, one for each slot, among 60,000 fast records. The ideal time is the time of
-// one slow record.
+// adjacent measures a job with a run of consecutive slow records in the middle of 60,000 fast records. There are
+// as many slow records as slots, so the job ideally takes as long as one slow record.
 func (b *bench) adjacent() error {
 	module, input := filepath.Join(b.folder, "sleeping.py"), filepath.Join(b.folder, "adjacent.txt")
 	for _, c := range []struct {

@@ -25,11 +25,13 @@ type comparison struct {
 
 // contender is a program in a comparison.
 type contender struct {
-	name    string
-	wanted  float64 // the goal: its wall time divided by Millrace's should be at least this; 0 for none
+	name string
+	// wanted is the goal: how many times faster than this program Millrace should be. It is 0 if there is no goal.
+	wanted  float64
 	command func(b *bench, files string) *exec.Cmd
-	probe   []string // a command that fails if the program isn't installed; nil if bench builds it
-	install string   // how to get the program
+	// probe is a command that fails if the program isn't installed. It is nil for a program that bench builds.
+	probe   []string
+	install string // how to get the program
 }
 
 const comparisonHeader = "            wall s    CPU s  peak MiB   ratio  wanted"
@@ -76,8 +78,8 @@ func (b *bench) compare(c comparison) error {
 	return os.RemoveAll(b.resultFile())
 }
 
-// report formats a program's line in the results: its median times, its peak memory, and its wall time
-// divided by Millrace's. ours holds Millrace's runs.
+// report formats a program's line in the results: its median times, its peak memory, and its wall time divided by
+// Millrace's. The parameter ours holds Millrace's runs.
 func (p contender) report(runs, ours []measured) string {
 	if len(runs) == 0 {
 		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.install)
@@ -140,7 +142,7 @@ func (b *bench) answer(run measured) (string, error) {
 	return sum.output, err
 }
 
-// agrees returns an error if a run's answer differs from ours, which is Millrace's answer.
+// agrees returns an error if a run's answer differs from Millrace's answer, which is in the parameter ours.
 func (b *bench) agrees(run measured, ours string) error {
 	theirs, err := b.answer(run)
 	if err != nil {
@@ -165,8 +167,8 @@ func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {
 	return nil
 }
 
-// sameValue compares two fields. Sums of fractions depend on the order of additions, so they
-// may differ in their last digits.
+// sameValue compares two CSV fields. It allows numbers to differ in their last digits, because floating-point sums
+// depend on the order of additions.
 func sameValue(a, b string) bool {
 	x, errA := strconv.ParseFloat(a, 64)
 	y, errB := strconv.ParseFloat(b, 64)

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// The queries. Millrace, DuckDB and Polars all run this text.
+// The benchmarks' queries. Millrace, DuckDB and Polars all run the same SQL.
 const (
 	groupBy      = `SELECT key, count(*) AS n, sum(amount) AS total, min(price) AS low, max(price) AS high FROM input GROUP BY key ORDER BY key`
 	threeColumns = `SELECT key, amount, price FROM input`
@@ -80,8 +80,8 @@ type query struct {
 	parquet bool   // write the result to a Parquet file, not to standard output
 }
 
-// by returns the programs that run the query: Millrace, DuckDB and Polars. The arguments are the goals
-// for how many times faster than each of them Millrace should be.
+// by returns the programs that run the query: Millrace, DuckDB and Polars. The arguments are the goals. They say
+// how many times faster than DuckDB and than Polars Millrace should be.
 func (q query) by(duckdb, polars float64) []contender {
 	return []contender{
 		{name: "Millrace", command: q.millrace},
@@ -98,7 +98,7 @@ func (q query) millrace(b *bench, files string) *exec.Cmd {
 	return cmd
 }
 
-// over returns the query as DuckDB runs it over some files.
+// over returns the SQL with which DuckDB runs the query over the given files.
 func (q query) over(files string) string {
 	return strings.Replace(q.sql, "FROM input", fmt.Sprintf("FROM read_%s('%s')", q.reader, files), 1)
 }

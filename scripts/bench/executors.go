@@ -36,19 +36,19 @@ def computes(r):
     return {"sent": r["sent"]}
 `
 
-// trial is one run of a stream with a slow function. It uses four workers of four slots, and goes from one Kafka
-// partition to another.
+// trial is one run of a stream with a slow function. The stream reads one Kafka partition and writes to another.
+// It runs on four workers with four slots each.
 type trial struct {
 	name     string
 	function string   // a function in slowModule
 	flags    []string // for `millrace submit`
-	backlog  int      // messages that wait at the start
+	backlog  int      // the number of messages that are waiting when the stream starts
 	rate     int      // messages per second
-	// event happens after the stream has settled, when the measurement begins; it may be nil.
+	// event is called when the stream has settled and the measurement begins. It may be nil.
 	event  func(*trialRun) error
 	wanted string
-	// keptUp, if set, is the latency of a result that didn't have to queue. The trial is then measured from its
-	// start.
+	// keptUp, if set, is the highest latency at which the stream counts as keeping up with its input. Setting it
+	// also makes the measurement begin at the trial's start.
 	keptUp time.Duration
 }
 
@@ -67,8 +67,8 @@ var trials = []trial{
 
 const (
 	trialTarget = 200 * time.Millisecond
-	// A trial is measured from trialSettles until trialEnds, a period in which its first leases end. Before
-	// trialSettles, the stream clears the backlog that has built up while it had only one slot.
+	// A trial is measured from trialSettles until trialEnds. The stream's first leases end within this period.
+	// Before trialSettles, the stream clears the backlog that has built up while it had only one slot.
 	trialSettles, trialEnds = 18 * time.Second, 30 * time.Second
 )
 
@@ -166,14 +166,15 @@ sink: {kafka: {brokers: [%q], topics: [%s]}}
 	return err
 }
 
-// produce adds messages at a rate until the trial ends. A failure shows in the rate of the results.
+// produce sends input messages at the given rate until the trial ends. It ignores errors, because they show up as
+// a lower rate of results.
 func (r *trialRun) produce(rate int) {
 	if rate > 0 {
 		r.background.Go(func() { produce(r.ctx, r.broker, r.in, flow{rate: rate}, 0) })
 	}
 }
 
-// fillFleet submits more long batches than there are slots.
+// fillFleet occupies the cluster with a job that has more long batches than there are slots.
 func (r *trialRun) fillFleet() error {
 	input, err := r.bench.numberFile(100)
 	if err == nil {
@@ -208,7 +209,7 @@ func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 	}
 }
 
-// arrival is the time at which a result was read, and the age of its input message at that time.
+// arrival records when a result was read, and how old its input message was by then.
 type arrival struct {
 	at  time.Time
 	age time.Duration

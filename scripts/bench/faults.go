@@ -24,11 +24,13 @@ const (
 
 // fault is a failure to inject while the job runs.
 type fault struct {
-	name        string
-	badTask     string // an input line that kills or hangs its worker, added in the middle of the input; may be empty
-	autoBatches bool   // the coordinator chooses the batch size; otherwise each task is a batch
+	name string
+	// badTask is an input line that kills or hangs its worker. It is added in the middle of the input, and may be
+	// empty.
+	badTask     string
+	autoBatches bool // the coordinator chooses the batch size; otherwise each task is a batch
 	do          func(c *cluster) error
-	undo        func(c *cluster) error // runs 15 s after do
+	undo        func(c *cluster) error // is called 15 s after the function do
 	resubmit    bool                   // the client submits the job again, with the same key
 	standby     bool                   // the cluster has a standby coordinator
 }
@@ -68,7 +70,8 @@ func (c *cluster) kill(name string) error { return c.worker(name).Process.Kill()
 
 func (c *cluster) signal(name string, signal syscall.Signal) error {
 	supervisor := c.worker(name).Process
-	if signal != syscall.SIGSTOP && signal != syscall.SIGCONT { // the supervisor passes all other signals on to its child
+	// The supervisor passes most signals on to its child. Only SIGSTOP and SIGCONT must be sent to both processes.
+	if signal != syscall.SIGSTOP && signal != syscall.SIGCONT {
 		return supervisor.Signal(signal)
 	}
 	children, err := longtest.Children(supervisor.Pid)

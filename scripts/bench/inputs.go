@@ -28,7 +28,7 @@ const (
 
 func (b *bench) scaled(n int) int { return max(int(float64(n)*b.size), 1) }
 
-// sized is like once, for an input whose size depends on the flag -size. Each size gets its own folder.
+// sized is like the method once, for an input whose size depends on the flag -size. Each size gets its own folder.
 func (b *bench) sized(name string, fill func(folder string) error) (string, error) {
 	return b.once(fmt.Sprintf("%s-%g", name, b.size), fill)
 }
@@ -81,8 +81,8 @@ func (b *bench) randomFiles(name string, n int, extension string, fill func(*buf
 	})
 }
 
-// csvFiles returns a generator of CSV input in n files, with quote around each text field. The records
-// are the same for every n.
+// csvFiles returns a generator of CSV input in n files. Each text field is enclosed in the string quote. The
+// records are the same for every n.
 func csvFiles(n int, extension, quote string) func(*bench) (string, error) {
 	name := fmt.Sprint(extension, n)
 	if quote != "" {
@@ -116,8 +116,8 @@ func (b *bench) parquetFiles() (string, error) {
 	})
 }
 
-// orders generates 5 million rows of Parquet. The columns have the common types, and few, many or only unique
-// values.
+// orders generates 5 million rows of Parquet, with columns of the common types. Some columns have few distinct
+// values, some have many, and some have only unique values.
 func (b *bench) orders() (string, error) {
 	const columns = `i AS id, (hash(i) % 100000)::INTEGER AS customer, 'shop-' || hash(i, 1) % 200 AS shop,
 		'user' || hash(i, 2) % 15000 || '@example.com' AS email, hash(i, 3) % 100000 / 100 AS amount,
@@ -170,7 +170,7 @@ func (b *bench) jsonLines() (string, error) {
 		for size := 0; size < b.scaled(jsonBytes); {
 			n, _ := fmt.Fprintf(w, record, r.Uint32(), 1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60), kinds[r.IntN(len(kinds))],
 				r.IntN(10_000), r.IntN(2) == 0, r.IntN(100_000), r.IntN(500), r.IntN(100), r.Uint64())
-			size += max(n, 1) // a failed write must not loop for ever
+			size += max(n, 1) // count at least 1, so that the loop ends even if writes fail
 		}
 	})
 }

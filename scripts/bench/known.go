@@ -10,8 +10,8 @@ import (
 
 const knownFiles = 100_000
 
-// known compares an incremental run that finds one new file with the time that the command `find` takes to visit
-// all files.
+// known measures an incremental run that finds one new file among many known files. For comparison, it measures
+// how long the command `find` takes to visit all the files.
 func (b *bench) known() error {
 	folder, err := os.MkdirTemp(b.folder, "known")
 	if err != nil {

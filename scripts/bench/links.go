@@ -20,8 +20,8 @@ type linkRun struct {
 	answer          string
 }
 
-// links compares direct exchanges between workers with exchanges through a bucket, on hosts whose links have a
-// limited rate.
+// links compares two ways to exchange data between workers: directly, and through a bucket. The hosts' network
+// links have a limited rate.
 func (b *bench) links() error {
 	folder, err := os.MkdirTemp("", "millrace-links-")
 	if err != nil {

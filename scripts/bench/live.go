@@ -82,8 +82,8 @@ func createTopic(broker, name string) error {
 	return err
 }
 
-// startStream starts a Millrace job that reads from the Kafka topic named by in, and writes to the topic
-// named by out.
+// startStream starts a Millrace job that reads one Kafka topic and writes another. The parameters in and out name
+// the topics.
 func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, error) {
 	path, err := b.streamJob(broker, f, in, out)
 	if err != nil {
@@ -93,7 +93,7 @@ func (b *bench) startStream(broker string, f flow, in, out string) (*exec.Cmd, e
 	return cmd, cmd.Start()
 }
 
-// streamJob creates the topic named by out, and returns the path of a job file that writes to it.
+// streamJob creates the output topic, and returns the path of a job file that writes to it.
 func (b *bench) streamJob(broker string, f flow, in, out string) (string, error) {
 	if err := createTopic(broker, out); err != nil {
 		return "", err

@@ -35,8 +35,8 @@ type bench struct {
 	runs    int
 	size    float64           // the factor by which input sizes are multiplied
 	crowded time.Duration     // how long the attacks of the crowd benchmark last
-	older   string            // the path of an earlier Millrace; may be empty
-	spark   string            // the Python that has pyspark
+	older   string            // the path of an older Millrace binary; may be empty
+	spark   string            // the Python interpreter that has pyspark installed
 	given   map[string]string // paths of programs that are already built, by name
 }
 
@@ -61,7 +61,8 @@ func main() {
 	list := flag.Bool("list", false, "list the benchmarks")
 	attacked := flag.String("attack", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
-	os.Setenv("XDG_STATE_HOME", filepath.Join(b.folder, "state")) // runs keep nothing in the user's own folder
+	// Keep the records of benchmark runs out of the user's own state folder.
+	os.Setenv("XDG_STATE_HOME", filepath.Join(b.folder, "state"))
 	var err error
 	switch {
 	case *attacked != "":

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/web"
 )
 
-// page loads each view of a busy cluster once a second, as an open tab does. The CPU time is that of
-// the coordinator and the web server together, without a browser.
+// page measures the CPU cost of the web pages of a busy cluster. It loads each page once a second, as an open
+// browser tab does. The CPU time includes the coordinator and the web server, but no browser.
 func (b *bench) page() error {
 	return busy.With(context.Background(), store.NewMemory(), func(c *busy.Cluster) (err error) {
 		fmt.Printf("%-26s %5s %7s %12s\n", "view", "kB", "p50 ms", "% of a core")

@@ -8,7 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// copyWithDuckDB needs the Python package duckdb-extension-postgres-scanner. Its arguments are a URL and a path.
+// copyWithDuckDB is a Python script that copies the table with DuckDB. Its arguments are the database's URL and
+// the output's path. It needs the Python package duckdb-extension-postgres-scanner.
 const copyWithDuckDB = `
 import sys, duckdb
 from importlib.resources import files

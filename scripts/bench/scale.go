@@ -36,7 +36,8 @@ const (
 // scale prints the CPU time per batch for two cluster sizes. It measures this whole process, so the time
 // includes the client and the simulated workers as well as the coordinator.
 func (b *bench) scale() error {
-	ballast := make([]byte, 64<<20) // a real coordinator has the same ballast, which makes GC less frequent
+	// Allocate the same heap ballast as a real coordinator. It makes garbage collections less frequent.
+	ballast := make([]byte, 64<<20)
 	defer runtime.KeepAlive(ballast)
 	fmt.Printf("%8s %7s %10s %8s %10s\n", "workers", "jobs", "batches", "wall s", "µs/batch")
 	for _, size := range []float64{b.size / 10, b.size} {
@@ -114,7 +115,8 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	}
 	defer client.Close()
 	spec := integers(batchesPerJob, "nothing")
-	spec.Speculate = new(false) // otherwise a queued batch would look like a straggler, and run twice
+	// Disable speculation. Otherwise a queued batch would look like a straggler, and run twice.
+	spec.Speculate = new(false)
 	runtime.GC()
 	began, before := time.Now(), processorTime()
 	var group errgroup.Group

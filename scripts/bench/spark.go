@@ -20,15 +20,16 @@ var sparkScript string
 // sparkReport is the output of spark.py.
 type sparkReport struct {
 	Version string
-	Start   float64 // the seconds until the session has its tables
+	Start   float64 // seconds from the start until Spark's session has its tables
 	Results []struct {
-		Nanos  []time.Duration // of each round
-		Answer string          // without a header
+		Nanos  []time.Duration // the duration of each round
+		Answer string          // the query's result, without a header
 	}
 }
 
-// onSpark runs tasks in one Spark session with two cores. The tasks must already have their answers. Spark doesn't
-// take turns with the other programs, because its JVM keeps compiling between queries.
+// onSpark runs tasks in one Spark session with two cores. Another program must have run the tasks first, to set
+// their expected answers. Spark's runs don't alternate with other programs' runs, because its JVM keeps compiling
+// between queries.
 func onSpark(b *bench, tasks []task) error {
 	if exec.Command(b.spark, "-c", "import pyspark").Run() != nil {
 		fmt.Println("Spark is missing; to get it: install Java and pyspark, and give that Python to -spark")
@@ -82,7 +83,7 @@ func (b *bench) runSpark(tasks []task) (report sparkReport, _ error) {
 	return report, err
 }
 
-// sameRounded compares two fields. Spark rounds a quotient of decimals to six places.
+// sameRounded compares two CSV fields, and allows for rounding. Spark rounds a quotient of decimals to six places.
 func sameRounded(a, b string) bool {
 	x, errA := strconv.ParseFloat(a, 64)
 	y, errB := strconv.ParseFloat(b, 64)

@@ -38,11 +38,12 @@ type task struct {
 	name, sql string
 	tables    map[string]string // file patterns, by table name; the table "input" is the job's main input
 	format    string            // the format of the result's files; empty to print CSV
-	answer    string            // the answer of the first program that ran the task; every later run must match it
+	// answer is the answer of the first program that ran the task. Every later run must match it.
+	answer string
 }
 
-// entrant is a program whose speed is compared. Its field command returns the command that runs task t and writes
-// any result files to the folder out.
+// entrant is a program whose speed is compared. Its field command builds the command line for a task. That command
+// writes any result files to the folder named by out.
 type entrant struct {
 	name    string
 	command func(t task, out string) *exec.Cmd
@@ -51,8 +52,8 @@ type entrant struct {
 // match is a benchmark that compares the speed of programs on the given tasks.
 type match func(b *bench, tasks []task) error
 
-// spread returns a benchmark that calls generate to create tasks and their input files, and then runs
-// each of matches on these tasks. It deletes the input afterwards, because the files are large.
+// spread returns a benchmark that first calls generate to create tasks and their input files. It then runs each of
+// the given matches on these tasks. It deletes the input afterwards, because the files are large.
 func spread(generate func(b *bench, folder string) ([]task, error), matches ...match) func(*bench) error {
 	return func(b *bench) error {
 		folder, err := os.MkdirTemp(b.folder, "spread-")
@@ -162,8 +163,8 @@ func everyWay(b *bench, tasks []task) error {
 	})
 }
 
-// withClusters calls use with a cluster of one worker and a cluster of two. Each cluster has its store in a
-// folder. Each worker has one slot, and its Go code runs on one core.
+// withClusters starts a cluster of one worker and a cluster of two, and passes both to the function use. Each
+// cluster has its store in a folder. Each worker has one slot, and its Go code runs on one core.
 func (b *bench) withClusters(memory string, use func(one, two entrant) error) error {
 	var entrants []entrant
 	for i, name := range []string{"1 worker", "2 workers"} {
@@ -185,8 +186,8 @@ func (b *bench) withClusters(memory string, use func(one, two entrant) error) er
 	return use(entrants[0], entrants[1])
 }
 
-// race runs programs on the tasks, and returns each program's total time. For each task and for the total,
-// it prints the median times, and then each later program's time divided by the first's.
+// race runs programs on the tasks, and returns each program's total time. It prints a line for each task, and one
+// for the total. A line has the programs' median times, and then their times relative to the first program.
 func (b *bench) race(tasks []task, entrants ...entrant) ([]time.Duration, error) {
 	fmt.Printf("%-8s", "seconds")
 	for _, e := range entrants {
@@ -252,9 +253,9 @@ func (b *bench) turns(t *task, entrants []entrant) ([][]measured, error) {
 	return runs, nil
 }
 
-// verify checks that a run's answer equals that of the task's first run. The answer is the printed
-// output or, if the task writes files, their checksum. The checksum depends on the order of text lines,
-// but not on the order of Parquet rows.
+// verify checks that a run gives the same answer as the task's first run. The answer is the printed output or, if
+// the task writes files, their checksum. The checksum depends on the order of text lines, but not on the order of
+// Parquet rows.
 func (b *bench) verify(t *task, run measured, out string) (err error) {
 	switch t.format {
 	case "parquet":

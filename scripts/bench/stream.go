@@ -84,8 +84,8 @@ func (b *bench) serveHere(coord *coordinator.Coordinator, register func(*grpc.Se
 // maximum length of a real worker's queue.
 const streamWindow = 4096
 
-// bareStream imitates a coordinator that grants leases without any scheduling or bookkeeping. Its
-// messages are the same as a real coordinator sends for empty batches.
+// bareStream imitates a coordinator that grants leases without any scheduling or bookkeeping. It sends the same
+// messages that a real coordinator sends for empty batches.
 type bareStream struct {
 	workpb.UnimplementedWorkerServiceServer
 	done atomic.Int64

@@ -18,11 +18,13 @@ var tableQueries = [][2]string{
 	{"filter", "SELECT day, sum(amount) AS total FROM input WHERE day >= 14 GROUP BY day ORDER BY day"},
 }
 
-// tables compares queries over Delta and Iceberg tables with the same queries over plain files, and with
-// DuckDB's extensions. Then it plans tables of many files.
+// tables measures queries over Delta and Iceberg tables. It compares them with the same queries over plain files,
+// and with DuckDB's extensions for these formats. It then measures how long it takes to plan a job over a table
+// with many files.
 func (b *bench) tables() error {
 	rows, files := b.scaled(40_000_000), b.scaled(100_000)
-	// The folder is filled in place. It can't be renamed, because Iceberg's paths are absolute.
+	// Generate the tables directly in their final folder. The folder can't be renamed afterwards, because Iceberg
+	// stores absolute paths.
 	folder := filepath.Join(b.folder, fmt.Sprintf("tables-%g", b.size))
 	if _, err := measure(exec.Command("python3", "-c", tablesScript, "make", folder, fmt.Sprint(rows), fmt.Sprint(files))); err != nil {
 		return err
@@ -49,7 +51,8 @@ func (b *bench) tables() error {
 	return failed
 }
 
-// planMany measures a job whose plan has all files of a table, and which ends after its first batches.
+// planMany measures the time to plan a job over all files of a table. The query has LIMIT 1, so the job ends after
+// its first batches.
 func (b *bench) planMany(table string, files int) error {
 	var runs []measured
 	for range b.runs {

@@ -50,7 +50,9 @@ func (b *bench) watchers() error {
 	all, ctx := errgroup.WithContext(ctx)
 	connecting := make(chan struct{}, connectingAtOnce)
 	for i := 0; i < watchingClients+connectingAtOnce && ctx.Err() == nil; i++ {
-		select { // the extra iterations start no client; they wait until every client has its first update
+		// The last iterations of the loop start no client. They only wait until every client has received its
+		// first update.
+		select {
 		case connecting <- struct{}{}:
 		case <-ctx.Done():
 		}

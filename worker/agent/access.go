@@ -31,14 +31,18 @@ type access struct {
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
 	// indirect means that calls go through the coordinator because direct access is disabled or has failed. It is
 	// false while the first search for the store is still running.
-	indirect      atomic.Bool
-	toCoordinator linkwait.Link // on a host of run --ssh, this is the link to the origin
+	indirect atomic.Bool
+	// toCoordinator is the network link to the coordinator. On a host of run --ssh, it leads to the user's
+	// machine.
+	toCoordinator linkwait.Link
 
 	// The agent's mutex guards the fields below.
-	// conn serves remote and the relay. The session has its own connection, so heartbeats never wait for data.
+	//
+	// conn carries the store calls and the streams that go through the coordinator. The session has its own
+	// connection, so heartbeats never wait behind data.
 	conn       Conn
-	opened     map[string]store.Store // by address
-	probe      string                 // the current coordinator's probe
+	opened     map[string]store.Store // the stores that were opened directly, by address
+	probe      string                 // the name of the current coordinator's probe; see checkProbe
 	stopSearch context.CancelFunc     // ends the retries of findStore
 }
 
@@ -50,8 +54,9 @@ func newAccess(temp string, hasOrigin bool) *access {
 	return s
 }
 
-// connectStore connects to the store of a coordinator that has accepted the worker. All calls go through the
-// coordinator until findStore has found that coordinator's probe.
+// connectStore connects to the store of a coordinator that has accepted the worker. At first, all store calls go
+// through the coordinator. They become direct once findStore has read the coordinator's probe, a test object that
+// identifies the store.
 func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attached) {
 	if a.access == nil {
 		return
@@ -65,14 +70,14 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attache
 	s.remote.Use(conn)
 	s.distant.Store(distant || a.config.Roots.Origin() != nil || location.IsURL(r.GetStore()))
 	if s.conn != nil {
-		s.conn.Close() // calls in progress fail and are retried
+		s.conn.Close() // calls in progress on the old connection fail and are retried
 	}
 	s.conn = conn
 	a.useProbe(r, r.GetStoreProbe())
 }
 
-// useProbe starts a search for a coordinator's probe, unless the worker has already found it. The name probe is
-// empty until the coordinator has created the object.
+// useProbe starts looking for a coordinator's probe, the test object that identifies its store. It does nothing if
+// the worker has already found that probe. The name is empty until the coordinator has created the object.
 func (a *Agent) useProbe(r *workpb.Attached, probe string) {
 	s := a.access
 	if s == nil || s.probe == probe && s.direct.Load() != nil {
@@ -100,8 +105,8 @@ func onAnotherMachine(p *peer.Peer) bool {
 	return !to.IP.IsLoopback() && !to.IP.Equal(from.IP)
 }
 
-// findStore tries once a minute to use the coordinator's store directly, until search ends. The
-// agent doesn't wait for it at exit, because a file system may hang.
+// findStore tries once a minute to access the coordinator's store directly, until it succeeds or the context
+// search ends. The agent doesn't wait for findStore at exit, because a file system may hang.
 func (a *Agent) findStore(search context.Context, address, probe string, opened store.Store) {
 	for level := slog.LevelInfo; ; level = slog.LevelDebug {
 		err := checkFolder(address, probe)
@@ -138,7 +143,7 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 	})
 }
 
-// inDataRoot reports whether jobs can read a store as files.
+// inDataRoot reports whether a store's folder lies in a data root, where jobs can read its objects as files.
 func (a *Agent) inDataRoot(address string) bool {
 	if a.config.Roots == nil || location.IsURL(address) {
 		return false
@@ -147,7 +152,8 @@ func (a *Agent) inDataRoot(address string) bool {
 	return err == nil
 }
 
-// checkWritable creates and deletes an object. A worker may have read-only access to the store.
+// checkWritable checks that the worker can write to a store, by creating and deleting an object. Some workers have
+// read-only access.
 func checkWritable(ctx context.Context, in store.Store, name string) error {
 	if err := in.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
 		return err
@@ -155,7 +161,8 @@ func checkWritable(ctx context.Context, in store.Store, name string) error {
 	return in.Delete(ctx, name)
 }
 
-// checkFolder refuses a store folder that lacks the probe, because opening it would write into it.
+// checkFolder returns an error if a store's folder lacks the coordinator's probe object. The check comes before
+// the store is opened, because opening it would write into the wrong folder.
 func checkFolder(address, probe string) error {
 	switch {
 	case location.IsURL(address):
@@ -170,7 +177,8 @@ func checkFolder(address, probe string) error {
 // maxProbe limits the size of a probe, in bytes.
 const maxProbe = 1 << 10
 
-// checkProbe checks that a store has a probe: an object whose content is its name.
+// checkProbe checks that a store has the coordinator's probe. A probe is a test object whose content is its own
+// name.
 func checkProbe(ctx context.Context, in store.Store, probe string) error {
 	object, err := in.Read(ctx, probe, 0, maxProbe)
 	if err != nil {
@@ -191,8 +199,8 @@ func (s *access) current() store.Store {
 	return s.remote
 }
 
-// CrossesNetwork reports whether objects leave the machine. That is always so if the coordinator is on another
-// machine: even a folder that looks local must then be shared.
+// CrossesNetwork reports whether objects leave this machine. This is always true if the coordinator is on another
+// machine, because even a folder that looks local must then be on a shared file system.
 func (s *access) CrossesNetwork() bool { return s.distant.Load() || store.CrossesNetwork(s.current()) }
 
 // link returns the network link that objects travel over. It is meaningful only if CrossesNetwork is true.

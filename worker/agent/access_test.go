@@ -48,8 +48,8 @@ func (s *seen) Close() error {
 // large returns a batch whose output is too large to be sent in its outcome.
 func large(lease uint64) *workpb.SessionResponse { return work(lease, "seq", "100000") }
 
-// Outputs go to the coordinator's store. The worker writes them directly if it finds the probe in the store, and
-// otherwise through the coordinator. Refused outputs are deleted.
+// Outputs go to the coordinator's store. The worker writes them directly if it finds the coordinator's probe
+// object in the store. Otherwise it writes them through the coordinator. Refused outputs are deleted.
 func TestTheWayToTheStore(t *testing.T) {
 	here := t.TempDir()
 	if err := errors.Join(os.Mkdir(here+"/store", 0o700), os.WriteFile(here+"/store/probe", nil, 0o600)); err != nil {
@@ -57,7 +57,7 @@ func TestTheWayToTheStore(t *testing.T) {
 	}
 	for name, c := range map[string]struct {
 		address string
-		probe   string // in the store as the worker sees it
+		probe   string // the probe object that the worker finds in the store
 		open    error
 		direct  bool
 	}{
@@ -148,7 +148,8 @@ func TestAStoreInADataFolder(t *testing.T) {
 		hello := answer()
 		hello.Attached.Store, hello.Attached.StoreProbe = here, "store/probe"
 		b.says <- hello
-		<-opened // the store is opened after the warning is logged
+		// Wait until the store is opened, which happens after the warning is logged.
+		<-opened
 		h.stop()
 		if told := strings.Contains(log.String(), "is in a data folder"); told != want {
 			t.Errorf("jobs read %s, and the store is in %s: %s", folder, here, &log)

@@ -41,28 +41,29 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Agent is a worker. Its state changes only in post.
+// Agent is a worker. Its state changes only inside functions that are passed to the method post.
 type Agent struct {
 	config  Config
 	log     *slog.Logger
 	machine *session.Machine // nil before Run
-	started time.Time        // the machine's time counts from here
+	started time.Time        // time 0 of the session machine
 
 	mu      sync.Mutex         // held by post
-	early   []func()           // posted before Run
-	ctx     context.Context    // ends with Run; nil before
+	early   []func()           // the functions that were posted before Run
+	ctx     context.Context    // is cancelled when Run ends; nil before Run
 	leave   context.CancelFunc // ends ctx
 	wake    *time.Timer
 	workers sync.WaitGroup // the goroutines that close waits for
-	fault   error          // why the worker gave up; nil after a drain
+	fault   error          // why the worker gave up; nil if it left after a drain
 
 	draining     context.Context // ends when a drain begins
 	noteDraining context.CancelFunc
-	signalled    context.Context // ends when Drain is called, but not when the coordinator orders a drain
-	noteSignal   context.CancelFunc
+	// signalled ends when Drain is called. Unlike draining, it doesn't end when the coordinator orders a drain.
+	signalled  context.Context
+	noteSignal context.CancelFunc
 
 	temp    *temp.Folder
-	access  *access // nil if the configuration has the store
+	access  *access // nil if Config.Store is set
 	store   store.Store
 	holder  *holder.Holder
 	runner  *attempt.Runner
@@ -75,17 +76,18 @@ type Agent struct {
 
 	link     *link                // nil before the first connection
 	lost     lost                 // why the last session ended
-	known    map[uint64]*knownJob // by number
+	known    map[uint64]*knownJob // the jobs that the coordinator has sent, by job number
 	running  map[session.Fence]*running
 	slots    chan *running // passes attempts to the goroutines that run them
 	cleanups []*cleanup    // the unfinished cleanups of jobs that have ended or stopped
 
 	totals   totals
 	usage    usage
-	busy     atomic.Int64 // slots that run an attempt
+	busy     atomic.Int64 // the number of slots that are running an attempt
 	failures failureLog
 	private  privateStore
-	verified sync.Map // for each job number, a list of verifiedContext, the latest first
+	// verified maps each job number to a list of verifiedContext, with the latest first.
+	verified sync.Map
 }
 
 // running is an attempt in progress.
@@ -97,10 +99,13 @@ type running struct {
 	cancel context.CancelCauseFunc
 	after  []*cleanup // cleanups that the attempt waits for
 
-	watched atomic.Pointer[context.Context] // ctx with the lease's timeout; nil before and after the runner's call
-	stopBy  time.Time                       // see findStuck
+	// watched is ctx with the lease's timeout added. It is set only while the runner runs the attempt.
+	watched atomic.Pointer[context.Context]
+	stopBy  time.Time // once the attempt is cancelled, its deadline for returning; see findStuck
 
-	executors chan io.ReadWriteCloser // passes the connections of this worker's executors to a keeper; made by keeperOf
+	// executors is used if the attempt runs a stream's keeper. It passes the keeper the connections from executors
+	// on this worker. keeperOf creates the channel.
+	executors chan io.ReadWriteCloser
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
@@ -148,8 +153,8 @@ func (a *Agent) Drain(within time.Duration) {
 	a.noteSignal()
 }
 
-// Follow tells the worker that a term has a leader. The worker disconnects from an earlier leader, which may not
-// know that it was deposed.
+// Follow tells the worker that a leader was elected for a term. If the worker is connected to the leader of an
+// earlier term, it disconnects, because that leader may not know that it was deposed.
 func (a *Agent) Follow(term uint64) {
 	a.post(func() { a.step(session.Led{Term: term}) })
 }
@@ -162,7 +167,8 @@ func (a *Agent) Run(parent context.Context) error {
 		var watcher sync.WaitGroup
 		watcher.Go(func() { a.watchAttempts(stop) })
 		defer watcher.Wait()
-		defer close(stop) // after a.close, which may wait for a stuck attempt
+		// Stop the watcher only after a.close, which may wait for a stuck attempt.
+		defer close(stop)
 	}
 	for range a.config.Slots {
 		go a.runSlot()
@@ -179,15 +185,17 @@ func (a *Agent) Run(parent context.Context) error {
 	}
 	a.mu.Unlock()
 	<-a.ctx.Done()
-	a.mu.Lock() // waits for the last post
+	a.mu.Lock() // taking the lock waits for a post that is still running
 	fault := a.fault
 	a.mu.Unlock()
 	return errors.Join(parent.Err(), fault, a.close())
 }
 
-// close waits for the attempts, which have been cancelled with a.ctx.
+// close waits for the running attempts, and shuts the agent down. The attempts are already cancelled, because
+// a.ctx has ended.
 func (a *Agent) close() error {
-	a.runner.Logs.Close() // while the store is still connected
+	// Close the logs first, while the store is still connected.
+	a.runner.Logs.Close()
 	a.disconnect()
 	close(a.slots)
 	a.workers.Wait()
@@ -197,8 +205,8 @@ func (a *Agent) close() error {
 }
 
 // post calls the function do under the agent's mutex, and then sends the messages that the function has queued.
-// Before Run, the call is deferred. After the agent has closed, it is dropped. The function runs on the caller's
-// goroutine, so that a slot starts its next lease without waking another goroutine.
+// Before Run, post saves the function for later. After the agent has closed, post drops it. The function runs on
+// the caller's goroutine, so that a slot can start its next lease without waking another goroutine.
 func (a *Agent) post(do func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -210,7 +218,7 @@ func (a *Agent) post(do func()) {
 	}
 }
 
-// step gives the machine an event, and carries out its effects.
+// step passes an event to the session machine, and carries out the effects that the machine returns.
 func (a *Agent) step(e session.Event) {
 	now := session.Time(awake.Since(a.started))
 	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {
@@ -248,10 +256,12 @@ func (a *Agent) do(effect session.Effect) {
 	}
 }
 
-// ErrNoCoordinator is wrapped in the error of a worker that has never attached within Config.IdleExit.
+// ErrNoCoordinator means that no coordinator has accepted the worker within Config.IdleExit of its start. Run's
+// error wraps it.
 var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
 
-// explainLeaving logs why the worker leaves, or makes the reason Run's error.
+// explainLeaving logs why the worker leaves. If the worker has never attached to a coordinator, it sets the error
+// for Run to return instead.
 func (a *Agent) explainLeaving(why session.Reason) {
 	switch why {
 	case session.Asked:

@@ -25,14 +25,14 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// boss is the coordinator's end of sessions, controlled by the test.
+// boss is a fake coordinator that the test controls.
 type boss struct {
 	workpb.UnimplementedWorkerServiceServer
 	store    *witness
 	listener *bufconn.Listener
 	heard    chan *workpb.SessionRequest // the messages from all sessions
 	says     chan *workpb.SessionResponse
-	ends     chan error  // ends the current session
+	ends     chan error  // sending an error here ends the current session
 	asked    chan string // the addresses that the worker has dialled, for both sessions and outputs
 }
 
@@ -110,7 +110,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 	}
 }
 
-// hear waits for a message that want accepts.
+// hear waits for a message from the worker for which the function want returns true.
 func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	for {
@@ -156,7 +156,7 @@ func (h *hand) stop() {
 	<-h.ended
 }
 
-// start runs a worker against a boss.
+// start runs a worker that connects to a fake coordinator.
 func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
 	t.Helper()
 	b, folder := newBoss(t), t.TempDir()
@@ -269,7 +269,8 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	}
 }
 
-// A frozen leader can't tell the worker that it was deposed.
+// A worker leaves its leader as soon as it learns of a later term, because a frozen leader can't report that it
+// was deposed.
 func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 	b, h := start(t)
 	defer h.stop()

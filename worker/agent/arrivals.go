@@ -14,30 +14,30 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Arrivals makes a worker's connections to its coordinators, and records when bytes arrive on them. On a saturated
-// link, a whole message may take longer than the worker's timeout for a silent coordinator. The zero value is
-// ready to use.
+// Arrivals makes a worker's connections to its coordinators, and records when bytes arrive on them. These bytes
+// show that the coordinator is alive. Waiting for whole messages isn't enough: on a saturated link, one message
+// may take longer than the worker's timeout. The zero value is ready to use.
 type Arrivals struct{ any lastArrival }
 
-// lastArrival is the time at which data last arrived, or was acknowledged; nil before that.
+// lastArrival holds the time at which data last arrived or was acknowledged. It is nil until that first happens.
 type lastArrival = atomic.Pointer[time.Time]
 
-// NewClient is grpc.NewClient, for Config.Dial.
+// NewClient is like grpc.NewClient, but records arrivals on the connection. Use it in Config.Dial.
 func (a *Arrivals) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (_ Conn, err error) {
 	c := &watchedClient{any: &a.any}
 	c.ClientConn, err = grpc.NewClient(target, append([]grpc.DialOption{grpc.WithTransportCredentials(watchedCreds{creds, c})}, options...)...)
 	return c, err
 }
 
-// watchedClient is a Conn from Arrivals.
+// watchedClient is the Conn that Arrivals.NewClient returns.
 type watchedClient struct {
 	*grpc.ClientConn
 	own lastArrival
 	any *lastArrival
 }
 
-// watchedCreds are transport credentials that watch the bytes below TLS. A custom dialer could do that too, but it
-// would disable gRPC's proxy support.
+// watchedCreds are transport credentials that observe a connection's raw bytes, below TLS. A custom dialer could
+// do that too, but it would disable gRPC's proxy support.
 type watchedCreds struct {
 	credentials.TransportCredentials
 	client *watchedClient
@@ -73,7 +73,7 @@ func (c *watchedConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// tick sends the machine the time at which bytes last arrived, and then a Ticked event.
+// tick tells the session machine when bytes last arrived from the coordinator, and then sends it a Ticked event.
 func (a *Agent) tick() {
 	at := func(last *lastArrival) session.Time {
 		return session.Time(cmp.Or(last.Load(), &a.started).Sub(a.started))

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// start passes a lease to a free slot. A guest has no slot, and gets its own goroutine.
+// start passes a lease to a free slot. A guest lease needs no slot, and runs in its own goroutine.
 func (a *Agent) start(lease session.Lease) {
 	r := lease.Work.(*running)
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
@@ -34,7 +34,7 @@ func (a *Agent) start(lease session.Lease) {
 func (a *Agent) kill(e session.Kill) {
 	r := a.running[e.Fence]
 	switch {
-	case r == nil: // it has just ended
+	case r == nil: // the attempt has just ended, so there is nothing to cancel
 	case e.Leaving:
 		r.cancel(attempt.ErrDrained)
 	default:
@@ -42,7 +42,8 @@ func (a *Agent) kill(e session.Kill) {
 	}
 }
 
-// runSlot runs attempts, one at a time. Reusing the goroutine keeps its grown stack.
+// runSlot runs attempts, one at a time. Using one goroutine for all of them avoids growing a new stack for each
+// attempt.
 func (a *Agent) runSlot() {
 	for r := range a.slots {
 		a.attempt(r)
@@ -93,9 +94,10 @@ func withTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, con
 // discardWithin is the timeout for deleting an output.
 const discardWithin = time.Minute
 
-// discard deletes the outputs of a refused outcome. If that fails, they are deleted with their job.
+// discard deletes the outputs of an outcome that the coordinator has refused. If this fails, the outputs are
+// deleted later, together with their job.
 func (a *Agent) discard(o session.Outcome) {
-	result, _ := o.Result.(*workpb.Outcome) // nil for a returned lease
+	result, _ := o.Result.(*workpb.Outcome) // nil if the lease was given back before it started
 	for _, object := range []string{result.GetOutput().GetObject(), result.GetLetters().GetObject()} {
 		if object == "" {
 			continue

@@ -45,7 +45,8 @@ type Config struct {
 	MemoryBytes int64
 	// TempDir is the parent of the worker's temporary folder.
 	TempDir string
-	// TempBytes limits the temporary files of queries, and copies of input. Default: DefaultTempBytes.
+	// TempBytes limits the size of queries' temporary files, and of local copies of input files. Default:
+	// DefaultTempBytes.
 	TempBytes int64
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
@@ -55,7 +56,8 @@ type Config struct {
 	Zone string
 	// Version is the version of the binary.
 	Version string
-	// Incarnation numbers the process, and is higher at every start. Default: the time of New.
+	// Incarnation identifies the worker's process. It must be higher at every start. Default: the time at which
+	// New is called.
 	Incarnation uint64
 	// Supervisor restarts the worker's process after a crash; nil if there is none.
 	Supervisor *supervisor.Child
@@ -75,13 +77,14 @@ type Config struct {
 	Owner string
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
-	// Programs configures the sandbox of programs. If it is nil, they run with all rights of the worker's user.
+	// Programs configures the sandbox for the jobs' programs. If it is nil, the programs run with all rights of
+	// the worker's user.
 	Programs *box.Config
-	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
+	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
-	// IdleExit is how long the worker stays without a batch; 0 means forever.
+	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever.
 	IdleExit time.Duration
 	// Until is the time by which the worker must exit; the zero time means never.
 	Until time.Time
@@ -89,26 +92,27 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL starts the SQL engine at once, because a query is expected.
 	WarmSQL bool
-	// Force chooses how queries are divided. It is nil except in tests.
+	// Force overrides how the planner divides queries into stages. It is nil except in tests.
 	Force *derive.Force
-	// Resumable is as in planner.Deps.
+	// Resumable means that finished batches must survive a failure of this process. See planner.Deps.
 	Resumable bool
-	// OwnFolders is as in planner.Deps.
+	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
 	OwnFolders []string
-	// SingleUser means that the worker serves one `millrace run`, in its process or on one of its hosts. The
-	// worker trusts all plans, and its jobs end when it exits, unless KeepsFiles says otherwise.
+	// SingleUser means that the worker serves one `millrace run`, either inside that process or on one of its
+	// hosts. Such a worker trusts all plans. Its jobs end when it exits, unless KeepsFiles returns true.
 	SingleUser bool
-	// Hosts is the number of hosts of `run --ssh`. They run the batches that this worker plans.
+	// Hosts is the number of hosts of `run --ssh`. The hosts run the batches of the jobs that this worker plans.
 	Hosts int
-	// KeepsFiles reports whether a SingleUser worker leaves its uncommitted output files to a later process.
-	// If it is nil, the worker removes them when it exits.
+	// KeepsFiles reports whether a SingleUser worker should keep its uncommitted output files at exit, for a later
+	// process to use. If KeepsFiles is nil, the worker removes the files.
 	KeepsFiles func() bool
-	// ReadsEdited is as in attempt.Config.
+	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)
-	// Store is the store of a coordinator in this process. If it is nil, each attach finds the store.
+	// Store is the store of a coordinator in this process. If it is nil, the worker looks for the store each time
+	// that it attaches to a coordinator.
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
@@ -134,7 +138,7 @@ func (c Config) Check() error {
 	return errors.Join(faults...)
 }
 
-// session returns the configuration of a machine whose time counts from start.
+// session returns the configuration for the session machine. The parameter start is the machine's time 0.
 func (c Config) session(start time.Time) session.Config {
 	s := session.Config{Slots: c.Slots, Session: session.Number(c.Incarnation), Drain: c.DrainWithin, IdleExit: c.IdleExit}
 	if !c.Until.IsZero() {

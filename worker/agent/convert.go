@@ -42,7 +42,7 @@ func fence(f *workpb.Fence) session.Fence {
 	return session.Fence{Log: f.GetLog(), Term: f.GetTerm(), Lease: f.GetLease()}
 }
 
-// send queues a message of the machine.
+// send queues a message from the session machine to the coordinator.
 func (a *Agent) send(m session.Message) {
 	a.link.queue(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
@@ -73,7 +73,8 @@ func (a *Agent) heartbeat(e session.SendHeartbeat) {
 	}
 	a.link.queue(func(request *workpb.SessionRequest) {
 		if !e.Progress {
-			beat.Progress = request.GetHeartbeat().GetProgress() // keep the progress of an unsent heartbeat
+			// If this heartbeat replaces an unsent one, take over that heartbeat's progress.
+			beat.Progress = request.GetHeartbeat().GetProgress()
 		}
 		request.Heartbeat = beat
 	})
@@ -101,8 +102,8 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 	}
 }
 
-// encodeOutcome returns an outcome's report. The report describes the lease, because it may reach a
-// coordinator that did not grant it.
+// encodeOutcome converts an outcome to its protocol message. The message also describes the lease, because it may
+// reach a coordinator that did not grant the lease.
 func encodeOutcome(o session.Outcome) *workpb.Outcome {
 	if result, ok := o.Result.(*workpb.Outcome); ok {
 		return result

@@ -12,17 +12,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A thread that is stuck in DuckDB can't be stopped, and would keep its core and its memory. So a supervised
-// worker ends its whole process. The next process reports the attempt's outcome.
+// This file handles attempts that can't be stopped. A thread that is stuck in DuckDB would keep its core and its
+// memory forever. So a worker with a supervisor ends its whole process, and the next process reports the attempt's
+// outcome.
 
 // stopWithin is how long an attempt may keep running after its context has ended.
 const stopWithin = 30 * time.Second
 
-// limitPlanning fails an attempt whose query DuckDB can't plan within the limits.
+// limitPlanning returns a context that limits DuckDB's query planning. If planning exceeds a limit, the attempt
+// fails.
 func (a *Agent) limitPlanning(ctx context.Context, r *running) context.Context {
 	limits := duckdb.DefaultLimits
 	if a.config.Supervisor != nil {
-		limits.MemoryBytes = 0 // no limit here: other attempts may be using the memory, and the supervisor limits it
+		// Disable the memory limit for planning. Other attempts may be using the memory, and the supervisor
+		// already limits the whole process.
+		limits.MemoryBytes = 0
 	}
 	limits.Exceeded = func(err error) {
 		r.cancel(processor.Fatal("%v", err))
@@ -31,8 +35,8 @@ func (a *Agent) limitPlanning(ctx context.Context, r *running) context.Context {
 	return duckdb.WithLimits(ctx, limits)
 }
 
-// watchAttempts restarts the worker if an attempt ignores the end of its context. It runs until stop is
-// closed. It polls, because a callback on each context would slow down tiny batches.
+// watchAttempts restarts the worker if an attempt keeps running after its context has ended. It runs until stop is
+// closed. It polls the attempts, because registering a callback on each context would slow down tiny batches.
 func (a *Agent) watchAttempts(stop <-chan struct{}) {
 	for tick := time.Tick(time.Second); ; {
 		select {
@@ -47,8 +51,8 @@ func (a *Agent) watchAttempts(stop <-chan struct{}) {
 	}
 }
 
-// findStuck gives each newly cancelled attempt a deadline. It returns an attempt that has missed its
-// deadline, with its context, or nil.
+// findStuck gives each newly cancelled attempt a deadline for returning. If an attempt has missed its deadline,
+// findStuck returns the attempt and its context. Otherwise it returns nil.
 func (a *Agent) findStuck(now time.Time) (context.Context, *running) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -64,7 +68,8 @@ func (a *Agent) findStuck(now time.Time) (context.Context, *running) {
 	return nil, nil
 }
 
-// restart ends the process because of an attempt whose context has ended. Without a supervisor it does nothing.
+// restart ends the process to get rid of a stuck attempt, so that the supervisor starts a new process. The
+// attempt's context must have ended. Without a supervisor, restart does nothing.
 func (a *Agent) restart(ctx context.Context, r *running, reason string) {
 	if a.config.Supervisor == nil {
 		return
@@ -73,8 +78,8 @@ func (a *Agent) restart(ctx context.Context, r *running, reason string) {
 	a.config.Supervisor.Restart(reason, note)
 }
 
-// addCrash adds the supervisor and its last crash to an attach. A coordinator ignores a crash that it already
-// knows about.
+// addCrash adds the supervisor's ID and the worker's last crash to an Attach message. Repeating a crash is
+// harmless, because a coordinator ignores a crash that it already knows about.
 func (a *Agent) addCrash(attach *workpb.Attach) *workpb.Attach {
 	s := a.config.Supervisor
 	if s == nil {

@@ -15,7 +15,7 @@ import (
 // maxLoggedFailure is how many bytes of a failure's message go into the log.
 const maxLoggedFailure = 1_000
 
-// failureLog holds what the worker logs about its own failures.
+// failureLog holds the state that the worker needs to log its own failures.
 type failureLog struct {
 	mu         sync.Mutex
 	last       string    // the message of the last failure
@@ -29,7 +29,8 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 		pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return
 	}
-	if a.config.SingleUser { // `run` prints the failure
+	// Don't log the failure in `run`, which already prints it.
+	if a.config.SingleUser {
 		return
 	}
 	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM {
@@ -47,8 +48,8 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 	}
 }
 
-// mentionsFullDisk reports whether a program has complained of a full disk. Its temporary
-// files are deleted by now, so the disk itself may have room again.
+// mentionsFullDisk reports whether a program's failure mentions a full disk. Checking the disk itself isn't
+// enough, because the program's temporary files are deleted by now.
 func mentionsFullDisk(f *pb.Failure) bool {
 	text := strings.ToLower(f.GetMessage() + f.GetDetail())
 	return strings.Contains(text, syscall.ENOSPC.Error()) || strings.Contains(text, syscall.EDQUOT.Error())

@@ -29,22 +29,24 @@ type Console struct {
 	Results *sink.Console
 	// Stop is closed to end a stream at its current position; may be nil.
 	Stop <-chan struct{}
-	// DryRun ends a stream with the existing data, and prints a webhook's requests.
+	// DryRun makes a stream end after the data that already exists. It also makes a webhook sink print its
+	// requests instead of sending them.
 	DryRun bool
-	// DryRunOf is as in planner.Deps.
+	// DryRunOf is the job whose commands this dry run prints, or nil. See planner.Deps.
 	DryRunOf *pb.JobSpec
 }
 
 func (c *Console) isDryRun() bool { return c != nil && c.DryRun }
 
-// printsCommands reports whether the job is a dry run of commands, which has no counterpart on a cluster.
+// printsCommands reports whether the job is a dry run that only prints commands. A cluster never runs such a job.
 func (c *Console) printsCommands() bool { return c != nil && c.DryRunOf != nil }
 
 // follow makes the step that runs a stream.
 func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
 	options := a.sqlOptions()
 	options.Idle = stream.Instances
-	engine := sql.NewEngine(options) // closing its steps frees everything
+	// The engine needs no Close, because closing its steps frees all its resources.
+	engine := sql.NewEngine(options)
 	console := cmp.Or(a.config.Console, &Console{})
 	acceptsInputs := job.GetWriter() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
 	return stream.New(step, job, stream.Deps{
@@ -129,7 +131,9 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 	if since := of.GetSource().GetSince(); since != nil {
 		b.Since = jobspec.SinceTime(since, time.Now())
 		b.Positions, err = input.Since(ctx, b.Since)
-		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // in a backfill, since applies only to the topics
+		// A backfill reads files and then topics. The option since applies only to the topics, so it must not
+		// filter the files.
+		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil {
 			b.Since = time.Time{}
 		}
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// handOverBefore is how long before Config.Until the worker moves its outputs to the store. The final drain would
-// be too short for the move.
+// handOverBefore is how long before Config.Until the worker starts moving its held outputs to the store. The drain
+// just before Config.Until would be too short for that.
 const handOverBefore = time.Minute
 
 func (a *Agent) newHolder() *holder.Holder {
@@ -19,7 +19,8 @@ func (a *Agent) newHolder() *holder.Holder {
 		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
 		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
 		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
-			return a.access.remote.CheckReader(ctx, r) // a.access is set, or the worker would have no port
+			// a.access is not nil here. Without it, the worker opens no port for readers.
+			return a.access.remote.CheckReader(ctx, r)
 		},
 		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.holder.Holds()}) }) },
 	})

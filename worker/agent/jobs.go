@@ -8,16 +8,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// knownJob is the data that the coordinator has sent for a job's later grants.
+// knownJob holds the data that the coordinator has sent about a job. Later grants refer to this data instead of
+// repeating it.
 type knownJob struct {
 	contexts []*workpb.JobContext // in order of arrival
-	inputs   []*workpb.Output     // of the latest grant
+	inputs   []*workpb.Output     // the inputs of the latest grant
 	tables   []*workpb.Outputs
 	overflow *workpb.Overflow
-	permits  map[uint32]*permits // by step
+	permits  map[uint32]*permits // the permits of each step that has a rate limit
 }
 
-// learn keeps a context for the grants that follow it.
+// learn stores a job's context, so that later grants can refer to it.
 func (a *Agent) learn(c *workpb.JobContext) {
 	k := a.known[c.GetJob()]
 	if k == nil {
@@ -27,9 +28,9 @@ func (a *Agent) learn(c *workpb.JobContext) {
 	k.contexts = append(k.contexts, c)
 }
 
-// complete adds the inputs that the coordinator has left out of a grant, and returns the grant's context, or nil.
-// It forgets superseded contexts, but keeps one context for each retry of the job, because each retry has its own
-// files to remove.
+// complete fills in the inputs that the coordinator has left out of a grant. It returns the grant's context, or
+// nil if that is unknown. It also forgets the older contexts, except those from other retries of the job. These
+// are needed to remove each retry's files.
 func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	if k == nil {
 		return nil
@@ -55,7 +56,7 @@ func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 //  3. The attempts of the retry begin. Otherwise the cleanup could remove their files.
 type cleanup struct {
 	job      uint64
-	contexts []*workpb.JobContext // they name the output files to remove; nil keeps the files
+	contexts []*workpb.JobContext // identify the output files to remove; if nil, the files stay
 	running  []*running           // the attempts that must return first
 	begun    bool
 	done     chan struct{} // closed when the cleanup has finished
@@ -70,7 +71,7 @@ func (a *Agent) end(job uint64) {
 	}
 }
 
-// release queues a cleanup of a job's programs and uploads. The job's output files stay.
+// release queues a cleanup that ends a job's programs and removes its uploaded files. The job's output files stay.
 func (a *Agent) release(job uint64) *cleanup {
 	c := &cleanup{job: job, done: make(chan struct{})}
 	for _, r := range a.running {
@@ -82,7 +83,7 @@ func (a *Agent) release(job uint64) *cleanup {
 	return c
 }
 
-// startCleanups starts each cleanup whose attempts have all returned, and forgets the finished cleanups.
+// startCleanups starts the cleanups that no longer wait for any attempt. It also forgets the finished cleanups.
 func (a *Agent) startCleanups() {
 	a.cleanups = slices.DeleteFunc(a.cleanups, (*cleanup).isDone)
 	for _, c := range a.cleanups {

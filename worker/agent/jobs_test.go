@@ -8,8 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a script, an upper-case letter is a context that arrives, and a lower-case letter is a grant
-// with that context. Context R belongs to another retry.
+// Each test case is a string of events. An upper-case letter means that a job's context arrives. The same letter
+// in lower case is a grant that refers to this context. Context R belongs to another retry of the job.
 func TestSupersededContextsAreForgotten(t *testing.T) {
 	for _, c := range []struct {
 		name, script, kept string

@@ -28,8 +28,9 @@ type link struct {
 	wake   chan struct{}
 
 	// The agent's mutex guards these.
-	dirty  bool           // queue was called since the last flush
-	client *watchedClient // nil unless the stream is open, and its connection is from Arrivals
+	dirty bool // queue was called since the last flush
+	// client is set while the stream is open, and only if Arrivals has made the connection.
+	client *watchedClient
 
 	mu     sync.Mutex
 	unsent *workpb.SessionRequest
@@ -81,7 +82,8 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	l.cancel()
 	wrote := <-written
 	if errors.Is(err, io.EOF) {
-		err = wrote // EOF only means that the stream has ended
+		// Prefer the writer's error, because EOF only says that the stream has ended.
+		err = wrote
 	}
 	return err
 }
@@ -95,7 +97,8 @@ func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_Ses
 			return err
 		}
 		attached = cmp.Or(response.GetAttached(), attached)
-		a.config.Roots.HideStore(response.GetAttached().GetStore()) // hide the store before the first lease runs
+		// Hide the store's folder from jobs now, before the first lease runs.
+		a.config.Roots.HideStore(response.GetAttached().GetStore())
 		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
 		if err := a.checkPrivate(ctx, attached, probe); err != nil {
 			return err
@@ -117,7 +120,8 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 			return nil
 		case <-l.wake:
 		}
-		runtime.Gosched() // let other goroutines add to the message first
+		// Yield first, so that other goroutines can add to the message.
+		runtime.Gosched()
 		for next := l.take(); next != nil; next = l.take() {
 			if err := send(to, next); err != nil {
 				l.cancel()
@@ -127,13 +131,14 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 	}
 }
 
-// pieceBytes limits the size of a message. Each message renews the leases, so it must cross a slow link in a few
-// seconds.
+// pieceBytes is the maximum size of a message to the coordinator. Leases are renewed only when a message arrives,
+// so each message must cross a slow link within a few seconds.
 const pieceBytes = 32 << 10
 
 // send sends a request, in pieces if it is too large for one message.
 func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
-	size := proto.MarshalOptions{UseCachedSize: true}.Size(request) // each outcome was measured when its attempt ended
+	// The cached sizes are valid, because each outcome was measured when its attempt ended.
+	size := proto.MarshalOptions{UseCachedSize: true}.Size(request)
 	if size <= pieceBytes {
 		return to.Send(request)
 	}
@@ -146,8 +151,8 @@ func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest)
 	return err
 }
 
-// outcomeBytes is the approximate size limit for the outcomes in one request. It bounds the delay of
-// a heartbeat.
+// outcomeBytes is the approximate size limit for the outcomes in one request. It limits how long a heartbeat waits
+// behind outcomes.
 const outcomeBytes = 512 << 10
 
 // take removes and returns the next message; nil if nothing is queued.
@@ -172,7 +177,7 @@ func (l *link) take() *workpb.SessionRequest {
 	return next
 }
 
-// queue adds to the message that the next flush sends.
+// queue calls the function add to extend the unsent message. The next flush sends that message.
 func (l *link) queue(add func(*workpb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -204,7 +209,8 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(from, attached)
 	}
-	for _, job := range r.GetStoppedJobs() { // before the grants, which may belong to the job's retry
+	// Handle the stopped jobs before the grants, because a grant may belong to the retry of such a job.
+	for _, job := range r.GetStoppedJobs() {
 		a.release(job)
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
@@ -232,7 +238,7 @@ func (a *Agent) attached(from grpc.ClientStream, r *workpb.Attached) {
 	a.connectStore(at, distant, r)
 }
 
-// lost describes the end of the last session. An attach resets it.
+// lost records why the last session ended. It is reset when the worker attaches again.
 type lost struct {
 	err      *api.Error
 	logged   []string // the messages that were logged since loggedAt
@@ -242,11 +248,11 @@ type lost struct {
 // repeatAfter is the minimum time between two log lines about the same problem.
 const repeatAfter = 30 * time.Second
 
-// maxLost limits the log lines about lost sessions within repeatAfter. The limit is needed because their messages
-// may differ only by a port number.
+// maxLost is the maximum number of log lines about lost sessions within repeatAfter. Dropping duplicates isn't
+// enough, because the messages may differ only by a port number.
 const maxLost = 5
 
-// broken handles the end of a session, unless the worker has already replaced it.
+// broken handles the end of a session. It does nothing if the worker has already started a newer session.
 func (a *Agent) broken(l *link, err error) {
 	if l != a.link {
 		return
@@ -274,8 +280,8 @@ func (a *Agent) broken(l *link, err error) {
 	a.step(session.Broken{Session: l.number, Why: why})
 }
 
-// whyBroken classifies the error that ended a session. A name conflict may end when the other worker exits.
-// An incompatible worker or a wrong certificate is permanent.
+// whyBroken classifies the error that ended a session. A name conflict is temporary, because the other worker may
+// exit. An incompatible version or a wrong certificate is permanent.
 func whyBroken(err *api.Error) session.Break {
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":

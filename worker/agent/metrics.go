@@ -10,8 +10,9 @@ import (
 
 // totals are sums over all attempts that have ended.
 type totals struct {
-	times         *prometheus.HistogramVec
-	done          prometheus.Observer // the most frequently used series of times
+	times *prometheus.HistogramVec
+	// done is the histogram for successful attempts. It is cached because it is used most often.
+	done          prometheus.Observer
 	read, written prometheus.Counter
 }
 

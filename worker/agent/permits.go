@@ -8,14 +8,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// spareLife is how long a permit stays valid if no call waits for it. Keeping permits for longer would allow a
-// burst.
+// spareLife is how long a permit stays valid if no call is waiting for it. Keeping permits for longer would allow
+// a burst of calls above the rate.
 const spareLife = 50 * time.Millisecond
 
 // permits is the worker's side of one step's rate limit. Each call needs a permit from the leader, so no
 // call starts without a leader. While calls wait, one request for permits is outstanding.
 type permits struct {
-	waiting []chan struct{} // one for each call, the oldest first; closed when the call may start
+	waiting []chan struct{} // one channel per waiting call, oldest first; closed to start the call
 	spare   int
 	expires time.Time // when the spare permits expire
 }
@@ -27,8 +27,8 @@ func (k *knownJob) permitsOf(step uint32) *permits {
 	return k.permits[step]
 }
 
-// take closes a call's channel if a spare permit is available, and otherwise queues the call. It reports whether
-// the caller must request more permits.
+// take requests a permit for a call. If a spare permit is available, it closes the channel granted at once.
+// Otherwise it queues the call. It reports whether the caller must ask the leader for more permits.
 func (p *permits) take(granted chan struct{}, now time.Time) (ask bool) {
 	if p.spare > 0 && now.Before(p.expires) {
 		p.spare--
@@ -39,7 +39,7 @@ func (p *permits) take(granted chan struct{}, now time.Time) (ask bool) {
 	return len(p.waiting) == 1
 }
 
-// add hands out new permits.
+// add gives newly received permits to the waiting calls, and keeps the rest as spares.
 func (p *permits) add(calls int, now time.Time) {
 	n := min(calls, len(p.waiting))
 	for _, granted := range p.waiting[:n] {
@@ -52,7 +52,8 @@ func (p *permits) add(calls int, now time.Time) {
 func (a *Agent) permit(ctx context.Context, job uint64, step uint32) error {
 	granted := make(chan struct{})
 	a.post(func() {
-		// If the job is unknown, its leases have been revoked, and ctx ends the wait.
+		// If the job is unknown, don't queue the call. The job's leases have been revoked, so ctx will end the
+		// wait.
 		if k := a.known[job]; k != nil && k.permitsOf(step).take(granted, time.Now()) {
 			a.askStepPermits(job, step)
 		}
@@ -71,7 +72,7 @@ func (a *Agent) permit(ctx context.Context, job uint64, step uint32) error {
 	return context.Cause(ctx)
 }
 
-// askPermits asks the leader for the permits of a job's waiting calls.
+// askPermits asks the leader for permits for all of a job's waiting calls.
 func (a *Agent) askPermits(job uint64) {
 	for step := range a.known[job].permits {
 		a.askStepPermits(job, step)
@@ -87,8 +88,8 @@ func (a *Agent) askStepPermits(job uint64, step uint32) {
 }
 
 // receivePermits hands out the permits in a message, and requests more for the calls that still wait. It also
-// repeats the request after an attach or a grant, because a request is lost if its session ends or the job has no
-// lease on this worker.
+// repeats the request after an attach or a grant. An earlier request may have been lost, either because its
+// session ended or because the job had no lease on this worker.
 func (a *Agent) receivePermits(r *workpb.SessionResponse) {
 	for _, p := range r.GetPermits() {
 		if k := a.known[p.GetJob()]; k != nil {

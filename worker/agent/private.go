@@ -12,21 +12,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// privateCheckWait is how long the first session waits for the check of a private store.
-// A bucket or a stuck mount can take longer; the check then continues in the background.
+// privateCheckWait is how long the first session waits while the worker checks that it can't read a private store.
+// With a bucket or a stuck mount, the check can take longer; it then continues in the background.
 const privateCheckWait = time.Second
 
 var errReadsPrivate = errors.New("this worker can read the coordinator's private store")
 
-// privateStore is the state of the check that the worker can't access a private store. The check only finds
-// mistakes in a cluster's setup, because a hostile worker can lie.
+// privateStore holds the state of checkPrivate, which verifies that the worker can't read a private store. That
+// check only finds mistakes in a cluster's setup, because a hostile worker can lie.
 type privateStore struct {
-	probe    atomic.Value // the name that was checked last
+	probe    atomic.Value // the name of the probe object that was checked last
 	readable atomic.Bool
 }
 
-// checkPrivate ends the session if the worker can read a private store. The next attach
-// reports that, and the coordinator refuses the worker.
+// checkPrivate ends the session if the coordinator's store should be private but this worker can read it. The
+// worker reports this in its next attach, and the coordinator then refuses the worker.
 func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached, probe string) error {
 	if !r.GetStorePrivate() || probe == "" {
 		return nil
@@ -52,8 +52,8 @@ func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached, probe stri
 	return nil
 }
 
-// canRead reports whether the worker can read a store's probe. A folder is not opened as
-// a store, because that needs write access.
+// canRead reports whether the worker can read the probe, a test object in the coordinator's store. If the store is
+// a folder, canRead reads the file directly, because opening the folder as a store needs write access.
 func (a *Agent) canRead(address, probe string) bool {
 	if !location.IsURL(address) {
 		content, err := os.ReadFile(filepath.Join(address, probe))

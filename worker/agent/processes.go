@@ -13,34 +13,37 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// staleAfter is the idle time after which a process is ended to free memory for a batch of another job.
+// staleAfter is how long a process must be idle before the pool ends it to free memory for another job's batch.
 const staleAfter = 30 * time.Second
 
-// processPool keeps a worker's processes within its slots and GPUs. It gives a batch an idle process of
-// its step on the lease's GPUs, and ends idle processes whose room is needed. The coordinator chooses the
-// GPUs, and package command starts the processes. A processPool is safe for concurrent use.
+// processPool manages the processes of programs and Python functions, and keeps them within the worker's slots and
+// GPUs. A batch reuses an idle process that runs the same step on the same GPUs. To make room for a new process,
+// the pool ends idle ones. The coordinator chooses the GPUs, and package command starts the processes. A
+// processPool is safe for concurrent use.
 type processPool struct {
 	slots int
 	gpus  []string
 
 	mu        sync.Mutex
-	changed   sync.Cond  // a process has become idle, or has ended
+	changed   sync.Cond  // signalled when a process becomes idle or ends
 	processes []*process // the least recently used first
 }
 
 // process is one instance of a step. It runs one batch at a time, unless the step's batches share a process.
 type process struct {
 	processor.Step
-	of      *pooledStep
-	lease   needs.Devices // the GPUs of its leases, which other steps of those leases may use
-	batches int           // the number of running batches
+	of *pooledStep
+	// lease holds all GPUs of the leases that the process serves. Other steps of the same leases may use these
+	// GPUs too.
+	lease   needs.Devices
+	batches int // the number of running batches
 	used    time.Time
 	ending  bool
 }
 
 func (x *process) idle() bool { return x.batches == 0 && !x.ending }
 
-// newProcessPool makes the pool of a worker with some slots, and GPUs by name.
+// newProcessPool returns the pool for a worker with the given number of slots and the named GPUs.
 func newProcessPool(slots int, gpus []string) *processPool {
 	p := &processPool{slots: slots, gpus: gpus}
 	p.changed.L = &p.mu
@@ -49,12 +52,14 @@ func newProcessPool(slots int, gpus []string) *processPool {
 
 // pooledStep is a program or a Python function of a stage.
 type pooledStep struct {
-	pool   *processPool
-	job    *workpb.JobContext
-	cpus   int
-	share  needs.Share
-	slots  float64 // the slots that one process occupies; the warm steps of a lease divide its slots
-	shared bool    // one instance serves concurrent batches
+	pool  *processPool
+	job   *workpb.JobContext
+	cpus  int
+	share needs.Share
+	// slots is how many slots one process occupies. If several steps of a lease keep a process running, they
+	// divide the lease's slots among them.
+	slots  float64
+	shared bool // one instance serves concurrent batches
 	make   func(gpus []string) processor.Step
 }
 
@@ -73,7 +78,9 @@ func (p *processPool) Step(job *workpb.JobContext, planned *workpb.Step, makeSte
 // Run runs a batch in a process of the step.
 func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
-	if s.cpus > 0 || !a.OnlyBatch { // otherwise it is the stage's only batch, and keeps all its threads
+	// Limit the process's threads. The exception is a stage's only batch, which keeps all its threads unless the
+	// step specifies its CPUs.
+	if s.cpus > 0 || !a.OnlyBatch {
 		own.Threads = min(max(s.cpus, 1), s.pool.slots)
 	}
 	for i := range a.LeasedGPUs.All() {
@@ -89,9 +96,9 @@ func (s *pooledStep) Run(ctx context.Context, a *processor.Attempt, in processor
 	return x.Run(ctx, &own, in, out)
 }
 
-// acquire finds a process for an attempt, or makes room for a new process. It waits while a GPU is full. That
-// happens because the coordinator leases a GPU again as soon as it has revoked a lease, but the old lease's
-// process takes time to end.
+// acquire finds a process for an attempt, or makes room for a new process. If a GPU is full, acquire waits. A GPU
+// can be full because the coordinator leases it again as soon as it has revoked a lease, while the revoked lease's
+// process is still ending.
 func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*process, error) {
 	p := s.pool
 	p.mu.Lock()
@@ -117,8 +124,8 @@ func (s *pooledStep) acquire(ctx context.Context, a *processor.Attempt) (*proces
 	return nil, context.Cause(ctx)
 }
 
-// inTheWay returns an idle process that must end before the step starts a new process, or nil. It also reports
-// whether one of the lease's GPUs lacks room.
+// inTheWay returns an idle process that must end before the step can start a new process. It returns nil if there
+// is none. It also reports whether one of the lease's GPUs lacks room.
 func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 	var used needs.Usage
 	slots := s.slots
@@ -142,7 +149,8 @@ func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull boo
 	return victim, full != 0
 }
 
-// worksWith reports whether a process serves the same leases as the step, or another stage of its pipeline.
+// worksWith reports whether process x runs together with step s. This is true if x serves the same leases as s, or
+// if x belongs to another stage of the same pipeline.
 func (s *pooledStep) worksWith(x *process, lease needs.Devices) bool {
 	if x.of.job == s.job {
 		return x.lease == lease
@@ -151,7 +159,8 @@ func (s *pooledStep) worksWith(x *process, lease needs.Devices) bool {
 	return inPipeline && x.of.job.GetJob() == s.job.GetJob()
 }
 
-// spares reports whether an idle process probably belongs to a running lease.
+// spares reports whether the pool should prefer to keep the idle process x, because x probably belongs to a
+// running lease.
 func (s *pooledStep) spares(x *process) bool { return x.of.job == s.job || x.of.streams() }
 
 // streams reports whether the step belongs to a stream. A stream holds its slot even while no records arrive.
@@ -175,8 +184,8 @@ func (p *processPool) release(x *process) {
 	p.changed.Broadcast()
 }
 
-// end ends the idle processes that match, all at once. The caller holds the mutex, which end releases
-// while it waits.
+// end ends all idle processes that match, concurrently. The caller must hold the mutex. The method releases the
+// mutex while it waits for the processes.
 func (p *processPool) end(match func(*process) bool) {
 	var ended []*process
 	for _, x := range p.processes {
@@ -202,8 +211,8 @@ func (p *processPool) end(match func(*process) bool) {
 	p.changed.Broadcast()
 }
 
-// EndStale ends the processes of other jobs, such as paused jobs, that have been idle for staleAfter. It is called
-// before a job's batch starts.
+// EndStale is called before a batch of the given job starts. It ends the processes of other jobs that have been
+// idle for staleAfter, such as the processes of a paused job.
 func (p *processPool) EndStale(job uint64, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -219,7 +228,8 @@ func (s *pooledStep) Close() error {
 	defer p.mu.Unlock()
 	p.end(func(x *process) bool { return x.of == s })
 	for slices.ContainsFunc(p.processes, func(x *process) bool { return x.of == s && x.ending }) {
-		p.changed.Wait() // another step is ending it
+		// Another step is already ending one of these processes, so wait for it.
+		p.changed.Wait()
 	}
 	return nil
 }

@@ -20,7 +20,8 @@ type poolWatcher struct {
 	events []string
 }
 
-// fakeProcess is a process whose batch lasts as long as its attempt's Last.
+// fakeProcess is a process that only calls its attempt's function Last. Tests use that function to act while the
+// batch runs.
 type fakeProcess struct{ ended func() }
 
 func (fakeProcess) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {

@@ -36,9 +36,9 @@ func (a *Agent) offered() command.Allowed {
 	return a.config.AllowCommands
 }
 
-// allowedFor returns the programs that a job may run. A worker with an owner may lack a sandbox. So unless
-// AllowCommands lists some program, it returns an error for other users, which also refuses their Python
-// functions.
+// allowedFor returns the programs that a job may run. If the worker has an owner and AllowCommands is empty, it
+// returns an error for the jobs of all other users. This error also blocks their Python functions, because such a
+// worker may lack a sandbox.
 func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
@@ -82,7 +82,8 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	if err != nil {
 		return false, err
 	}
-	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.SingleUser { // the client has already asked
+	// In `run`, the client has already inspected the module, so try to use its result.
+	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.SingleUser {
 		if kind := outline.Of(function.GetOptions().GetModule()).Names[name]; kind == outline.Plain || kind == outline.Async {
 			return kind == outline.Async, nil
 		}
@@ -94,8 +95,8 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
 }
 
-// allowedPython returns a function with its interpreter filled in. It fails unless this worker has the function's
-// environment, or allows its interpreter.
+// allowedPython returns a Python step with its interpreter filled in. It fails unless this worker has the step's
+// environment, or allows the step's interpreter.
 func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonStep) (*workpb.PythonStep, error) {
 	allowed, err := a.allowedFor(job)
 	if err != nil {
@@ -155,8 +156,8 @@ func (a *Agent) findPythons() error {
 	return nil
 }
 
-// programPaths returns the files and folders of the programs that the operator has named by path. It
-// leaves out a path that a job could replace by a symbolic link.
+// programPaths returns the files and folders of the Python environments, and of the allowed programs that are
+// given as paths. It leaves out any path that a job could replace with a symbolic link.
 func (a *Agent) programPaths() (paths []string) {
 	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
 		paths = append(paths, a.pythons[name].Paths...)

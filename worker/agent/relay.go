@@ -15,14 +15,15 @@ import (
 )
 
 const (
-	// keeperPause is the time between two searches for a keeper's next lease.
+	// keeperPause is the pause between two checks for whether a stream's keeper has a lease on this worker.
 	keeperPause = 10 * time.Millisecond
-	// relayPause is the time before a failed call of the relay is repeated.
+	// relayPause is the pause before a failed call to the coordinator's relay is repeated.
 	relayPause = 200 * time.Millisecond
 )
 
-// acceptExecutor waits for the next executor of a stream whose keeper runs on this worker. It fails only when ctx
-// ends. A keeper without a lease gets no executors, because the stream may have moved.
+// acceptExecutor waits for the next executor to connect to a stream's keeper on this worker. It fails only when
+// ctx ends. It accepts no executor while the keeper has no lease, because the stream may have moved to another
+// worker.
 func (a *Agent) acceptExecutor(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		if keeper := a.keeperOf(job); keeper == nil {
@@ -64,7 +65,8 @@ func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser,
 			if near, far := net.Pipe(); offer(ctx, far, keeper.executors, keeper.ctx.Done()) {
 				return near, nil
 			}
-		case a.access == nil: // the coordinator is in this process, and no other worker runs its streams
+		// The coordinator is in this process, so the keeper can only run on this worker. Wait for it.
+		case a.access == nil:
 			pause(ctx, keeperPause)
 		default:
 			if conn := a.callRelay(ctx, remote.LeaseOf(ctx)); conn != nil {
@@ -92,7 +94,8 @@ func (a *Agent) keeperOf(job uint64) *running {
 }
 
 // callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and returns
-// nil. The call uses the store's connection, so it doesn't delay heartbeats, and a failover ends it.
+// nil. The call uses the same connection as store calls. So it doesn't delay heartbeats, and it ends at a
+// failover.
 func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser) {
 	a.mu.Lock()
 	coordinator := a.access.conn
@@ -103,7 +106,8 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 	}
 	if err != nil && ctx.Err() == nil {
 		log := a.log.Debug
-		if api.CodeOf(err) == api.Full { // other failures are transient, or the session reports them
+		// Warn only about this error. Other failures are transient, or the session reports them.
+		if api.CodeOf(err) == api.Full {
 			log = a.log.Warn
 		}
 		log("a stream's keeper and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
@@ -112,8 +116,8 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 	return conn
 }
 
-// offer hands a connection to a keeper, and reports whether the keeper took it. If gone is closed or ctx
-// ends first, it closes the connection.
+// offer hands a connection to a keeper, and reports whether the keeper took it. If the channel gone is closed or
+// ctx ends first, offer closes the connection.
 func offer(ctx context.Context, conn io.ReadWriteCloser, keeper chan<- io.ReadWriteCloser, gone <-chan struct{}) bool {
 	select {
 	case keeper <- conn:

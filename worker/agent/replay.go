@@ -28,9 +28,9 @@ import (
 	"github.com/millrace/millrace/worker/attempt"
 )
 
-// Replay runs one batch as a worker with this config would, and passes the outcome and the output to take. It
-// never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If letter is
-// set, the batch consists of that dead letter's record.
+// Replay runs one batch as a worker with this config would. It passes the outcome and the output to the function
+// take. It never writes to config.Store. If the job has a sink, the output is the content of the sink's files. If
+// letter is not nil, the batch consists only of that dead letter's record.
 func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
 	config = config.withDefaults()
 	if err := config.Check(); err != nil {
@@ -46,7 +46,8 @@ func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, 
 	}
 	a := &Agent{config: config, log: config.Logger, temp: folder, store: &overlay{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
 	a.makeRunner()
-	a.runner.Verify = a.verify // the plan comes from a worker, and runs on the client's machine
+	// Always verify the plan, because it comes from a worker and now runs on the client's machine.
+	a.runner.Verify = a.verify
 	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
 }
@@ -67,7 +68,8 @@ func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, lett
 			job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		}
 	}
-	if calls := job.GetStage().GetCalls(); calls != nil { // a replay reports the first failed call
+	// Disable early stops and retries, so that the replay reports the first failed call.
+	if calls := job.GetStage().GetCalls(); calls != nil {
 		calls.MayStop, calls.Retries = false, 0
 	}
 	limited, stop := withTimeout(ctx, lease)
@@ -80,7 +82,7 @@ func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, lett
 	return take(outcome, parts)
 }
 
-// overlay is a private store on top of a read-only one.
+// overlay is a private, writable store on top of a read-only store.
 type overlay struct {
 	store.Store
 	from store.Store
@@ -95,8 +97,8 @@ func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (
 	return object, err
 }
 
-// readLetter points a lease at a dead letter's record. It uses the original file if that file is available and
-// unchanged, and otherwise a file made from the letter.
+// readLetter changes a lease so that it reads only a dead letter's record. The lease reads the original file if
+// that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead letter.
 func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
@@ -109,7 +111,8 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
 	}
-	if p := source.GetPartition(); p != nil { // only the topic has the message's key and headers
+	// Read a Kafka message from its topic, because the dead letter lacks the message's key and headers.
+	if p := source.GetPartition(); p != nil {
 		at := letter.GetOffset() - p.From
 		lease.Splits = []*workpb.Split{{From: at, To: at + 1, Source: source}}
 		return nil
@@ -143,8 +146,8 @@ func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == source.Stored(f).GetPath() })
 }
 
-// headOf returns the CSV header for a file that has only the letter's record. It returns nil for a record at
-// offset 0, which already includes the header.
+// headOf returns the CSV header to put before a dead letter's record in a file of its own. It returns nil for a
+// record at offset 0, which already includes the header.
 func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
@@ -156,11 +159,13 @@ func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, lett
 	return dialect.AppendRecord(nil, names)
 }
 
-// substitute makes a lease read text in place of its file. The text becomes an upload with the file's path.
+// substitute makes a lease read the given text instead of its file. To do so, it stores the text as an upload
+// under the file's path.
 func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
 	size, table := int64(len(text)), protocol.ScannedTable(job)
 	src, plan := protocol.Scanned(job)
-	job.Uploads = append(job.GetUploads(), &pb.Upload{ // the last upload of a path wins
+	// Appending is enough, because the last upload of a path overrides earlier ones.
+	job.Uploads = append(job.GetUploads(), &pb.Upload{
 		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
 		Table: table != nil, TableName: table.GetName(),
 	})

@@ -39,7 +39,8 @@ func (a *Agent) makeRunner() {
 	}
 	a.processes = newProcessPool(c.Slots, c.GPUs)
 	maxCopyBytes := c.TempBytes
-	if c.SingleUser { // `run` has no flag that raises the limit
+	// Don't limit the copies in `run`, which has no flag to raise the limit.
+	if c.SingleUser {
 		maxCopyBytes = 0
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
@@ -47,10 +48,13 @@ func (a *Agent) makeRunner() {
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, Holder: a.holder,
 	})
-	if !c.SingleUser || a.verifiesOwnPlans() { // the plans of `run` are the user's own
+	// Verify plans on a cluster. `run` normally skips this, because its plans are the user's own.
+	if !c.SingleUser || a.verifiesOwnPlans() {
 		a.runner.Verify = a.verify
 	}
-	if c.Roots.Origin() == nil { // a host stops when its job ends, so the origin keeps the log instead
+	// A host of `run --ssh` writes no job log, because it stops when its job ends. The user's machine keeps the
+	// log instead.
+	if c.Roots.Origin() == nil {
 		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 	}
 }
@@ -178,12 +182,14 @@ func (a *Agent) savedRecords(job *workpb.JobContext) sink.SavedRecords {
 
 // commitStep makes the step for one phase of a commit.
 func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
-	if a.config.Console.isDryRun() { // a webhook prints its requests, and the bookmark stays
+	// A dry run only prints a webhook's requests, so it must not advance the bookmark.
+	if a.config.Console.isDryRun() {
 		job = proto.CloneOf(job)
 		job.Plan.Bookmark = nil
 	}
 	commit := sink.Bookmarks{Store: a.store, SinkOf: a.sinkOf}.Step(job, step)
-	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST { // other phases may have changed the output already
+	// Check the job's input files only in the phase LIST. In other phases, the output may have changed already.
+	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST {
 		return commit
 	}
 	return func(ctx context.Context, attempt *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -200,7 +206,8 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 	if deps.SlotBytes = trial.MemoryBytes; !a.config.SingleUser {
 		deps.FleetSlots = slots
 	}
-	if deps.ForHosts { // the hosts may not have attached yet, so assume that each has this machine's cores
+	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.
+	if deps.ForHosts {
 		deps.FleetSlots = a.config.Hosts * a.config.Cores
 	}
 	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {

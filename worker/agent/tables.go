@@ -34,7 +34,7 @@ type withTables struct {
 
 	mu     sync.Mutex
 	tables []processor.Table // nil until they are read
-	folder string            // has the copies of the tables, for a program
+	folder string            // the folder with the copies of the tables, if the step is a program
 }
 
 // Run runs the step with the tables.
@@ -52,7 +52,8 @@ func (w *withTables) Close() error { return errors.Join(w.Step.Close(), os.Remov
 func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []processor.Table, folder string, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if _, err := os.Stat(w.folder); w.tables != nil && (w.folder == "" || err == nil) { // the temporary folder can be lost
+	// Reuse the loaded tables, unless the temporary folder with their copies has been removed.
+	if _, err := os.Stat(w.folder); w.tables != nil && (w.folder == "" || err == nil) {
 		return w.tables, w.folder, nil
 	}
 	if w.planned.GetCommand() != nil {
@@ -84,7 +85,7 @@ func (w *withTables) options(ctx context.Context, t *workpb.Table) source.Option
 	}
 }
 
-// snapshotOf returns the bytes that snapshot has written for a table of a stream.
+// snapshotOf returns the saved content of a stream's table, as the method snapshot has written it.
 func snapshotOf(ctx context.Context, a *processor.Attempt, t *workpb.Table) ([]byte, error) {
 	for _, read := range a.Reads {
 		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
@@ -136,8 +137,9 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *workpb.T
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, err
 }
 
-// snapshot writes a table's content. A program's files become a ZIP archive. A function gets lines as text,
-// and other formats as records with a query's columns.
+// snapshot writes a table's content to an output. For a program, it writes the table's files as a ZIP archive. For
+// a function, it writes a table of lines as text. It writes any other table as records, with the columns that a
+// query would see.
 func (w *withTables) snapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	if w.planned.GetCommand() != nil {
 		return w.zipFiles(ctx, a, t, to)
@@ -161,7 +163,8 @@ func (w *withTables) snapshot(ctx context.Context, a *processor.Attempt, t *work
 	return convert.Run(ctx, &quiet, in, to)
 }
 
-// zipFiles writes a table's files as a ZIP archive. The archive's comment is the relative path that the program gets.
+// zipFiles writes a table's files as a ZIP archive. The archive's comment holds the table's relative path, which
+// is passed to the program.
 func (w *withTables) zipFiles(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
 	folder, err := os.MkdirTemp(w.agent.temp.Path(), "tables-")
 	if err != nil {
@@ -176,8 +179,8 @@ func (w *withTables) zipFiles(ctx context.Context, a *processor.Attempt, t *work
 	return errors.Join(archive.AddFS(os.DirFS(folder)), archive.SetComment(strings.TrimPrefix(path, folder)), archive.Close())
 }
 
-// keptRecords is an output that keeps its records as an Arrow stream. Unlike DuckDB's record batches, that memory
-// can outlive the step.
+// keptRecords is an output that copies its records into an Arrow stream in memory. Unlike DuckDB's record batches,
+// the copy stays valid after the step ends.
 type keptRecords struct {
 	bytes.Buffer
 	stream *ipc.Writer

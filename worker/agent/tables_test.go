@@ -15,8 +15,9 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// A table must be the file that was below the data roots at planning time. If a symbolic link has replaced the
-// file, the worker doesn't follow it, even if the target has the same modification time.
+// A worker reads a table only if it is still the same file that planning found in the data roots. If a symbolic
+// link has replaced the file, the worker doesn't follow the link, even if its target has the same modification
+// time.
 func TestTablesOfOthers(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("SKIPPED: takes SQL")

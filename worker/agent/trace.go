@@ -15,8 +15,9 @@ import (
 
 // Limits on the spans of one job.
 const (
-	// tracedBits limits the significant bits in the number of a traced batch. So the first 1,024 batches are
-	// traced, then every second batch up to 2,048, and so on. That is about 6,000 out of a million batches.
+	// tracedBits determines which batches are traced: a batch's number may have at most this many significant
+	// bits. So the first 1,024 batches are traced, then every second batch up to 2,048, and so on. That is about
+	// 6,000 out of a million batches.
 	tracedBits = 10
 	// tracedAttempts is how many attempts of one batch are traced.
 	tracedAttempts = 5

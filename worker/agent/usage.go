@@ -14,14 +14,14 @@ type usage struct {
 	cores  float32
 	memory int64 // in bytes; 0 if unknown
 
-	cpu       time.Duration // since the process started
+	cpu       time.Duration // the CPU time since the process started
 	at        time.Time
 	due       time.Time // when the next measurement is due
 	measuring bool
 }
 
-// The pause after a measurement is usagePause times as long as the measurement took, within limits. So a worker
-// with thousands of programs measures less often.
+// The pause after a measurement is the measurement's duration times usagePause, within a lower and an upper bound.
+// So a worker with thousands of programs measures less often.
 const (
 	usagePause    = 200
 	minUsagePause = 500 * time.Millisecond
@@ -37,7 +37,8 @@ func (a *Agent) measureUsage() {
 	u.measuring = true
 	a.workers.Go(func() {
 		cpu, memory := treeUsage("/proc", strconv.Itoa(os.Getpid()))
-		if memory == 0 { // the system has no /proc
+		// Use a fallback on systems that have no /proc.
+		if memory == 0 {
 			cpu = cpuTime(syscall.RUSAGE_SELF) + cpuTime(syscall.RUSAGE_CHILDREN)
 		}
 		pause := min(max(usagePause*time.Since(start), minUsagePause), maxUsagePause)
@@ -57,8 +58,8 @@ func cpuTime(who int) time.Duration {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// Fields of /proc/PID/stat, numbered as in proc(5). Four times start at statTimes: the user and system
-// time of the process, and of its ended children.
+// Fields of /proc/PID/stat, numbered as in proc(5). statTimes is the first of four CPU times: the user and system
+// time of the process, and the same for its ended children.
 const (
 	statState = 3
 	statTimes = 14

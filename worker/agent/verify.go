@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// verify checks a lease's steps and files against the job's spec. They come from the worker that planned the job,
-// and this worker does not trust that worker.
+// verify checks a lease's steps and files against the job's spec. The check is needed because the steps and files
+// come from the worker that planned the job, which this worker doesn't trust.
 func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
 	if err := a.checkUser(job); err != nil {
 		return err
@@ -23,7 +23,8 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	}
 	uploaded := len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0
 	for _, split := range lease.GetSplits() {
-		if uploaded && !source.IsObject(source.Stored(split.GetSource())) { // its path is looked up among the uploads, and never opened
+		// An uploaded file needs no check. Its path is only looked up among the uploads, and is never opened.
+		if uploaded && !source.IsObject(source.Stored(split.GetSource())) {
 			continue
 		}
 		if err := planner.VerifyFragment(ctx, split.GetSource(), scope, "the job's source", planner.Deps{Roots: a.config.Roots, Network: a.config.Network}); err != nil {
@@ -33,8 +34,8 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	return nil
 }
 
-// verifiesOwnPlans reports whether the lone worker of `run` verifies its own plans. It does so in tests, so that
-// each test also shows that a cluster would accept the plans. Tests that start the real program set
+// verifiesOwnPlans reports whether the worker inside `millrace run` verifies its own plans. It does so in tests,
+// so that each test also shows that a cluster would accept the plans. Tests that start the real program set
 // MILLRACE_TEST_VERIFY. A host of --ssh can't verify plans, because the job's paths are relative to the user's
 // folder.
 func (a *Agent) verifiesOwnPlans() bool {
@@ -42,18 +43,18 @@ func (a *Agent) verifiesOwnPlans() bool {
 	return inTest && a.config.Roots.Origin() == nil && !a.config.Console.printsCommands()
 }
 
-// verifiedContext is a context that has passed the check.
+// verifiedContext is a job's context that has passed verifyContext.
 type verifiedContext struct {
 	digest string
 	scope  *source.Scope
 }
 
-// keptVerified is how many of a job's verified contexts are cached. A job needs several, because the stages of a
-// pipeline take turns.
+// keptVerified is how many verified contexts are cached for each job. One isn't enough, because each stage of a
+// pipeline has its own context, and their leases alternate.
 const keptVerified = 16
 
-// verifyContext checks a context, unless it was checked recently. It returns the scope of the files that the stage
-// scans.
+// verifyContext checks a job's context against the job's spec, unless the context was checked recently. It returns
+// the scope that the stage's input files must lie in.
 func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
 	kept, _ := a.verified.Load(job.GetJob())
 	latest, _ := kept.([]verifiedContext)

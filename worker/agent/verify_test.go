@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// The job's spec has the command `cat`, and the plan has something else.
+// The job's spec has the command `cat`. A worker must refuse a plan that does something else.
 func TestForgedPlansDoNotRun(t *testing.T) {
 	const lines = "input_format: FORMAT_LINES output_format: FORMAT_LINES"
 	b, h := start(t)

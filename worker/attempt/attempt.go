@@ -49,12 +49,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The causes with which an attempt's context is cancelled. A *processor.Failure can be a cause too, and becomes
-// the outcome.
+// These errors are the causes with which an attempt's context is cancelled. The cause can also be a
+// *processor.Failure, which then becomes the attempt's outcome.
 var (
 	// ErrRevoked means that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
-	// ErrDrained means that the worker leaves and can't wait any longer.
+	// ErrDrained means that the worker is shutting down, and can't wait any longer for the attempt.
 	ErrDrained = errors.New("the worker leaves")
 	// ErrTimeout means that the batch ran longer than the job allows.
 	ErrTimeout = errors.New("the batch ran too long")
@@ -69,7 +69,7 @@ type Config struct {
 	Worker string
 	// Slots is how many single-slot attempts can run at once.
 	Slots int
-	// MemoryBytes is shared by the slots.
+	// MemoryBytes is the total memory that all slots share.
 	MemoryBytes int64
 	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
@@ -77,19 +77,19 @@ type Config struct {
 	Holder *holder.Holder
 	// Temp is the folder for temporary files.
 	Temp *temp.Folder
-	// MaxCopyBytes limits each copy of input in that folder; no limit if 0.
+	// MaxCopyBytes limits the size of each input file that is copied into Temp; 0 means no limit.
 	MaxCopyBytes int64
-	// Roots are the folders whose files jobs may read and write; all when nil.
+	// Roots are the folders whose files jobs may read and write. Nil allows all folders.
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.
 	Logs *joblog.Writer
 	// ProgramOutput receives the same messages immediately. It may be nil.
 	ProgramOutput func(*pb.LogEntry)
-	// Network has the addresses that a job's source and target may have; all when nil.
+	// Network holds the addresses that a job may read from and write to. Nil allows all addresses.
 	Network *network.Rules
 	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
-	// Uploads reads the files that clients have uploaded; there are none when nil.
+	// Uploads reads the files that clients have uploaded. Nil means that there are no uploads.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
 	Verify func(context.Context, *workpb.Lease, *workpb.JobContext) error
@@ -104,7 +104,7 @@ type Config struct {
 // Runner runs attempts. It is safe for use by several goroutines.
 type Runner struct {
 	Config
-	Shift  int64 // see source.Options
+	Shift  int64 // added to the offsets of records in a replay; see source.Options
 	stages stages
 	starts source.Starts
 	spool  source.Spool
@@ -125,7 +125,7 @@ func NewRunner(config Config) *Runner {
 func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bool { return true }) }
 
 // EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
-// running. It needs all contexts of the job, because each retry has its own files.
+// running. The caller must pass all contexts of the job, because each retry has its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
 	r.starts.Forget(number)
@@ -137,12 +137,16 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 		r.Holder.EndJob(number)
 	}
 	err = errors.Join(err, r.Uploads.End(number))
-	if r.Roots.Origin() != nil { // the origin decides whether a later run needs the files
+	// A host of `run --ssh` leaves the output files alone. The user's machine decides whether a later run needs
+	// them.
+	if r.Roots.Origin() != nil {
 		return err
 	}
 	retries := map[uint32]*workpb.JobContext{}
 	for _, c := range contexts {
-		if retries[c.GetRetry()].GetStage() == nil { // a stage has the plan, which names a table's folder
+		// Prefer a context that has a stage. Such a context includes the plan, which names the folder of an output
+		// table.
+		if retries[c.GetRetry()].GetStage() == nil {
 			retries[c.GetRetry()] = c
 		}
 	}
@@ -156,7 +160,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	return err
 }
 
-// Run runs one attempt, and shows its progress in live. A panic becomes a failure.
+// Run runs one attempt, and records its progress in the parameter live. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, live *Live) *workpb.Outcome {
 	started, generation := time.Now(), r.Temp.Generation()
 	outcome := &workpb.Outcome{
@@ -184,7 +188,9 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if failed := unread.Load(); failed != nil && (err != nil || !survivesRead(outcome, job)) {
 		err = withoutFreeRerun(failed, lease, job)
 	}
-	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
+	// Damaged data in the store fails the job at once. No retry can help, and neither the worker nor a record is
+	// at fault.
+	if d := damage.Load(); d != nil {
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
 	err = reportHolders(ctx, outcome, damage.Load(), err)
@@ -217,9 +223,9 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	return outcome
 }
 
-// withoutFreeRerun changes the class UNABLE to UNAVAILABLE for a batch that has no retries, so that a failed
-// request uses up the batch's only attempt. The ledger would take UNABLE to mean that the batch's program has not
-// started, and would give the batch to another worker.
+// withoutFreeRerun changes a failure's class from UNABLE to UNAVAILABLE if the batch allows no retries. The
+// failure then uses up the batch's only attempt. With UNABLE, the ledger would assume that the batch's program has
+// not started, and would run the batch again on another worker.
 func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
 	noRetries := retries != nil && *retries == 0
@@ -229,8 +235,9 @@ func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workp
 	return failed
 }
 
-// survivesRead reports whether an attempt's success counts although an object could not be read. A batch of calls
-// may have stopped before that object, and a stream keeps the previous version of its table.
+// survivesRead reports whether an attempt still counts as a success after the read of an object has failed. There
+// are two such cases. A batch of calls may have stopped before it needed that object. A stream keeps using the
+// previous version of its table.
 func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetStop()
 	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
@@ -241,7 +248,8 @@ func (r *Runner) Unfinished(ctx context.Context, lease *workpb.Lease, job *workp
 	class, failure := r.classify(ctx, nil, lease, job)
 	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: class,
-		Failure: protocol.ClipFailure(withInput(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond), // it has started
+		// A nonzero Elapsed shows that the attempt has started.
+		Failure: protocol.ClipFailure(withInput(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond),
 	}
 }
 
@@ -250,8 +258,8 @@ func (r *Runner) Proof(lease *workpb.Lease) *workpb.LeaseProof {
 	return &workpb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
 }
 
-// checkTemp returns an attempt's error. If a problem with the temporary folder has caused the error, it returns a
-// failure of the class RETURNED instead.
+// checkTemp checks whether a problem with the temporary folder has caused an attempt's error. If so, it returns a
+// failure of the class RETURNED, which gives the batch back to the coordinator. Otherwise it returns the error.
 func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
 	reason, fault := r.Temp.Recover(ctx, err, generation)
 	if reason != "" {
@@ -262,7 +270,7 @@ func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error
 
 func (r *Runner) dispatch(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
 	if ctx.Err() != nil {
-		return context.Cause(ctx) // it was cancelled before it began
+		return context.Cause(ctx) // the attempt was cancelled before it began
 	}
 	if err := r.Temp.CheckRecent(); err != nil {
 		return processor.Unable("the folder for temporary files was replaced: %v; restart the worker", err)
@@ -320,7 +328,8 @@ func finishPlan(plan *workpb.Plan) error {
 // maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.
 const maxPlan = 60 << 20
 
-// checkPlan refuses a plan that can't be sent. Such a plan would break every session.
+// checkPlan refuses a plan that can't be sent in a gRPC message. Such a plan would break every session that tried
+// to send it.
 func checkPlan(plan *workpb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
@@ -427,7 +436,7 @@ func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err 
 	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
 
-// countOutput sets the outcome's counters. The parameter headed means that the output's first line is a header.
+// countOutput sets the outcome's counters. If headed is true, the output's first line is a header.
 func (b *batch) countOutput(out writer, headed bool) {
 	outcome, live := b.outcome, b.live
 	records := b.tap.total()
@@ -541,7 +550,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		}
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
-		if classified { // keep the last messages of a killed program
+		// Keep the last messages that the killed program has printed.
+		if classified {
 			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
 		}
 		if f.Detail.FailedRun = isOneRun(job.GetStage()); f.Detail.FailedRun {
@@ -552,7 +562,9 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
 	case cause != nil:
 		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
-	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // with this class, the batch would be leased again forever
+	// A step reports CANCELLED although the attempt was not cancelled. Change the class, or the batch would be
+	// leased again forever.
+	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
 	case classified:
 		return failure.Class, failure.Detail
@@ -567,14 +579,15 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
 }
 
-// fullDisk returns a note that names the full disk that has caused an error. DuckDB's errors have the path only in
-// their text.
+// fullDisk returns a note that says which disk is full, for an error that a full disk has caused. It has to search
+// the error's text for the path, because DuckDB's errors have the path nowhere else.
 func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
 	if full, ok := errors.AsType[store.FullError](err); ok {
 		return note.StoreFull.New("reason", full.Reason)
 	}
 	kind := note.WorkerDiskFull
-	if r.Roots.Origin() != nil { // the flags and variables of `run` don't apply to a host
+	// A host of `run --ssh` needs different advice, because the flags and variables of `run` don't apply to it.
+	if r.Roots.Origin() != nil {
 		kind = note.HostDiskFull
 	}
 	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {

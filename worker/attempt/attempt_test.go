@@ -33,7 +33,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// attemptFunc adapts a function that receives the attempt to a step.
+// attemptFunc turns a function into a step. The function receives the attempt.
 type attemptFunc func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error
 
 func (f attemptFunc) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -42,8 +42,8 @@ func (f attemptFunc) Run(ctx context.Context, a *processor.Attempt, in processor
 
 func (attemptFunc) Close() error { return nil }
 
-// bench is a runner with 4 slots and 400 bytes of memory. A test supplies its
-// function steps; commands and encodings are real.
+// bench is a runner with 4 slots and 400 bytes of memory. Each test supplies its own steps for Go functions. The
+// steps for commands and encodings are the real ones.
 type bench struct {
 	*Runner
 	*testing.T
@@ -263,7 +263,8 @@ func TestFilesAreCommitted(t *testing.T) {
 		t.Fatal(err)
 	}
 	first, second := b.done(b.run(c)), b.done(b.run(c))
-	b.done(b.run(c)) // this attempt loses, so its file isn't committed
+	// This attempt's outcome is not used, so its file must not be committed.
+	b.done(b.run(c))
 	packed := &workpb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
 	list := b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), reads(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
 	b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), reads(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
@@ -449,8 +450,8 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 	}
 }
 
-// A damaged input fails the job at once, however a step handles the read error. Any other class would cost
-// retries, count against the worker, or set records aside.
+// A damaged input fails the job at once, no matter how a step handles the read error. If the failure were not
+// fatal, it would use up retries, count against the worker, or set records aside.
 func TestDamagedInputIsFatal(t *testing.T) {
 	b := newBench(t)
 	damaged := storetest.NewDamaged(b.Store)

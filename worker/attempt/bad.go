@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// halve finds where a failed batch can be split. If it can't be split, the outcome names its record.
+// halve finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
+// that remains.
 func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
@@ -41,7 +42,8 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	}
 	outcome.Failure = proto.CloneOf(lease.GetFailure())
 	if bad.GetFile() != "" && filePerInput(job) {
-		return nil // the failure already names a record in the file
+		// Keep the failure as it is, because it already names a record in the file.
+		return nil
 	}
 	outcome.Failure.Message, outcome.Failure.Input, outcome.Failure.BadRecords = protocol.WithoutInput(lease.GetFailure()), "", nil
 	return reader.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
@@ -52,22 +54,24 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	})
 }
 
-// filePerInput reports whether each input file has its own output file, and so can't be split.
+// filePerInput reports whether each input file has its own output file. The input files of such a job can't be
+// split.
 func filePerInput(job *workpb.JobContext) bool {
 	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
-// failedRun reports whether a lease sets the item of a failed run aside.
+// failedRun reports whether a lease deals with a failed run of a program, whose input is to be set aside.
 func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return lease.GetFailure().GetFailedRun() && job.GetStage().GetRuns() != nil
 }
 
-// failedOnFile reports whether a lease sets the item of a failed run aside, and that item is a whole file.
+// failedOnFile is like failedRun, but also requires that the run's input is a whole file.
 func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
 	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
 }
 
-// recordFinder finds the units of a batch that can be set aside: see source.Reader.
+// recordFinder splits a failed batch, and lists the records that can be set aside. source.Reader is the
+// implementation for files.
 type recordFinder interface {
 	Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
 	Each(ctx context.Context, splits []*workpb.Split, most int, f func(source.Record) error) error
@@ -114,7 +118,8 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	failure := lease.GetFailure()
 	cause := proto.CloneOf(failure)
 	if cause != nil {
-		cause.BadRecords = nil // the letter holds the record
+		// Drop the record from the failure, because the dead letter already holds it.
+		cause.BadRecords = nil
 	}
 	letters := &letters{ctx: ctx, store: r.Store, lease: lease}
 	defer letters.abandon()
@@ -143,7 +148,8 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	if err != nil {
 		return err
 	}
-	if letters.n == 0 { // no record caused the failure
+	// The batch has no records, so setting records aside can't fix the failure.
+	if letters.n == 0 {
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}
 	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
@@ -165,7 +171,7 @@ func asLine(record []byte) []byte {
 	return record
 }
 
-// badRecord describes a record that breaks its stage, with the stage's reason.
+// badRecord describes a record that makes its stage fail. It takes the reason from the stage's failure.
 func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 	reason, _, _ := strings.Cut(protocol.WithoutInput(failure), "\n")
 	for _, known := range failure.GetBadRecords() {

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// batch is the state of an attempt that runs a stage's steps. It is one allocation, because
+// batch is the state of an attempt that runs a stage's steps. All of this state is in one struct, because
 // allocations are most of the cost of a small batch.
 type batch struct {
 	runner  *Runner
@@ -32,8 +32,8 @@ type batch struct {
 	tap      tap
 	letters  letters
 	wider    restart
-	repeated int64 // records with more than one call
-	idle     bool  // see processor.ErrNothingToDo
+	repeated int64 // the number of records that were called more than once
+	idle     bool  // a step has returned processor.ErrNothingToDo
 
 	tempOnce sync.Once
 	tempPath string // empty until a step asks for the folder
@@ -80,9 +80,12 @@ func (b *batch) permit(ctx context.Context, step uint32) error {
 
 func (b *batch) skip(bad *processor.BadRecord) error {
 	if b.wider.take(bad) {
-		return nil // the rest of the batch may need still wider types
+		// The job will restart with wider types. Keep reading, because the rest of the batch may need even wider
+		// ones.
+		return nil
 	}
-	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream fails at once, because its results are visible at once
+	// A stream must fail at the first bad record over the limit, because its results become visible immediately.
+	atOnce := b.job.GetStage().GetCut().GetSerial()
 	b.live.keepFirstCall(bad)
 	if err := b.live.skip(format.ReportOf(bad), b.lease, atOnce); err != nil {
 		return err
@@ -116,8 +119,8 @@ func (b *batch) removeTempDir() {
 	}
 }
 
-// noteOfSource records a note from the source's reader. Notes reach the user only with the outcome, so a note that
-// explains a wait goes to the log instead.
+// noteOfSource records a note from the source's reader. If the note explains why the reader is waiting, it is
+// logged instead, because a recorded note reaches the user only when the batch ends.
 func (b *batch) noteOfSource(n *pb.Note) {
 	if note.WaitingForTransactions.Is(n) {
 		b.log([]byte(n.GetText() + "\n"))

@@ -17,9 +17,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// calling runs a batch of a stage that makes calls. Such a batch may stop before any of its records, although the
-// reader has read further ahead. So only the calling step counts records. The reader's bad records are held back
-// until it is known whether they belong to the batch.
+// calling runs a batch of a stage that calls the user's code for each record. Such a batch may stop before any of
+// its records, while the reader has already read further. So the step that makes the calls counts the records, and
+// the reader doesn't. If the reader finds bad records, they are held back until it is known whether they come
+// before the stop.
 type calling struct {
 	*batch
 	source *source.Reader
@@ -27,17 +28,18 @@ type calling struct {
 
 	mu     sync.Mutex
 	unread []*processor.BadRecord
-	last   *lastRecord // nil unless the records after it are released
+	last   *lastRecord // set if the batch has given up the rest of its range
 	ended  bool        // the steps have returned, or were abandoned
 }
 
-// lastRecord is the last record that a batch keeps.
+// lastRecord is the last record that a batch keeps when it gives up the rest of its range.
 type lastRecord struct {
 	processor.Mark
 	source.Located
 }
 
-// run runs the steps, and adds the stop and the timing to the outcome.
+// run runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
+// any.
 func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
 	started, planned := time.Now(), c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
@@ -75,11 +77,13 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if report.Loading > 0 {
 		c.outcome.Loading = durationpb.New(report.Loading)
 	}
-	if !report.Began.IsZero() && rules.For > 0 { // the coordinator sizes batches by this timing
+	// Report the time before the first call, because the coordinator uses it to size batches.
+	if !report.Began.IsZero() && rules.For > 0 {
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
 	if c.repeated = report.Repeated; report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
-		c.repeated = max(c.repeated-1, 0) // the failed record is counted when it is set aside
+		// Leave out the failed record. It is counted as repeated later, when it is set aside.
+		c.repeated = max(c.repeated-1, 0)
 	}
 	if !rules.MayStop {
 		return nil
@@ -87,8 +91,8 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	return c.settle(report, in)
 }
 
-// locate sets stopAt, and reports whether the record has a position of its own. If the file can't be read,
-// the batch's own reader reports that.
+// locate finds the position of the record at mark, and stores it in c.stopAt. It reports whether the record has a
+// position of its own. It ignores read errors, because the batch's own reader reports them.
 func (c *calling) locate(ctx context.Context, mark processor.Mark) bool {
 	var err error
 	c.stopAt, err = c.find(ctx, mark)
@@ -102,7 +106,8 @@ func (c *calling) find(ctx context.Context, mark processor.Mark) (source.Located
 	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
 }
 
-// release gives up the positions after a record, and reports whether there are any such positions.
+// release gives the part of the batch's range after a record back to the coordinator. It reports whether it has
+// given back any positions.
 func (c *calling) release(ctx context.Context, last processor.Mark) bool {
 	at, err := c.find(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
@@ -119,14 +124,15 @@ func (c *calling) release(ctx context.Context, last processor.Mark) bool {
 	return true
 }
 
-// endReleasing keeps an abandoned step from changing the outcome.
+// endReleasing makes later calls of release fail. Otherwise an abandoned step could still change the outcome.
 func (c *calling) endReleasing() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = true
 }
 
-// stoppable returns links in which the calling step may end the batch early.
+// stoppable returns a copy of links that lets the batch stop early. The parameter caller is the index of the step
+// that makes the calls and decides where to stop.
 func (c *calling) stoppable(links []chain.Link, caller int, calls *processor.Calls) []chain.Link {
 	links = slices.Clone(links)
 	for i := range links[:caller] {
@@ -137,7 +143,7 @@ func (c *calling) stoppable(links []chain.Link, caller int, calls *processor.Cal
 	return links
 }
 
-// adapted is a step that gets its own view of the attempt.
+// adapted is a step that runs with a modified copy of the attempt.
 type adapted struct {
 	processor.Step
 	adapt func(*processor.Attempt)
@@ -150,7 +156,8 @@ func (s adapted) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 	return s.Step.Run(ctx, &own, in, out)
 }
 
-// hold holds back a record that could not be read, until settle counts it.
+// hold saves a record that could not be read. The method settle later counts the record, if it belongs to the
+// batch.
 func (c *calling) hold(bad *processor.BadRecord) error {
 	own := *bad
 	own.Record = slices.Clone(bad.Record)
@@ -160,7 +167,8 @@ func (c *calling) hold(bad *processor.BadRecord) error {
 	return nil
 }
 
-// settle counts the bytes and the unreadable records up to the batch's end, its release or its stop.
+// settle counts the batch's input bytes and unreadable records. If the batch has stopped early or given up the
+// rest of its range, settle counts only up to that point.
 func (c *calling) settle(report processor.CallReport, in processor.Input) error {
 	var bytes int64
 	for _, part := range in.Parts {
@@ -191,8 +199,8 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 	return nil
 }
 
-// forgetFrom drops the unreadable records at or after a mark. The parameter later lists the splits after the
-// mark's split.
+// forgetFrom drops the unreadable records at or after a mark. The parameter later lists the batch's splits that
+// follow the split with the mark.
 func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
 	files := map[string]bool{}
 	for _, s := range later {
@@ -203,7 +211,8 @@ func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
 	})
 }
 
-// stoppedAtStart reports whether the batch's first record has failed, so that it has no output.
+// stoppedAtStart reports whether the batch has stopped at its first record, because that record has failed. Such a
+// batch has no output.
 func (b *batch) stoppedAtStart() bool {
 	stop := b.outcome.GetStop()
 	return stop != nil && stop.GetAt() == b.lease.GetRange().GetFrom()

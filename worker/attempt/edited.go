@@ -12,8 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// withEdits returns a lease that reads its files as they are now. It changes only splits whose bounds
-// survive an edit: whole files, and ranges of counted records. Any other split of an edited file fails as usual.
+// withEdits adapts a lease to input files that were edited after planning. It can adapt only splits whose bounds
+// stay valid after an edit: whole files, and ranges that count records. Reading any other split of an edited file
+// fails as usual.
 func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	lease = proto.CloneOf(lease)
 	_, plan := protocol.Scanned(job)
@@ -30,7 +31,8 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 		case err != nil, f.GetSection() != nil, proto.Equal(now, f):
 			return nil
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
-		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job): // such a lease reports no positions
+		// These leases report no positions within the file, so the split can simply take the file's new size.
+		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job):
 			f.Extent, s.To = max(now.GetSizeBytes(), 1), max(now.GetSizeBytes(), 1)
 		default:
 			return nil

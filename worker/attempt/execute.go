@@ -9,8 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// execute runs a stream's step as an executor. Results, counts and bad records go to the keeper, so the
-// outcome has none.
+// execute runs a stream's step as an executor. It sends its results, counts and bad records to the keeper, so the
+// outcome contains none of these.
 func (r *Runner) execute(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {
 		return processor.Fatal("stage %s is no stream, and has no executors", job.GetStage().GetName())

@@ -28,8 +28,9 @@ func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workp
 	return err
 }
 
-// onlyListed drops the files that were added after a list was made. If no listed file has changed, the result has
-// the same hash as the list. The coordinator checks that.
+// onlyListed removes from found the files that are not in the job's file list, because they were added later. If
+// no listed file has changed, the remaining files have the same hash as the list. The coordinator compares the
+// hashes.
 func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) (kept []*workpb.Fragment, _ error) {
 	for listed, err := range r.lists.From(ctx, list, 0) {
 		if err != nil {
@@ -46,7 +47,8 @@ func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []
 	return kept, nil
 }
 
-// complete returns a lease and its context, after loading their overflowed fields from the store.
+// complete returns a lease and its context with all their fields. Fields that were too large to send are loaded
+// from the store.
 func (r *Runner) complete(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, *workpb.JobContext, error) {
 	job, err := r.stored.Context(ctx, job)
 	if err == nil {
@@ -58,8 +60,8 @@ func (r *Runner) complete(ctx context.Context, lease *workpb.Lease, job *workpb.
 	return lease, job, err
 }
 
-// withFiles returns a lease with all its splits and their fragments. It reads them from the job's
-// file list if the lease has only its first and last split.
+// withFiles returns a lease with all its splits and their fragments. If the coordinator has sent only the first
+// and the last split, withFiles reads the rest from the job's file list.
 func (r *Runner) withFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	ends := lease.GetSplits()
 	if job.GetFileList() == nil || len(ends) == 0 || ends[0].GetSource() != nil {

@@ -13,7 +13,8 @@ import (
 
 type outputsKey struct{}
 
-// withHolders returns the context of an attempt whose inputs or output may be on workers.
+// withHolders prepares the context for an attempt that may read its inputs from workers' disks, or keep its output
+// on this worker's disk.
 func (r *Runner) withHolders(ctx context.Context, lease *workpb.Lease) context.Context {
 	if r.Holder != nil {
 		if held := r.Holder.For(lease); held != nil {
@@ -31,8 +32,9 @@ func (r *Runner) outputs(ctx context.Context) store.Store {
 	return r.Store
 }
 
-// reportHolders adds to an outcome either the holder of its output, or the holders that the attempt couldn't
-// reach. It returns the attempt's error. The damage may be nil.
+// reportHolders records in an outcome which worker holds the attempt's output. If the attempt couldn't reach the
+// workers that hold its inputs, it records those workers instead. It returns the attempt's error. The parameter
+// damage may be nil.
 func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
 	held, ok := ctx.Value(outputsKey{}).(*holder.Outputs)
 	if !ok {
@@ -51,9 +53,9 @@ func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.D
 	return err
 }
 
-// makeRoom moves the held outputs to the store after an attempt has found the worker's disk full. If the attempt's
-// job uses holders, its batch is then returned to the coordinator. The batch is SQL, so it is safe to repeat, and
-// it may fit now.
+// makeRoom is called after an attempt has found the worker's disk full. It moves the outputs that the worker holds
+// to the store. If the attempt's job uses holders, makeRoom also returns the batch to the coordinator, because it
+// may fit now. Such a batch runs only SQL, so it is safe to repeat.
 func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
 	if isOwnDisk := note.WorkerDiskFull.Caused(failed.Failure) || note.HostDiskFull.Caused(failed.Failure); r.Holder == nil || !isOwnDisk {
 		return

@@ -40,7 +40,7 @@ func (l *letters) skipped(bad *processor.BadRecord) error {
 	}, bad.Record)
 }
 
-// add writes a letter with the start of its record.
+// add writes a dead letter that includes its record. A long record is truncated.
 func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
 	protocol.SetLetterRecord(letter, record[:min(len(record), maxLetter)])
 	letter.Range, letter.Batch = l.lease.GetRange(), l.lease.GetBatch()

@@ -16,8 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// WithLimits makes a program or a function obey its rate limit. It also stops the step at its timeout, unless the
-// lease, the stream or the step itself enforces that timeout. The parameter cores is the default concurrency.
+// WithLimits wraps the step of a program or a function, so that the step obeys its rate limit. The wrapper also
+// enforces the step's timeout, unless the lease, the stream or the step itself already does. The parameter cores
+// is the default concurrency.
 func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
 	number := planned.GetJobStage()
 	if number == 0 {
@@ -52,8 +53,8 @@ func isOneRun(stage *workpb.StagePlan) bool {
 	return stage.GetRuns().GetOfItems() || stage.GetRuns() != nil && stage.GetCalls() == nil
 }
 
-// counted is a step that limits how many batches run it at once. All batches enter their steps in the same order,
-// so they can't deadlock.
+// counted wraps a step, and limits how many batches run that step at once. All batches enter their steps in the
+// same order, so they can't deadlock.
 type counted struct {
 	processor.Step
 	inside chan struct{}
@@ -80,7 +81,7 @@ type timed struct {
 	isRun  bool
 }
 
-// Run runs the step until its limit.
+// Run runs the step, and stops it at its time limit.
 func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	late := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.number, s.limit)
 	ctx, stop := awake.WithTimeout(ctx, s.limit, errStepTimeout)
@@ -89,15 +90,16 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {
 		return err
 	}
-	if killed, ok := errors.AsType[*processor.Failure](err); ok { // keep a program's last messages
+	// Keep the last messages that the killed program has printed.
+	if killed, ok := errors.AsType[*processor.Failure](err); ok {
 		late.Detail.Detail, late.Detail.Output = killed.Detail.GetDetail(), killed.Detail.GetOutput()
 	}
 	late.Detail.FailedRun = s.isRun
 	return late.TimedOut(s.limit)
 }
 
-// withOwnRules returns links in which each program and function has its own timeout and retries. The attempt
-// itself has the timeout and retries of the first step that makes calls.
+// withOwnRules returns a copy of links in which each program and function has its own timeout and retries. Without
+// this, all steps would use the attempt's settings, which come from the first step that makes calls.
 func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []chain.Link {
 	stage := c.job.GetStage()
 	first := all.OfCalls(stage)

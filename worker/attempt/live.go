@@ -23,22 +23,23 @@ import (
 
 // Live is the progress of a running attempt. Its zero value is ready.
 type Live struct {
-	// WantsSlots is called when a stream wants more slots than before, or a batch releases records; may be nil.
+	// WantsSlots is called when a stream wants more slots than before, or when a batch gives up the rest of its
+	// range. It may be nil.
 	WantsSlots func()
-	// Shutdown is passed to the steps.
+	// Shutdown tells the steps whether the worker is shutting down.
 	Shutdown processor.Shutdown
 
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
-	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
+	rateWait                          atomic.Int64 // nanoseconds that calls have waited because of the job's rate limit
 	releasedFrom                      atomic.Int64
 
 	link  linkwait.Meter
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
-	gauge atomic.Pointer[gauge]           // see addGauge
+	gauge atomic.Pointer[gauge]           // estimates the batch's progress; may be nil
 
 	mu     sync.Mutex
-	input  string // see Outcome.input
+	input  string // the name of the batch's input, for display
 	status string
 	stream *pb.StreamStatus
 	custom map[string]int64
@@ -48,10 +49,11 @@ type Live struct {
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
 	trace  string         // the stack trace of that call
 
-	excused   int64 // the part of nbad that Lease.may_skip_runs allows
-	allowsBad bool  // the job has --max-bad, though other batches may have used it up
+	excused int64 // the bad records that are failed runs and don't count against the limit
+	// allowsBad means that the job has --max-bad. Other batches may have used up that allowance already.
+	allowsBad bool
 
-	streamAt time.Time // when stream was set
+	streamAt time.Time // when the field stream was last set
 
 	programs map[int]*pb.RunningProgram // by process ID
 }
@@ -73,11 +75,13 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	}
 }
 
-// ReleasedFrom returns the position from which the attempt has given up its range, or 0.
+// ReleasedFrom returns the position from which the attempt has given up the rest of its range. It returns 0 if the
+// attempt keeps its whole range.
 func (l *Live) ReleasedFrom() int64 { return l.releasedFrom.Load() }
 
-// Ended releases the positions after an attempt's stop. The coordinator may grant these positions to other leases
-// before a failover, and the next leader would otherwise drop those leases.
+// Ended is called with an attempt's outcome. If the attempt has stopped early, Ended marks the rest of its range
+// as given up. This matters after a failover: the old leader may have granted these positions to other leases, and
+// the new leader would otherwise drop those leases.
 func (l *Live) Ended(o *workpb.Outcome) {
 	if stop := o.GetStop(); stop != nil {
 		l.releasedFrom.Store(max(stop.GetAt(), stop.GetFailedTo()))
@@ -131,11 +135,12 @@ func (l *Live) setStream(status *pb.StreamStatus) {
 	}
 }
 
-// keeperStuck is the age of a stream's status at which its keeper counts as blocked, for example by a sink that
-// hangs.
+// keeperStuck is how long a stream's keeper may go without updating its status. After that, the keeper counts as
+// blocked, for example by a sink that hangs.
 const keeperStuck = 5 * time.Second
 
-// streamStatus returns the keeper's last status, or nil. The time for which the keeper is blocked adds to the lag.
+// streamStatus returns the keeper's last status, or nil. If the keeper is blocked, the time for which it has been
+// blocked is added to the lag.
 func (l *Live) streamStatus() *pb.StreamStatus {
 	age := time.Since(l.streamAt)
 	if l.stream == nil || age < keeperStuck {
@@ -152,7 +157,7 @@ func (l *Live) note(n *pb.Note) {
 	l.notes = note.Gather(l.notes, n)
 }
 
-// count adds to a counter; counters beyond the limit are dropped.
+// count adds delta to a custom counter. If there are too many counters already, a new name is ignored.
 func (l *Live) count(name string, delta int64) {
 	name = protocol.Clip(name, protocol.MaxCounterNameBytes)
 	l.mu.Lock()
@@ -163,7 +168,8 @@ func (l *Live) count(name string, delta int64) {
 	protocol.AddCounter(l.custom, name, delta)
 }
 
-// keepFirstCall keeps the call of a record that is about to be skipped, if it is the first one.
+// keepFirstCall saves the failed call and the stack trace of the batch's first bad record. Call it before skip
+// counts the record.
 func (l *Live) keepFirstCall(bad *processor.BadRecord) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -172,8 +178,9 @@ func (l *Live) keepFirstCall(bad *processor.BadRecord) {
 	}
 }
 
-// skip counts a bad record. Unless atOnce is set, it collects protocol.MaxBadRecords before it fails, so that the
-// user sees several at a time.
+// skip counts a bad record, and returns a failure if the lease's limit is exceeded. Unless atOnce is set, it
+// delays this failure until it has collected protocol.MaxBadRecords records, so that the user sees several at a
+// time.
 func (l *Live) skip(bad *pb.BadRecord, lease *workpb.Lease, atOnce bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -228,7 +235,7 @@ func (l *Live) skipped() *pb.Failure {
 	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", l.nbad), ExitStatus: -1, BadRecords: l.bad}
 }
 
-// counters adds the input and custom counters to c, which may be nil.
+// counters adds the counts of the input and the job's custom counters to c, which may be nil.
 func (l *Live) counters(c *pb.Counters) *pb.Counters {
 	if c == nil {
 		c = &pb.Counters{}

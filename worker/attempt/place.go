@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// withInput adds the attempt's input to a failure's message, unless the message already names the input or
-// doesn't depend on it.
+// withInput adds the name of the attempt's input to a failure's message. It does nothing if the message already
+// names the input, or if the failure is unrelated to the input.
 func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits(), (*workpb.Fragment).Place)
 	cause, known := errors.AsType[*processor.Failure](err)
@@ -42,7 +42,8 @@ func inputOf(splits []*workpb.Split, name func(*workpb.Fragment) string) string 
 	return fmt.Sprintf("%d files, from %s to %s", len(splits), name(splits[0].GetSource()), name(splits[len(splits)-1].GetSource()))
 }
 
-// splitName returns a split's file, with its range unless it is the whole file.
+// splitName describes a split by its file's name. If the split is only a part of the file, it adds the split's
+// range.
 func splitName(s *workpb.Split, file string) string {
 	if p := s.GetSource().GetPartition(); p != nil {
 		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+s.GetFrom(), p.From+s.GetTo())
@@ -63,11 +64,12 @@ func splitName(s *workpb.Split, file string) string {
 		return span
 	case s.GetFrom() == 0 && s.GetTo() >= source.GetExtent():
 		return file
-	case source.GetWhole() && unit == "bytes": // the offsets may count decompressed bytes
+	// Omit the offsets, because they may count decompressed bytes.
+	case source.GetWhole() && unit == "bytes":
 		return "a part of " + file
 	}
 	return file + ", " + span
 }
 
-// givenName returns a file's name as the user wrote it, without the secrets of a URL.
+// givenName returns a file's name as the user wrote it. If the name is a URL, any secrets in it are hidden.
 func givenName(f *workpb.Fragment) string { return location.Redacted(cmp.Or(f.GetName(), f.GetPath())) }

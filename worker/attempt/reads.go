@@ -9,8 +9,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// reads opens the outputs that a lease lists, in the order of the stage's reads. A merge reads only its
-// inputs, and so does a stage that names no reads.
+// reads opens the outputs of earlier stages that a lease lists. It returns one entry for each element of the
+// stage's Reads, in order. For a merge, or a stage without Reads, it returns a single entry with all of the
+// lease's inputs.
 func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, from *exchange.Reader) ([]processor.Read, error) {
 	stage, tables := job.GetStage(), lease.GetTables()
 	reads := stage.GetReads()
@@ -46,7 +47,7 @@ func overRecords(job *workpb.JobContext) bool {
 	return job.GetStage().GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// ownRecords returns the records of a lease in a stage over records.
+// ownRecords returns a lease's input records, for a stage whose positions are the records of earlier stages.
 func (r *Runner) ownRecords(ctx context.Context, lease *workpb.Lease) processor.Read {
 	first := lease.GetInputsFrom()
 	return exchange.Slice(r.outputs(ctx), lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)

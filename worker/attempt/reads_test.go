@@ -65,7 +65,8 @@ func TestStepsGetTheirShareOfEachRead(t *testing.T) {
 	c.Stage.Input, c.Stage.Partitions = workpb.StageInput_STAGE_INPUT_PARTITIONS, 4
 	c.Stage.Reads = []*workpb.Read{{Mode: workpb.ReadMode_READ_MODE_HASH}, {Mode: workpb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
 	for share, want := range map[[2]int64]string{
-		{0, 1}: "false [0 10] h[] 2 false all[0 10 20 30] 4 true", // a quarter of the hashed records
+		// This batch has one of four partitions, so it gets a quarter of the records that are divided by hash.
+		{0, 1}: "false [0 10] h[] 2 false all[0 10 20 30] 4 true",
 		{1, 3}: "false [20 20] h[20] 2 false all[0 10 20 30] 4 true",
 		{0, 4}: "true [0 10 20 30 20 30] h[20 30] 2 false all[0 10 20 30] 4 true",
 	} {
@@ -111,7 +112,8 @@ func TestAStageReplansWithMeasuredSizes(t *testing.T) {
 	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanVersion) {
 		t.Errorf("got %v", next)
 	}
-	// The step stays open for its own stage, and the next stage closes it.
+	// The step must stay open while batches of its own stage run. It must be closed when a batch of the next stage
+	// runs.
 	b.steps["next"] = attemptFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil })
 	c = job(function("next"))
 	c.Stage.Reads = []*workpb.Read{{}}

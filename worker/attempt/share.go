@@ -12,26 +12,31 @@ import (
 )
 
 const (
-	// maxShare is the highest share that is reported for a batch that is still running.
+	// maxShare is the highest progress that a running batch reports, as a fraction.
 	maxShare = 0.99
-	// readAhead is how many bytes a step may have read but not processed, unless it counts calls.
+	// readAhead is how many bytes a step may have read but not yet processed. It doesn't apply to a step that
+	// counts its calls.
 	readAhead = 1 << 20
 )
 
-// gauge estimates the finished share of a batch.
+// gauge estimates what fraction of a batch is done.
 type gauge struct {
-	rows, plain, packed int64         // the size of the input: its records if known, and its uncompressed and compressed bytes
-	unpacked            atomic.Int64  // the part of packed that has been read
-	ahead               int64         // see readAhead
-	written             *atomic.Int64 // the results of a query over the whole input; otherwise nil
+	// The size of the input. rows is the number of records, if known. plain is the size of the uncompressed files
+	// in bytes, and packed is the size of the compressed files.
+	rows, plain, packed int64
+	unpacked            atomic.Int64 // the bytes read so far from the compressed files
+	ahead               int64        // bytes that may be read but not yet processed; see readAhead
+	// written counts the output records if the step is a query over the whole input. Otherwise it is nil.
+	written *atomic.Int64
 
 	mu      sync.Mutex
-	measure func() float64 // see processor.Attempt.Track
+	measure func() float64 // the step's own estimate; see processor.Attempt.Track
 	highest float64
 }
 
-// addGauge adds a gauge to a batch whose progress the coordinator can't infer from the bytes read: a stage's only
-// batch, or a batch of whole compressed files. It returns the context for the steps.
+// addGauge adds a gauge that estimates a batch's progress, if the coordinator can't infer the progress from the
+// bytes read. This applies to a stage's only batch, and to a batch of whole compressed files. It returns the
+// context for the steps.
 func (b *batch) addGauge(ctx context.Context, in processor.Input) context.Context {
 	isPacked := func(p processor.Part) bool { return p.Compressed && p.Whole && b.job.GetStage().GetCalls() == nil }
 	if !b.attempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isPacked) {
@@ -63,8 +68,8 @@ func (g *gauge) track(measure func() float64) {
 	g.measure = measure
 }
 
-// share returns the estimate, given the input that has been read. The estimate never decreases. A nil gauge
-// returns 0.
+// share estimates what fraction of the batch is done, from the records and bytes that were read. The estimate
+// never decreases. A nil gauge returns 0.
 func (g *gauge) share(records, bytes int64) float32 {
 	if g == nil {
 		return 0
@@ -76,7 +81,9 @@ func (g *gauge) share(records, bytes int64) float32 {
 		share = g.measure()
 		records = int64(share * float64(g.rows))
 	}
-	if g.written != nil { // a window or a sort does about half of its work after the last read
+	// Take the output into account too, because a window function or a sort does about half of its work after the
+	// last read.
+	if g.written != nil {
 		share *= (1 + ratio(g.written.Load(), float64(records))) / 2
 	}
 	g.highest = min(max(g.highest, share), maxShare)
@@ -87,11 +94,12 @@ func (g *gauge) shareRead(records, bytes int64) float64 {
 	if g.rows > 0 {
 		return ratio(records, float64(g.rows))
 	}
-	bytes = min(bytes, g.plain+g.unpacked.Load()) // steps count decompressed bytes
+	// Steps count decompressed bytes, so cap their count at the bytes actually read from the files.
+	bytes = min(bytes, g.plain+g.unpacked.Load())
 	return ratio(bytes-g.ahead, float64(g.plain+g.packed))
 }
 
-// ratio returns a share from 0 to 1.
+// ratio returns part divided by whole, clamped to the range from 0 to 1.
 func ratio(part int64, whole float64) float64 {
 	if part <= 0 || whole <= 0 {
 		return 0

@@ -22,7 +22,8 @@ type stages struct {
 	open map[stageKey]*stage
 }
 
-// stageKey names the steps of a stage, or the steps that merge its outputs.
+// stageKey identifies a cached list of steps: either a stage's own steps, or the steps that merge the stage's
+// outputs.
 type stageKey struct {
 	job    uint64
 	digest string
@@ -32,21 +33,22 @@ type stageKey struct {
 // stage is the state that the batches of a stage share.
 type stage struct {
 	links   []chain.Link
-	source  *source.Reader // for a job without uploads
+	source  *source.Reader // the source's reader, shared only if the job has no uploads
 	outputs exchange.Reader
-	futile  atomic.Int64 // see CallRules
-	number  uint32       // in the plan
-	users   int          // running attempts
-	ended   bool         // it is closed when its last attempt returns
-	warm    bool         // it keeps processes, until the coordinator ends the stage
+	futile  atomic.Int64 // consecutive records whose calls all failed instantly; see CallRules
+	number  uint32       // the stage's number in the plan
+	users   int          // the number of running attempts
+	ended   bool         // the stage closes when its last attempt returns
+	warm    bool         // its processes keep running until the coordinator ends the stage
 }
 
-// isSpare reports whether the stage may close before it is done.
+// isSpare reports whether the stage's steps may be closed early, because no attempt uses them and they keep no
+// processes.
 func (s *stage) isSpare() bool { return s.users == 0 && !s.warm }
 
-// stage finds or makes the steps that a lease runs. The caller must release the result. If the plan is a graph, it
-// also closes the job's other idle stages, because a graph may have many stages, and each may hold tables and
-// indexes.
+// stage finds or makes the steps that a lease runs. The caller must release the result. If the plan is a graph,
+// the method also closes the job's other idle stages. A graph may have many stages, and each of them may keep
+// tables and indexes in memory.
 func (r *Runner) stage(lease *workpb.Lease, job *workpb.JobContext) (*stage, error) {
 	number := lease.GetRange().GetStage()
 	found, err := r.acquire(job, lease.GetKind(), number)
@@ -74,8 +76,8 @@ func (r *Runner) acquire(job *workpb.JobContext, kind pb.LeaseKind, number uint3
 	return found, nil
 }
 
-// endsRound reports whether a stage ends a round of an iteration. Its steps have the round's number, so no
-// other batch can use them.
+// endsRound reports whether a stage ends a round of a loop. The steps of such a stage contain the round's number,
+// so they can't be reused for another batch.
 func endsRound(stage *workpb.StagePlan) bool {
 	return slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetRepeat() != nil })
 }
@@ -95,7 +97,7 @@ func (r *Runner) EndStage(job uint64, number uint32) {
 	r.stages.end(func(key stageKey, s *stage) bool { return key.job == job && s.number == number })
 }
 
-// end closes the stages that match, each as soon as it has no attempt.
+// end closes the stages that match. A stage that is in use closes when its last attempt returns.
 func (s *stages) end(match func(stageKey, *stage) bool) {
 	err := s.close(func(key stageKey, open *stage) bool {
 		open.ended = open.ended || match(key, open)
@@ -122,8 +124,8 @@ func (r *Runner) links(job *workpb.JobContext, merge bool) ([]chain.Link, error)
 	return links, nil
 }
 
-// close closes the stages that have ended. Other attempts can start meanwhile, because a process may
-// take seconds to exit.
+// close closes the stages for which the function ended returns true. It releases the mutex first, so that other
+// attempts can start, because a process may take seconds to exit.
 func (s *stages) close(ended func(stageKey, *stage) bool) error {
 	var links []chain.Link
 	s.mu.Lock()

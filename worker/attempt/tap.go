@@ -21,7 +21,7 @@ type writer interface {
 	Abandon()
 }
 
-// earlyWriter is a writer that its step may finish before the step returns.
+// earlyWriter is a writer that lets a step finish the output before the step returns.
 type earlyWriter struct {
 	writer
 	drop     func(*workpb.Output)
@@ -41,7 +41,7 @@ func (w *earlyWriter) Finish() (*workpb.Output, error) {
 	return w.writer.Finish()
 }
 
-// Abandon also deletes a finished output.
+// Abandon discards the output, even if the step has already finished it.
 func (w *earlyWriter) Abandon() {
 	w.writer.Abandon()
 	w.drop(w.finished)
@@ -54,7 +54,7 @@ type tap struct {
 	midLine bool
 }
 
-// Write counts lines.
+// Write passes text on, and counts its lines.
 func (t *tap) Write(p []byte) (int, error) {
 	if len(p) > 0 {
 		t.records.Add(int64(bytes.Count(p, []byte{'\n'})))
@@ -63,7 +63,7 @@ func (t *tap) Write(p []byte) (int, error) {
 	return t.Output.Write(p)
 }
 
-// WriteRecords counts rows.
+// WriteRecords passes records on, and counts them.
 func (t *tap) WriteRecords(batch arrow.RecordBatch) error {
 	t.records.Add(batch.NumRows())
 	return t.Output.WriteRecords(batch)
@@ -96,7 +96,8 @@ func (t *tap) insert(links []chain.Link) ([]chain.Link, processor.Output) {
 // loneEncoder is an encoder that is its stage's only step.
 type loneEncoder tapped
 
-// Run counts the input's rows, because the lines of a format such as Parquet are not records.
+// Run runs the encoder, and counts the rows of its input. Counting the output's lines would be wrong for a format
+// such as Parquet.
 func (s loneEncoder) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if in.Format != pb.Format_FORMAT_ARROW {
 		return tapped(s).Run(ctx, a, in, out)
@@ -121,7 +122,7 @@ func (t *tap) counted(records processor.Records) processor.Records {
 	}
 }
 
-// tapped is a step that writes to the next step through a tap.
+// tapped wraps a step, so that a tap counts the records that the step passes to the next step.
 type tapped struct {
 	processor.Step
 	tap *tap

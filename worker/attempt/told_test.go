@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An outcome must be encodable, whatever bytes programs and file names contain. Otherwise it would break every
-// session.
+// An outcome must be encodable, even if program output or file names contain arbitrary bytes. An outcome that
+// can't be encoded would break every session that tried to send it.
 func TestWhatIsToldCanBeSent(t *testing.T) {
 	odd := strings.Repeat("x\xff", 40<<10)
 	var live Live

@@ -32,9 +32,11 @@ func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.I
 	ctx, span := telemetry.StartChildSpan(ctx, "process")
 	defer span.End()
 	times, err := chain.Timed(ctx, a, links, in, out)
-	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS { // a merge has other steps
+	// Report no times for a merge, because its steps are not the stage's steps.
+	if b.lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		for _, took := range times {
-			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads))) // slot time, as for its stage
+			// Multiply by the threads to get slot time, the unit in which the stage's total is measured.
+			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads)))
 		}
 	}
 	if b.idle = errors.Is(err, processor.ErrNothingToDo); b.idle {

@@ -15,14 +15,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// jobValues keeps the new values of an incremental job between its batches.
+// jobValues caches an incremental job's new input values between batches. These are the records that the job's
+// bookmark doesn't have yet.
 type jobValues struct {
 	mu     sync.Mutex
 	digest string // the digest of the context for which the values were read
 	all    *bookmarkpb.NewValues
 }
 
-// valuesOf returns a lease's records if the planner has selected them by value, and otherwise nil.
+// valuesOf returns a lease's records for an incremental job whose planner has picked the new records by their
+// values. For other leases, it returns nil.
 func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
 	draft, at := job.GetPlan().GetBookmark(), lease.GetRange()
 	if !bookmark.HasValues(draft) || at.GetStage() != 1 || len(lease.GetSplits()) == 0 {
@@ -45,7 +47,7 @@ func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.
 	return values.Decode(kept.all, at.GetFrom(), at.GetTo())
 }
 
-// valueRecords is the recordFinder of a lease whose records the planner has selected by value.
+// valueRecords is the recordFinder for the records that valuesOf returns.
 type valueRecords []processor.Value
 
 // Halve returns the middle of the batch.
@@ -53,7 +55,7 @@ func (list valueRecords) Halve(context.Context, []*workpb.Split, *pb.BadRecord) 
 	return middleOf(int64(len(list))), nil
 }
 
-// Each calls f for each record, with the place where the planner has found it.
+// Each calls f for each record. It passes the file and the offset at which the planner has found the record.
 func (list valueRecords) Each(_ context.Context, _ []*workpb.Split, most int, f func(source.Record) error) error {
 	for _, v := range list {
 		if err := f(source.Record{File: v.File, Offset: v.Offset, Start: v.Record[:min(len(v.Record), most)], Size: int64(len(v.Record))}); err != nil {

@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// restart collects the wider column types that the values of a batch need.
+// restart collects the wider column types that a batch needs when its values don't fit the guessed types.
 type restart struct {
 	allowed bool
 
@@ -26,8 +26,9 @@ func newRestart(lease *workpb.Lease, job *workpb.JobContext) restart {
 	return restart{allowed: lease.GetMayRestart(), types: types}
 }
 
-// take records the types that a bad record needs, and reports whether the job will restart. The record then
-// doesn't count as bad, because the second run checks it again.
+// take checks whether a bad record would fit wider column types. If the job will restart for that reason, take
+// records the types and returns true. The record then doesn't count as bad, because the restarted job checks it
+// again.
 func (w *restart) take(bad *processor.BadRecord) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

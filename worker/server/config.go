@@ -38,26 +38,29 @@ type Config struct {
 	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
 	// address that reaches Join.
 	Advertise string
-	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free port. It
-	// is bound on the host of Gossip, or on TunnelHost.
+	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free port. The
+	// worker listens on the same IP address as for gossip, or on TunnelHost if it uses a tunnel.
 	ExchangePort string
 	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
-	// GossipProfile is lan, wan or local; chosen from the address when empty.
+	// GossipProfile is lan, wan or local. If it is empty, the gossip address determines the profile.
 	GossipProfile string
 	// TLS names the certificate files. Without them, connections are unencrypted.
 	TLS identity.Files
-	// Token replaces TLS: the worker exchanges it for a certificate, which it renews automatically.
-	// The certificate and the gossip keys are stored in the user's state folder, or for a pool's
-	// worker only in memory. After the exchange, the token may expire.
+	// Token is an alternative to the field TLS. The worker exchanges the token for a certificate, and renews the
+	// certificate automatically. After the exchange, it no longer matters if the token expires. The certificate
+	// and the gossip keys are stored in the user's state folder. A pool's worker keeps them only in memory.
 	Token string
 	// CertFolder holds the certificate that the worker gets for a token. Reserve sets it.
 	CertFolder string
-	// Keys replace CertFolder for a pool's worker. Reserve sets them.
+	// Keys holds the certificate and keys in memory. A pool's worker uses it instead of CertFolder. Reserve sets
+	// it.
 	Keys identity.Content
-	// KeysRenewed gets the Keys for the worker's next process; may be nil.
+	// KeysRenewed is called with the new Keys after a renewal, so that the worker's next process can use them. It
+	// may be nil.
 	KeysRenewed func(identity.Content) `json:"-"`
-	// TokenAddresses are the coordinators in Token. The worker dials them even without gossip. Reserve sets them.
+	// TokenAddresses are the coordinators' addresses that Token contains. The worker dials them even without
+	// gossip. Reserve sets them.
 	TokenAddresses identity.Addresses
 	// Insecure allows access from other users and machines without TLS or a gossip key.
 	Insecure bool
@@ -72,7 +75,8 @@ type Config struct {
 	// TempDir is the parent of the worker's temporary folder. The folders of dead workers in it are
 	// removed.
 	TempDir string
-	// TempBytes limits the temporary files of queries, and copies of input. Default: agent.DefaultTempBytes.
+	// TempBytes limits the size of queries' temporary files, and of local copies of input files. Default:
+	// agent.DefaultTempBytes.
 	TempBytes int64
 	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
 	// read-only.
@@ -85,10 +89,10 @@ type Config struct {
 	Owner string
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
-	// Programs configures the sandbox of the jobs' programs. The worker's private key and gossip keys are hidden
-	// from them. With TLS or a token, the sandbox defaults to box.On.
+	// Programs configures the sandbox for the jobs' programs. The sandbox hides the worker's private key and
+	// gossip keys. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
-	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
+	// PythonEnvs maps the name of each Python environment that jobs may use to its folder or its interpreter.
 	PythonEnvs map[string]string
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
@@ -100,7 +104,7 @@ type Config struct {
 	Version string
 	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
-	// IdleExit is how long the worker stays without a batch; 0 means forever.
+	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever.
 	IdleExit time.Duration
 	// Until is the time by which the worker must exit; the zero time means never.
 	Until time.Time
@@ -113,17 +117,19 @@ type Config struct {
 	Resolve gossip.Resolver `json:"-"`
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger `json:"-"`
-	// Tunneled means that Tunnel makes all connections to coordinators. The worker has no gossip and no Ports.
+	// Tunneled means that all connections to coordinators go through Tunnel. The worker then uses no gossip, and
+	// Ports is nil.
 	Tunneled bool
 	Tunnel   func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
-	// TunnelHost is the IP address at which the tunnel has reached this machine; empty if it is unknown.
+	// TunnelHost is the IP address of this machine that the tunnel is connected to. It is empty if unknown.
 	TunnelHost string
 	// Ports are the open gossip ports. Reserve sets them.
 	Ports *gossip.Ports `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.
 	Supervisor *supervisor.Child `json:"-"`
 
-	spareGossip string // used instead of the default Gossip if another worker has that port
+	// spareGossip is the address to bind if another worker already has the default gossip port.
+	spareGossip string
 }
 
 // withHost fills in the default for Host, and substitutes it into Name.
@@ -137,7 +143,8 @@ func (c Config) withHost() Config {
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, randomName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
-	if c.Owner != "" && len(c.AllowCommands) == 0 { // no other user runs programs
+	// Only the owner may run programs, so the sandbox is optional.
+	if c.Owner != "" && len(c.AllowCommands) == 0 {
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.Auto)
 	}
 	if c.hasTLS() {
@@ -149,7 +156,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// hasTLS reports whether an enrolled worker has a certificate.
+// hasTLS reports whether the worker has a certificate. If the worker has a token, call enrol first.
 func (c Config) hasTLS() bool { return c.TLS.Set() || c.Keys != nil }
 
 func (c Config) hasGossipKey() bool { return c.GossipKeyFile != "" || c.Keys.HasGossipKeys() }

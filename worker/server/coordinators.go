@@ -34,13 +34,14 @@ const (
 	// connectWithin is the dial timeout.
 	connectWithin = 3 * time.Second
 	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout. The timeout is
-	// long, because the ping may wait behind an upload. The session notices a silent coordinator sooner.
+	// long, because the ping may wait behind an upload. This does no harm, because the session's heartbeats detect
+	// a silent coordinator sooner.
 	probeAfter, probeAnswer = 10 * time.Second, 30 * time.Second
 	// windowBytes is the HTTP/2 flow-control window.
 	windowBytes = 4 << 20
 )
 
-// coordinators tracks the coordinators that gossip or a token names.
+// coordinators tracks the coordinators' addresses, which come from gossip or from the worker's token.
 type coordinators struct {
 	log       *slog.Logger
 	creds     credentials.TransportCredentials
@@ -74,7 +75,7 @@ func newCoordinators(creds credentials.TransportCredentials, fromToken func() []
 	}}
 }
 
-// anyCoordinator is an address that lets the other end of a tunnel choose.
+// anyCoordinator is a placeholder address. It lets the other end of a tunnel choose the coordinator.
 const anyCoordinator = "ssh"
 
 // useTunnel makes all connections go through a tunnel.
@@ -124,8 +125,8 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 }
 
 // known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip considers dead
-// come after the live ones, but are included because gossip may be wrong. The token's addresses come last, in
-// random order, so that the worker doesn't always ask the same standby, which may not know a reachable leader.
+// come after the live ones; they are included because gossip may be wrong. The token's addresses come last, in
+// random order. With a fixed order, the worker might keep asking a standby that knows no reachable leader.
 func (c *coordinators) known() []string {
 	if c.tunneled {
 		return []string{anyCoordinator}

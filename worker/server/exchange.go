@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// ExchangeAddress returns holder.Network.Listen.
+// ExchangeAddress returns the address on which the worker serves its outputs to other workers, for
+// holder.Network.Listen.
 func (c Config) ExchangeAddress() string {
 	switch {
 	case !c.Tunneled:
@@ -21,8 +22,8 @@ func (c Config) ExchangeAddress() string {
 	return holder.Address(c.TunnelHost, c.ExchangePort)
 }
 
-// exchange says how the worker exchanges outputs with others. Without TLS or Insecure, it does so only on loopback,
-// with processes of its own user.
+// exchange returns the settings for exchanging outputs with other workers. Without TLS or Insecure, the worker
+// exchanges outputs only over loopback, and only with processes of its own user.
 func (s *Server) exchange() holder.Network {
 	n := holder.Network{Listen: s.config.ExchangeAddress()}
 	switch {

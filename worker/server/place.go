@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 )
 
-// place fills in the default gossip address. It fails if that address would be open to other
-// machines without protection. The configuration must have passed check.
+// place fills in the default gossip address. It fails if other machines could reach that address and the worker
+// has no protection. The configuration must have passed Config.check.
 func (c Config) place(ctx context.Context) (Config, error) {
 	explicit := c.Gossip != "" || c.Advertise != ""
 	if c.Gossip == "" {
@@ -21,7 +21,8 @@ func (c Config) place(ctx context.Context) (Config, error) {
 			return c, fmt.Errorf("find the address to advertise: %w", err)
 		}
 		port := gossipPort
-		if identity.IsLocal(net.JoinHostPort(host, port)) { // loopback has no firewall, so any free port will do
+		// On loopback, use any free port. The fixed port is needed only for firewall rules.
+		if identity.IsLocal(net.JoinHostPort(host, port)) {
 			port = "0"
 		}
 		if _, advertised, err := net.SplitHostPort(c.Advertise); err == nil {
@@ -41,9 +42,9 @@ func (c Config) place(ctx context.Context) (Config, error) {
 // gossipPort is the default gossip port. It is fixed, so that a firewall rule can name it.
 const gossipPort = "7403"
 
-// host returns the default host to bind for gossip: the local address that reaches the cluster, or
-// the advertised address. If the advertised address belongs to another machine, such as a NAT
-// gateway, traffic may arrive on any interface, so host returns "".
+// host returns the default host to bind for gossip: the local address that reaches the cluster, or the advertised
+// address. It returns "", meaning all interfaces, if the advertised address belongs to another machine, such as a
+// NAT gateway. Traffic may then arrive on any interface.
 func (c Config) host(ctx context.Context) (string, error) {
 	if c.Advertise == "" {
 		return gossip.AdvertisedHost(ctx, "", ":0", c.Join)
@@ -55,11 +56,12 @@ func (c Config) host(ctx context.Context) (string, error) {
 	return "", nil
 }
 
-// sameUser reports whether the worker talks only to processes of its own user. This holds even if Join names an
-// address, because the coordinators' addresses come from gossip, and any user can forge gossip packets.
+// sameUser reports whether the worker may talk only to processes of its own user. The restriction applies even if
+// the user has given an address in Join. The coordinators' addresses still come from gossip, and any user can
+// forge gossip packets.
 func (c Config) sameUser() bool { return !c.hasTLS() && !c.Insecure && !c.Tunneled }
 
-// warnExposed logs the unprotected access that --insecure has allowed.
+// warnExposed logs a warning if --insecure leaves the worker open to unauthenticated access.
 func (c Config) warnExposed() {
 	if open := identity.Exposure(identity.Worker, c.hasTLS(), c.hasGossipKey(), c.Gossip); open != "" {
 		c.Logger.Warn(open+", as --insecure says", "worker", c.Name)

@@ -13,7 +13,8 @@ import (
 // Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
 // while it replaces the worker's process.
 type Reservation struct {
-	// Config has all defaults and the ports. It has the certificate folder or Keys in place of a token.
+	// Config is the configuration with its defaults and its open ports filled in. If it had a token, it now has
+	// CertFolder or Keys instead.
 	Config Config
 	lock   *os.File // keeps other workers out of the certificate folder; nil if there is none
 }

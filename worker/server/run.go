@@ -17,11 +17,11 @@ import (
 const (
 	// leaveWithin is the timeout for announcing through gossip that the worker leaves.
 	leaveWithin = time.Second
-	// maintainEvery is the interval of maintain.
+	// maintainEvery is the time between two rounds of the method maintain.
 	maintainEvery = 10 * time.Second
 )
 
-// errLeft is the cause of a stop without any other error.
+// errLeft is logged as the cause when the worker stops without an error.
 var errLeft = errors.New("the worker has left")
 
 // Run runs the worker, and may be called once. It returns nil after a drain, and an error if a
@@ -48,7 +48,8 @@ func (s *Server) Run(parent context.Context) error {
 	}
 	faults := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
-		faults = append(faults, context.Cause(parent)) // nil if gossip ended; its error is added below
+		// The cause is nil if the worker stopped because gossip ended. Gossip's error is added below.
+		faults = append(faults, context.Cause(parent))
 	}
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
 	faults = append(faults, leave())
@@ -57,7 +58,8 @@ func (s *Server) Run(parent context.Context) error {
 	return errors.Join(append(faults, <-watched, s.roots.Close())...)
 }
 
-// runGossip runs the worker's gossip, if it has any, until leave is called. It calls stop when gossip ends.
+// runGossip starts the worker's gossip, unless the worker has none. Gossip runs until the returned function leave
+// is called. When gossip ends, it calls the function stop.
 func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (leave func() error) {
 	if s.gossip == nil {
 		return func() error { return nil }
@@ -72,7 +74,9 @@ func (s *Server) runGossip(ctx context.Context, stop context.CancelCauseFunc) (l
 	s.gossip.Watch(s.follow)
 	s.config.warnExposed()
 	return func() error {
-		if err := s.gossip.Leave(leaveWithin); err != nil { // the failure detector will notice instead
+		// This error is harmless, because the other members' failure detectors will notice that the worker is
+		// gone.
+		if err := s.gossip.Leave(leaveWithin); err != nil {
 			s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 		}
 		cancel()
@@ -91,7 +95,7 @@ func (s *Server) follow(m gossip.Member) {
 	}
 }
 
-// maintain periodically warns if no coordinator is known, and otherwise renews the worker's
+// maintain runs periodic tasks. If no coordinator is known, it logs a warning. Otherwise it renews the worker's
 // certificate when that is due.
 func (s *Server) maintain(ctx context.Context) {
 	ticker := time.NewTicker(maintainEvery)
@@ -111,7 +115,7 @@ func (s *Server) maintain(ctx context.Context) {
 	}
 }
 
-// withoutCanceled removes context.Canceled from an error, which may be a joined one.
+// withoutCanceled removes context.Canceled from an error, including an error from errors.Join.
 func withoutCanceled(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error

@@ -37,7 +37,7 @@ type Server struct {
 	roots        *roots.Roots
 	network      *network.Rules
 	coordinators *coordinators
-	leader       atomic.Value // the address that the agent asked for last; may be empty
+	leader       atomic.Value // the coordinator's address that the agent has dialled last; may be empty
 	agent        *agent.Agent
 	gossip       *gossip.Gossip // nil with a tunnel
 	watched      *telemetry.Server
@@ -146,7 +146,7 @@ func (s *Server) makeAgent() (err error) {
 	return err
 }
 
-// release frees the resources of a failed New.
+// release frees the server's resources after New has failed.
 func (s *Server) release() error {
 	err := s.roots.Close()
 	if s.watched != nil {

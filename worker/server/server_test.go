@@ -33,7 +33,7 @@ type boss struct {
 	heard  chan *workpb.SessionRequest // the messages from all sessions
 	says   chan *workpb.SessionResponse
 	refuse error       // the error with which new sessions are refused
-	mute   atomic.Bool // answers no heartbeat
+	mute   atomic.Bool // if set, the boss doesn't answer heartbeats
 	peers  chan string // the addresses that sessions come from
 
 	server *grpc.Server
@@ -80,7 +80,8 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, wo
 	}
 }
 
-// open starts a boss that gossips on an address, with members to join.
+// open starts a fake coordinator. It binds gossip to the address bind, and joins the members at the addresses in
+// join.
 func open(t *testing.T, bind string, join ...string) *boss {
 	t.Helper()
 	return openWith(t, bind, join)
@@ -110,7 +111,7 @@ func openWith(t *testing.T, bind string, join []string, options ...grpc.ServerOp
 	return b
 }
 
-// crash stops a boss without announcing that it leaves.
+// crash stops the fake coordinator without announcing this through gossip.
 func (b *boss) crash() {
 	b.end()
 	<-b.ended
@@ -169,7 +170,7 @@ func (h *hand) wait() error {
 	return err
 }
 
-// hear waits for a message that want accepts.
+// hear waits for a message from the worker for which the function want returns true.
 func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	deadline := time.After(20 * time.Second)
@@ -246,7 +247,8 @@ func TestAWorkerTakesPart(t *testing.T) {
 	if refused := hear(t, b, outcome); refused.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE || !strings.Contains(refused.GetFailure().GetMessage(), "cat, sleep") {
 		t.Errorf("a program that is not allowed: %v", refused)
 	}
-	probe, err := net.Dial("tcp", h.GossipAddr()) // as a coordinator does after losing the session
+	// Probe the worker's gossip port, as a coordinator does after it loses the session.
+	probe, err := net.Dial("tcp", h.GossipAddr())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -258,8 +260,8 @@ func TestAWorkerTakesPart(t *testing.T) {
 	}
 }
 
-// If a coordinator crashes and restarts at another address, the worker finds it again, and reports all that it
-// holds.
+// If a coordinator crashes and restarts at another address, the worker finds it again, and reports all its leases
+// and outcomes.
 func TestACoordinatorThatMoves(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	h := start(t, b.gossip.Addr())
@@ -388,8 +390,8 @@ func TestAWrongConfigurationSaysAll(t *testing.T) {
 	}
 }
 
-// A worker that can't start gives each reason once. It reports an error in --join instead of the errors that
-// follow from it.
+// A worker that can't start reports each problem once. If --join is wrong, the worker reports only that error, and
+// not the further errors that it causes.
 func TestWhereAWorkerIs(t *testing.T) {
 	unknown := func(context.Context, string) ([]netip.Addr, error) { return nil, errors.New("no such host") }
 	for name, test := range map[string]struct {
@@ -419,7 +421,7 @@ func TestWhereAWorkerIs(t *testing.T) {
 	}
 }
 
-// A worker whose advertised address belongs to its machine binds gossip to that address.
+// If a worker's advertised address belongs to its own machine, the worker binds gossip to that address.
 func TestAdvertiseAlone(t *testing.T) {
 	c, err := Config{Join: []string{"127.0.0.1:1"}, Advertise: "127.0.0.1:9"}.place(t.Context())
 	if err != nil || c.Gossip != "127.0.0.1:9" {

@@ -62,7 +62,7 @@ func TestAFalseCoordinator(t *testing.T) {
 	}
 }
 
-// watched is a log that waits for a line with certain words.
+// watched is a log writer that detects a line with the given words.
 type watched struct {
 	words []string
 	seen  chan struct{}

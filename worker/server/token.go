@@ -16,12 +16,12 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// ownPrefix and the worker's name form the name of its certificate folder.
+// ownPrefix is the start of the name of a worker's certificate folder. The worker's name follows it.
 const ownPrefix = "worker-"
 
-// enrol makes a worker that has a token use a certificate of its own. After a restart, the worker reuses the
-// certificate and its name. The returned lock keeps other workers from using them too. A pool's worker is replaced
-// rather than restarted, so its keys stay in memory.
+// enrol sets up a certificate for a worker that has a token. After a restart, the worker reuses its earlier
+// certificate and name. The returned lock keeps other workers from using the same certificate. A pool's worker is
+// replaced rather than restarted, so it keeps its keys only in memory.
 func (c Config) enrol() (Config, *os.File, error) {
 	if c.Token == "" {
 		return c, nil, nil
@@ -57,7 +57,8 @@ func (c Config) enrol() (Config, *os.File, error) {
 	c.Name = strings.TrimPrefix(filepath.Base(dir), ownPrefix)
 	cert, err := identity.OpenOwn(dir, token)
 	if err != nil {
-		_, _ = os.Remove(lock.Name()), os.Remove(dir) // a folder with other files stays
+		// Remove the lock file, and then the folder if it is empty.
+		_, _ = os.Remove(lock.Name()), os.Remove(dir)
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
 	c.CertFolder, c.TLS = dir, cert.Files()
@@ -67,8 +68,8 @@ func (c Config) enrol() (Config, *os.File, error) {
 	return c, lock, nil
 }
 
-// lockCertFolder finds and locks the worker's certificate folder. A worker without a name takes the first
-// unlocked folder of this host, or a new one.
+// lockCertFolder finds and locks the worker's certificate folder. A worker without a name takes the first of this
+// host's certificate folders that isn't locked. If all are locked, it creates a new folder.
 func (c Config) lockCertFolder(state string) (dir string, lock *os.File, err error) {
 	if c.Name != "" {
 		if err := c.checkName(); err != nil {
@@ -121,11 +122,13 @@ func (s *Server) refresh(ctx context.Context) error {
 	if s.own == nil {
 		return nil
 	}
-	leader, _ := s.leader.Load().(string) // only the leader signs
+	// Dial the leader, because only the leader signs certificates.
+	leader, _ := s.leader.Load().(string)
 	return s.own.Refresh(ctx, s.config.Name, s.config.Logger, func() (identity.Conn, error) { return s.coordinators.dial(leader) })
 }
 
-// tokenServers returns the coordinators' addresses from the token, and from the last renewal.
+// tokenServers returns the coordinators' addresses that are in the token, or that the last certificate renewal has
+// returned.
 func (s *Server) tokenServers() []string {
 	if s.own == nil {
 		return nil

@@ -14,8 +14,8 @@ func attachedMachine(slots int) *Machine {
 	return m
 }
 
-// BenchmarkLeaseCycle grants, starts, ends and acknowledges leases, in messages of 64,
-// while some more wait.
+// BenchmarkLeaseCycle measures a lease's whole cycle: grant, start, end and acknowledgement. Each message has 64
+// leases, and further leases are waiting meanwhile.
 func BenchmarkLeaseCycle(b *testing.B) {
 	const burst, held = 64, 4000
 	m := attachedMachine(burst)

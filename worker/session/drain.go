@@ -6,13 +6,13 @@ import "time"
 type drain struct {
 	on       bool
 	why      Reason
-	killed   bool   // the leases that still ran at the deadline were killed
+	killed   bool   // the deadline has passed, and the running leases were killed
 	deadline Time   // the end of the grace period
-	beat     uint64 // the heartbeat whose answer proves that no grant is in flight
+	beat     uint64 // once this heartbeat is answered, no grant is in flight
 }
 
-// startDrain returns the waiting leases and lets the running ones finish. A second call can only
-// shorten the grace period.
+// startDrain gives the waiting leases back to the coordinator, and lets the running leases finish. A second call
+// can only shorten the grace period.
 func (m *Machine) startDrain(within time.Duration) {
 	if within == 0 {
 		within = m.config.Drain
@@ -35,8 +35,9 @@ func (m *Machine) startDrain(within time.Duration) {
 	}
 }
 
-// leaveAfterBeat schedules a heartbeat along with the drain notice. Leases that the coordinator
-// granted before it saw the notice arrive before the heartbeat's answer.
+// leaveAfterBeat schedules a heartbeat to go with the message that announces the drain. Any lease that the
+// coordinator granted before this message arrives before the heartbeat's answer. So after that answer, no grant is
+// in flight.
 func (m *Machine) leaveAfterBeat() {
 	m.link.nextBeat = m.now
 	m.drain.beat = m.link.sequence + 1
@@ -54,9 +55,9 @@ func (m *Machine) expireDrain() {
 	}
 }
 
-// hasDrained reports whether the worker can exit: all outcomes are acknowledged, it holds no output, and the
-// coordinator, if connected, has seen the drain. Once the deadline has passed by LeaveAfter, the worker exits
-// regardless.
+// hasDrained reports whether the worker can exit. All outcomes must be acknowledged, and the worker must hold no
+// output. If a coordinator is connected, it must have seen the drain. These conditions no longer apply once the
+// time is LeaveAfter past the drain's deadline.
 func (m *Machine) hasDrained() bool {
 	d, l := &m.drain, &m.link
 	known := l.phase < attaching || l.phase == attached && l.answered >= d.beat

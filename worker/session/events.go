@@ -2,7 +2,7 @@ package session
 
 import "time"
 
-// Event is an input of Step: one of the types below, by value.
+// Event is an input of Step. It is one of the types below, passed by value.
 type Event interface{ event() }
 
 // Opened reports that the link requested by Connect is open. Nothing has been sent on it yet.
@@ -28,7 +28,7 @@ const (
 	RefusedForGood
 )
 
-// Led reports that a term has a leader. If the term is later than the last session's, the worker
+// Led reports that a leader was elected for a term. If the worker's last session had an earlier term, the worker
 // reconnects at once.
 type Led struct{ Term uint64 }
 
@@ -38,16 +38,16 @@ type Received struct {
 	Response Response
 }
 
-// Heard reports when bytes have last arrived from the coordinator, even if they are only a part of a
-// message. The shell reports it before each Ticked.
+// Heard reports when bytes last arrived from the coordinator, even if they were only a part of a message. The
+// caller of Step sends this event before each Ticked.
 type Heard struct {
 	Session Number
-	// At is the time of the last arrival on the session's own connection. AnyAt is the same for any of the
-	// worker's connections.
+	// At is the time of the last arrival on the session's own connection. AnyAt is the time of the last arrival on
+	// any of the worker's connections.
 	At, AnyAt Time
 }
 
-// Finished reports that a started lease has ended or was killed. Exactly one follows each Start.
+// Finished reports that a started lease has ended or was killed. Each Start is followed by exactly one Finished.
 type Finished struct {
 	Fence Fence
 	// Result is the report for the coordinator; never nil. For a killed lease it reports the kill,
@@ -85,8 +85,8 @@ func (Progressed) event() {}
 func (Holding) event()    {}
 func (Ticked) event()     {}
 
-// Effect is an order for the shell: one of the types below, by value. The shell executes effects in
-// order.
+// Effect is an order for the shell, the code that calls Step. It is one of the types below, passed by value. The
+// shell executes effects in order.
 type Effect interface{ effect() }
 
 // Connect opens a new link. It closes any earlier link, and drops that link's unsent and unread
@@ -114,8 +114,8 @@ type Start struct{ Lease Lease }
 // that Finished is already in flight, Kill does nothing.
 type Kill struct {
 	Fence Fence
-	// Leaving means that the drain's grace period is over, and the lease is returned. Otherwise the
-	// coordinator has revoked it.
+	// Leaving means that the lease is killed because the drain's grace period is over, so it goes back to the
+	// coordinator. If Leaving is false, the coordinator has revoked the lease.
 	Leaving bool
 }
 

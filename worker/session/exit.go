@@ -2,8 +2,8 @@ package session
 
 import "time"
 
-// A worker leaves by itself when it is idle, or when Config.Until is near. In both cases it begins a drain, so a
-// grant that is already in flight is returned without starting.
+// A worker leaves by itself when it is idle, or when Config.Until is near. In both cases it begins a drain. So if
+// a grant is already in flight, the worker gives the lease back without starting it.
 
 const (
 	// DrainBefore is how long before Config.Until the worker drains.
@@ -11,11 +11,12 @@ const (
 	// stopBefore is how long before Config.Until the running leases are killed.
 	stopBefore = LeaveAfter + time.Second
 
-	// outcomePatience multiplies Config.IdleExit for a worker that has unacknowledged outcomes, but no
-	// coordinator.
+	// outcomePatience is the factor by which Config.IdleExit grows while the worker has unacknowledged outcomes
+	// and no coordinator.
 	outcomePatience = 5
-	// runningPatience is the minimum time for which leases keep running without a coordinator. Some leases never
-	// end without a coordinator, such as leases that wait for permits.
+	// runningPatience is the minimum time for which a worker without a coordinator lets its leases run before it
+	// exits. A limit is needed because some leases never end without a coordinator, such as leases that wait for
+	// permits.
 	runningPatience = time.Hour
 )
 
@@ -31,14 +32,15 @@ const (
 	TimeIsUp      Reason = "its --until is near"
 )
 
-// noteWork restarts the idle time while a lease runs.
+// noteWork resets the idle timer if a lease is running.
 func (m *Machine) noteWork() {
 	if m.leases.running > 0 {
 		m.idleSince = m.now
 	}
 }
 
-// idleExit returns when and why Config.IdleExit ends the worker, if nothing changes.
+// idleExit returns the time at which the worker will leave because of Config.IdleExit, and the reason. It assumes
+// that nothing changes until then.
 func (m *Machine) idleExit() (Time, Reason) {
 	limit, holds := m.config.IdleExit, len(m.leases.held) > 0 || m.holding
 	patience := outcomePatience * min(limit, time.Duration(never)/outcomePatience)
@@ -79,7 +81,7 @@ func (m *Machine) expireUntil() {
 	}
 }
 
-// timeLeft returns how long leases may still run. It is 0 only without Config.Until.
+// timeLeft returns how long leases may still run. It returns 0 only if Config.Until is not set.
 func (m *Machine) timeLeft() time.Duration {
 	if m.config.Until == 0 {
 		return 0

@@ -13,8 +13,8 @@ type leases struct {
 	running  int
 	guests   int   // how many of the running leases are guests
 	taken    int   // slots in use
-	finished int   // unacknowledged outcomes
-	kept     int64 // their size in bytes
+	finished int   // the number of unacknowledged outcomes
+	kept     int64 // the size of these outcomes in bytes
 }
 
 // entry is a lease that the worker holds, and later that lease's outcome.
@@ -34,7 +34,7 @@ type phase uint8
 
 const (
 	waiting  phase = iota // it waits for a slot
-	running               // also after a Kill, until Finished
+	running               // it runs; a killed lease stays in this phase until Finished
 	finished              // the outcome is unacknowledged
 )
 
@@ -52,7 +52,7 @@ func (l *leases) all() []*entry {
 // applies backpressure: it starts no lease and sends no credit.
 func (l *leases) full() bool { return l.kept >= maxKept }
 
-// granted queues a new lease. During a drain, it returns the lease at once.
+// granted queues a new lease. During a drain, it gives the lease back to the coordinator at once.
 func (m *Machine) granted(lease Lease) {
 	if !lease.Guest {
 		m.credit.unspent--
@@ -112,7 +112,7 @@ func (m *Machine) finished(f Finished) {
 	m.report(e, f.Result, f.Bytes)
 }
 
-// giveBack returns a lease that has not started.
+// giveBack gives a lease that has not started back to the coordinator.
 func (m *Machine) giveBack(e *entry) {
 	m.leases.waiting = slices.DeleteFunc(m.leases.waiting, func(w *entry) bool { return w == e })
 	m.report(e, nil, 0)

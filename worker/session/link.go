@@ -19,30 +19,31 @@ type link struct {
 	next         Time // the end of the backoff, or the deadline for attaching
 	tries        int  // consecutive failed links
 	redirected   bool // the last link followed a redirect, without backoff
-	refusedSince Time // the first refusal since the worker was last attached; 0 if none
+	refusedSince Time // the time of the first refusal since the worker was last attached; 0 if none
 	givenUp      bool // the refusal is final
 
 	term      uint64        // the term of the last attached session
 	lease     time.Duration // the lease duration; 0 until first attached
 	heard     Time          // when bytes last arrived on this link
-	heardAny  Time          // the same for all connections to the coordinator
+	heardAny  Time          // when bytes last arrived on any connection to the coordinator
 	heartbeat time.Duration
 	nextBeat  Time
-	sequence  uint64 // of the last heartbeat
-	answered  uint64 // of the last answered heartbeat
-	beats     []beat // unanswered, in order; the attach counts as the first
+	sequence  uint64 // the sequence number of the last heartbeat
+	answered  uint64 // the sequence number of the last answered heartbeat
+	beats     []beat // the unanswered heartbeats, in order; the attach counts as the first
 }
 
 // beat is a heartbeat in flight.
 type beat struct {
 	sequence uint64
 	sent     Time
-	ended    uint64 // credit.count when it was sent
+	ended    uint64 // the value of credit.count when the heartbeat was sent
 }
 
-// silentAt returns the time at which the link is dropped if the coordinator stays silent. Data on another
-// connection postpones that time, because it may be delaying this link. The limit is three quarters of the lease
-// duration, so that a new link can still confirm the leases.
+// silentAt returns the time at which the worker drops the link if the coordinator stays silent. Data that arrives
+// on another connection postpones this time, because that data may be delaying the link's own messages. But the
+// link may be silent for at most three quarters of the lease duration, so that a new link can still renew the
+// leases.
 func (l *link) silentAt() Time {
 	limit := l.lease * 3 / 4
 	return min(l.heardAny.Add(missedHeartbeats*l.heartbeat), l.heard.Add(limit))
@@ -92,9 +93,10 @@ func scramble(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// broken drops the link. It follows a redirect at once, but not twice in a row, because two coordinators may name
-// each other. The worker gives up if a refusal is permanent. It also gives up if refusals last longer than the
-// leases of another worker with the same name could.
+// broken drops the link. After a redirect, the worker reconnects at once. It doesn't do so twice in a row, because
+// two coordinators may redirect to each other. The worker gives up after a permanent refusal. It also gives up if
+// temporary refusals last for a lease duration, and at least GiveUpAfter. By then, a dead worker with the same
+// name would have lost its leases.
 func (m *Machine) broken(e Broken) {
 	l := &m.link
 	if e.Session != l.number || l.phase == disconnected {
@@ -114,7 +116,8 @@ func (m *Machine) broken(e Broken) {
 	}
 }
 
-// led disconnects from a deposed coordinator, which may be too unresponsive to send a redirect.
+// led disconnects from the coordinator if a later term has a leader. The deposed coordinator may be too
+// unresponsive to send a redirect.
 func (m *Machine) led(term uint64) {
 	if l := &m.link; term > l.term && (l.phase == disconnected || l.phase == attached) {
 		m.lost()
@@ -130,7 +133,7 @@ func (m *Machine) connect() {
 	m.do(Connect{l.number})
 }
 
-// opened sends the attach, with the inventory of held leases.
+// opened sends the attach message, which lists the leases that the worker holds.
 func (m *Machine) opened(n Number) {
 	l := &m.link
 	if n != l.number || l.phase != connecting {
@@ -172,8 +175,9 @@ func (m *Machine) received(e Received) {
 	}
 }
 
-// confirmed begins a session. The leases in Attached.Keep continue, and the others end. All outcomes are sent,
-// because the coordinator may still accept them.
+// confirmed begins a session after the coordinator has answered the attach. The leases in Attached.Keep continue,
+// and the others end. The worker sends all its outcomes, even for leases that are not kept, because the
+// coordinator may still accept them.
 func (m *Machine) confirmed(a *Attached) {
 	l := &m.link
 	if l.lease == 0 {
@@ -198,7 +202,8 @@ func (m *Machine) confirmed(a *Attached) {
 	}
 }
 
-// progressWithin is the delay of the heartbeat after Progressed. It bounds the rate of such heartbeats.
+// progressWithin is the delay between a Progressed event and the heartbeat that reports the progress. The delay
+// limits the rate of such heartbeats.
 const progressWithin = 50 * time.Millisecond
 
 // beat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
@@ -218,7 +223,7 @@ func (m *Machine) beat() {
 	m.do(SendHeartbeat{l.number, l.sequence, due})
 }
 
-// beatAnswered measures the round trips of the heartbeats up to a sequence number.
+// beatAnswered handles the answer to all heartbeats up to a sequence number, and measures their round trips.
 func (m *Machine) beatAnswered(sequence uint64) {
 	l := &m.link
 	n := 0
@@ -233,8 +238,8 @@ func (m *Machine) beatAnswered(sequence uint64) {
 	l.beats = append(l.beats[:0], l.beats[n:]...)
 }
 
-// nextOfLink returns the next deadline of expireLink or beat. If neither acted on that deadline, the shell would
-// wake the machine in a busy loop.
+// nextOfLink returns the next time at which expireLink or beat has work to do. One of these methods must act at
+// that time. Otherwise the deadline would never move, and the machine would be woken in a busy loop.
 func (m *Machine) nextOfLink() Time {
 	if l := &m.link; l.phase == attached {
 		return min(l.silentAt(), l.nextBeat)

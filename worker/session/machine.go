@@ -11,13 +11,15 @@ type Machine struct {
 	link   link
 	drain  drain
 
-	idleSince Time // when a lease last ran or an output was last held; before that, the first attach or 0
-	holding   bool // see Holding
+	// idleSince is when the worker last ran a lease or held an output. If it has done neither, idleSince is the
+	// time of the first attach, or 0.
+	idleSince Time
+	holding   bool // the worker keeps outputs for other workers
 
-	message   Message // this step's message to the coordinator
+	message   Message // the message that the current Step sends to the coordinator
 	effects   []Effect
-	announced Time // the last WakeAt
-	woken     bool // that WakeAt is still pending
+	announced Time // the time in the last WakeAt
+	woken     bool // the last WakeAt has not fired yet
 	left      bool
 }
 
@@ -34,19 +36,21 @@ func New(config Config) *Machine {
 	return m
 }
 
-// Step handles an event at a time and returns the effects. The seed supplies all randomness. Time
-// never runs backwards: an earlier time is treated as the latest one seen. The caller may keep the
-// effects; later steps don't modify them.
+// Step handles an event at the given time, and returns the effects. The seed supplies all randomness. Time never
+// runs backwards: if the time is earlier than in a previous call, Step uses the later time. The caller may keep
+// the effects; later steps don't modify them.
 func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	if m.left {
 		return nil
 	}
 	m.now, m.seed = max(m.now, at), seed
 	m.message, m.effects = Message{}, nil
-	if e, ok := e.(Heard); ok { // apply it before any expiry, as it describes the past
+	// Apply Heard before checking for expiry, because it reports bytes that arrived earlier.
+	if e, ok := e.(Heard); ok {
 		m.link.hear(e)
 	}
-	m.expireLink() // first, so that no event sees an expired lease as live
+	// Check for expiry before handling the event, so that the event doesn't see an expired lease as live.
+	m.expireLink()
 	m.expireUntil()
 	m.expireDrain()
 	m.noteWork()
@@ -88,7 +92,8 @@ func (m *Machine) take(e Event) {
 	case Holding:
 		m.holding, m.idleSince = e.Outputs, m.now
 	case Ticked:
-		m.woken = false // if the tick came early, announce repeats the WakeAt
+		// The timer has fired. If it fired early, announce will repeat the WakeAt.
+		m.woken = false
 	}
 }
 
@@ -120,7 +125,7 @@ func (m *Machine) do(e Effect) {
 	m.effects = append(m.effects, e)
 }
 
-// fewEffects is enough capacity for most steps.
+// fewEffects is the initial capacity of a step's list of effects. It is enough for most steps.
 const fewEffects = 3
 
 // flush sends this step's message, unless it is empty.

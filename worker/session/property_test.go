@@ -15,7 +15,7 @@ type world struct {
 	m       *Machine
 	slots   int
 	now     Time
-	link    Number // the last Connect
+	link    Number // the session number of the last Connect
 	opened  bool
 	up      bool
 	granted uint64
@@ -107,12 +107,13 @@ func (w *world) sent(e Send) {
 	}
 }
 
-// inventoried checks that the inventory in an attach is complete.
+// inventoried checks that an attach lists all leases that the worker holds.
 func (w *world) inventoried(a *Attach) {
 	started := 0
 	for _, h := range a.Leases {
 		f := h.Lease.Fence
-		if !h.Started && !w.waiting[f] || h.Started && w.waiting[f] && !w.m.drain.on { // a drain returns the waiting leases
+		// During a drain, a waiting lease may be listed as started, because the worker has given it back.
+		if !h.Started && !w.waiting[f] || h.Started && w.waiting[f] && !w.m.drain.on {
 			w.t.Fatalf("%v is listed as started: %v", f, h.Started)
 		}
 		if h.Started {
@@ -168,7 +169,8 @@ func (w *world) pick(of fences) (Fence, bool) {
 }
 
 func (w *world) actions() map[string]func(*rapid.T) {
-	// Test for the middle of the range, because rapid often draws the ends.
+	// seldom is true for the middle value of the range. An end value would not be rare, because rapid often draws
+	// the ends.
 	seldom := func(t *rapid.T, one int) bool { return rapid.IntRange(0, one).Draw(t, "now") == one/2 }
 	return map[string]func(*rapid.T){
 		"pass": func(t *rapid.T) {
@@ -227,7 +229,8 @@ func (w *world) open() {
 	}
 }
 
-// attach answers the machine's attach. It keeps either all leases of the inventory, or none.
+// attach answers the machine's attach. If keep is true, all leases that the machine has listed may continue.
+// Otherwise none may.
 func (w *world) attach(keep bool) {
 	if w.m.link.phase != attaching {
 		return

@@ -106,7 +106,7 @@ func eventOf(t *testing.T, m *Machine, words []string) Event {
 	return nil
 }
 
-// breaks has the name of each Break in scripts.
+// breaks holds the word that scripts use for each value of Break.
 var breaks = []string{Lost: "broken", Elsewhere: "elsewhere", Refused: "refused", RefusedForGood: "refused-for-good"}
 
 // responseOf parses a message from the coordinator, given as words of the form name=value.
@@ -116,11 +116,11 @@ func responseOf(t *testing.T, words []string) Response {
 	for _, w := range words {
 		name, value, _ := strings.Cut(w, "=")
 		switch name {
-		case "term": // must come before "attached"
+		case "term": // in a script, "term" must come before "attached"
 			term = uint64(number(t, value))
 		case "attached":
 			r.Attached = &Attached{Term: term, Lease: 10 * time.Second, Heartbeat: time.Second, Keep: fences(value)}
-		case "grant": // each grant is lease*slots; a guest has 0 slots
+		case "grant": // each grant has the form lease*slots; a guest lease has 0 slots
 			r.Grants = each(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
 				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots)), Guest: slots == "0"}

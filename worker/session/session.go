@@ -23,22 +23,23 @@ const (
 	MaxSlots = 4096
 	// DefaultDrain is the default grace period of a drain.
 	DefaultDrain = 30 * time.Second
-	// LeaveAfter is how long past a drain's deadline the worker waits for killed
-	// leases to end and for outcomes to be acknowledged.
+	// LeaveAfter is how long the worker still waits after a drain's deadline. In this time, killed leases can end
+	// and outcomes can be acknowledged.
 	LeaveAfter = 2 * time.Second
-	// GiveUpAfter is how long a worker retries after a temporary refusal. The lease duration
-	// applies instead if it is longer.
+	// GiveUpAfter is how long a worker keeps retrying after a temporary refusal. If the lease duration is longer,
+	// the worker retries for that long instead.
 	GiveUpAfter = 15 * time.Second
 
 	// maxAhead is the most leases that are prefetched.
 	maxAhead = 4096
-	// maxKept is the size of unacknowledged outcomes, in bytes, at which no more leases start.
+	// maxKept limits the total size of unacknowledged outcomes, in bytes. At this size, no more leases start.
 	maxKept = 64 << 20
 	// firstPause and longestPause are the initial and the maximum reconnect backoff.
 	firstPause, longestPause = 100 * time.Millisecond, time.Second
 	// attachWithin is how long a link may take from Connect to Attached.
 	attachWithin = 5 * time.Second
-	// missedHeartbeats is the number of silent heartbeat intervals after which the link is dropped.
+	// missedHeartbeats is how many heartbeat intervals the coordinator may be silent before the worker drops the
+	// link.
 	missedHeartbeats = 4
 )
 
@@ -51,7 +52,8 @@ type Config struct {
 	Slots int
 	// Drain is the default grace period of a drain; 0 means DefaultDrain.
 	Drain time.Duration
-	// IdleExit is how long the worker stays without a batch, counting from time 0; 0 means forever.
+	// IdleExit is how long the worker may be without a batch before it exits; 0 means forever. The idle time
+	// starts at time 0.
 	IdleExit time.Duration
 	// Until is the time by which the worker must exit; 0 means never.
 	Until Time

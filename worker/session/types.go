@@ -8,7 +8,7 @@ import (
 // Time is an instant on the worker's own monotonic clock, in nanoseconds.
 type Time int64
 
-// Add returns the instant d later.
+// Add returns the time t+d.
 func (t Time) Add(d time.Duration) Time {
 	if d > 0 && t > never-Time(d) {
 		return never
@@ -42,7 +42,8 @@ type Lease struct {
 	Fence Fence
 	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
-	// Guest means that the lease uses no slot and no credit, and starts at once. Slots is then 0.
+	// Guest means that the lease shares another lease's process. It uses no slot and no credit, and starts at
+	// once. Slots is then 0.
 	Guest bool
 	// Work describes the batch. Only the shell reads it.
 	Work any
@@ -51,22 +52,22 @@ type Lease struct {
 // Outcome is the report of a lease that has ended.
 type Outcome struct {
 	Lease Lease
-	// Result comes from Finished, and only the shell reads it. It is nil for a lease that is
-	// returned before it started.
+	// Result is the report from the event Finished. Only the caller of Step reads it. It is nil for a lease that
+	// was given back before it started.
 	Result any
 	// Bytes is the size of Result in memory.
 	Bytes int64
 }
 
-// Held is a lease in the inventory.
+// Held describes a lease that the worker holds when it attaches.
 type Held struct {
 	Lease Lease
 	// Started is true for a running or finished lease, and false for one that waits for a slot.
 	Started bool
 }
 
-// Attach begins a session with the inventory of held leases. Unacknowledged outcomes are sent after
-// its answer.
+// Attach begins a session, and lists the leases that the worker holds. The worker sends its unacknowledged
+// outcomes only after the coordinator has answered.
 type Attach struct {
 	Session Number
 	Leases  []Held
@@ -80,8 +81,8 @@ type Message struct {
 	Attach *Attach
 	// Credit is the number of additional leases that the coordinator may grant.
 	Credit int
-	// Ahead, set with Credit, is the longest expected duration of a prefetched lease. With 0, no
-	// lease is prefetched.
+	// Ahead limits prefetching: the coordinator may grant a lease in advance only if it expects the lease to take
+	// at most this long. With 0, no lease is prefetched. Ahead is set together with Credit.
 	Ahead time.Duration
 	// Outcomes are the outcomes not yet sent in this session.
 	Outcomes []Outcome
@@ -97,7 +98,7 @@ type Attached struct {
 	Lease time.Duration
 	// Heartbeat is the heartbeat interval.
 	Heartbeat time.Duration
-	// Keep lists the leases of the inventory that continue. All others must stop.
+	// Keep lists the leases from the Attach message that may continue. All others must stop.
 	Keep []Fence
 }
 

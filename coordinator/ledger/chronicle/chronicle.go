@@ -1,6 +1,7 @@
-// Package chronicle records how a job's work went: its timeline, the time of its stages, its items and errors. Its
-// memory use and its cost per attempt don't depend on the number of batches or workers. It is only for display:
-// nothing in it is logged, and no decision depends on it.
+// Package chronicle records the history of a job: its timeline, the time that each stage took, its errors, and the
+// status of its inputs (called items). The package's memory use and its cost per attempt don't depend on the
+// number
+// of batches or workers. The history is only for display: it is not logged, and no decision depends on it.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package chronicle
@@ -23,19 +24,21 @@ type Chronicle struct {
 	errors errorCounts
 	ended  ended
 
-	lacksHistory bool // the job began before this chronicle; see pb.ItemTable
+	// lacksHistory means that the job began before this chronicle was created. See pb.ItemTable.
+	lacksHistory bool
 }
 
-// Attempt is a lease that has a slot. The zero value is an attempt that has not begun.
+// Attempt describes a lease that has started to run in a worker's slot. The zero value is an attempt that has not
+// begun.
 type Attempt struct {
 	row          *row
 	stage, slots int
 	began        plan.Time
-	records      int64 // the records that were added to the timeline, up to the time `counted`
+	records      int64 // how many records the timeline has counted for this attempt
 	counted      plan.Time
-	earlier      int64 // the records that were read at unknown times; see ReadEarlier
+	earlier      int64 // how many records were read at unknown times; see ReadEarlier
 
-	reported bool // the worker has sent a Progress message, which set input and call
+	reported bool // whether Report has filled in the fields input and call
 	input    string
 	call     *pb.Item
 }
@@ -43,11 +46,12 @@ type Attempt struct {
 // Begun reports whether the attempt was returned by Begin, and so is not the zero value.
 func (a *Attempt) Begun() bool { return a.row != nil }
 
-// ReadEarlier notes the records that an attempt has read at unknown times. The timeline's rates leave them out.
+// ReadEarlier notes how many records an attempt has already read, when it is not known when it read them. These
+// records don't count toward the rates in the timeline.
 func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counted = records, at }
 
-// New returns a chronicle that knows only the job's durable state. Its timeline has at most the
-// given number of columns.
+// New returns a chronicle that starts from the job's durable state. The argument columns is the maximum number of
+// columns in the timeline.
 func New(j *state.Job, columns int) *Chronicle {
 	c := &Chronicle{job: j, line: timeline{columns: columns}}
 	c.errors.inherit(j)
@@ -58,7 +62,7 @@ func New(j *state.Job, columns int) *Chronicle {
 // Restart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
 func (c *Chronicle) Restart() { c.stages, c.errors, c.ended = nil, nil, ended{} }
 
-// Begin notes that a lease has got its slots.
+// Begin notes that a lease has started to run on a worker, and returns the new attempt.
 func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
 	c.line.advance(at)
 	c.line.busy += slots
@@ -77,10 +81,12 @@ func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
 	}
 }
 
-// Stream notes a stream's status report. The timeline shows a stream's epochs where it shows other jobs' batches.
+// Stream notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
+// of batches.
 func (c *Chronicle) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 	c.line.advance(at)
-	a.counted = at // a stream without new records was idle
+	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
+	a.counted = at
 	g := &c.line.gauges
 	g.lag, g.epochRecords = seconds(s.Lag.AsDuration()), s.EpochRecords
 	g.epochSeconds, g.epochDelay = seconds(s.EpochTime.AsDuration()), seconds(s.EpochDelay.AsDuration())
@@ -124,7 +130,8 @@ func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) 
 	}
 }
 
-// Failed counts a failed attempt or call. The fallback is the error message for a failure without one.
+// Failed counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
+// message.
 func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
@@ -149,13 +156,14 @@ type Running struct {
 	*Attempt
 	Worker plan.WorkerID
 	Range  plan.Range
-	// HasItems is false for a stream, a speculative attempt, and a lease that runs no steps.
+	// HasItems reports whether the attempt's input belongs in the job's table of items. It is false for a stream,
+	// for a speculative attempt, and for a lease that runs no steps.
 	HasItems bool
 }
 
-// Detail returns a new message with the job's strip, stages, timeline, items and errors. It changes nothing. The
-// argument wanted is the number of slots that the job wants now. The argument skew is added to the ledger's times
-// to get wall-clock times.
+// Detail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
+// change the chronicle. The argument wanted is the number of slots that the job wants now. The argument skew is
+// added to the ledger's times to get wall-clock times.
 func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {

@@ -51,7 +51,8 @@ func (list *errorCounts) of(message string, at plan.Time) *errorCount {
 	return e
 }
 
-// kindOf returns a message without the words that vary between records: quoted values, numbers and paths.
+// kindOf reduces an error message to a key that similar errors share. It removes the words that vary between
+// records: quoted values, numbers and paths.
 func kindOf(message string) string {
 	var kind strings.Builder
 	var previous string
@@ -92,8 +93,8 @@ func reasonsOf(f *pb.Failure) (reasons []string) {
 	return reasons
 }
 
-// setAside counts bad records. Workers report reasons only for the first few records, so the total is divided
-// evenly among the reported reasons.
+// setAside adds bad records to the error counts. Workers report reasons only for the first few bad records, so
+// setAside divides the total evenly among the reported reasons.
 func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time) {
 	for i, reason := range reasons {
 		if share := records / int64(len(reasons)-i); share > 0 {
@@ -111,7 +112,7 @@ func badRecords(j *state.Job) (all, broken int64) {
 	return all, broken
 }
 
-// inherit counts the bad records in a job's durable state.
+// inherit initializes the error counts from the bad records in a job's durable state.
 func (list *errorCounts) inherit(j *state.Job) {
 	all, broken := badRecords(j)
 	add := func(records int64, reports []*pb.Failure) {

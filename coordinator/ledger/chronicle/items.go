@@ -12,14 +12,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An item is a row in the job's table of inputs. Workers report the item's name. Each attempt that ends without a
-// result is added to the history of its positions. When a batch finishes those positions, their history is turned
-// into rows. So each item ends exactly once.
+// An item is a row in the table that shows the status of a job's inputs, such as files or records. Workers report
+// the names of items. When an attempt ends without a result, it is added to a history that is kept for its range
+// of positions. When a batch later finishes that range, the history becomes rows of the table. So each item ends
+// exactly once.
 
 const (
-	// A table has at most maxItems rows, with maxItemBytes of text.
+	// A table of items has at most maxItems rows, and at most maxItemBytes bytes of text.
 	maxItems, maxItemBytes = 1000, 200_000
-	// A table has at most maxRunning running items, and maxSlowest items that succeeded at the first try.
+	// A table lists at most maxRunning running items. Of the items that succeeded at the first try, it lists only
+	// the slowest, up to maxSlowest.
 	maxRunning, maxSlowest = 100, 50
 
 	itemFailed     = pb.ItemState_ITEM_STATE_FAILED
@@ -29,7 +31,7 @@ const (
 	itemDone       = pb.ItemState_ITEM_STATE_DONE
 )
 
-// label is the name of a record, or of a batch's whole input.
+// label identifies an item: either a single record, or the whole input of a batch.
 type label struct {
 	name, file string
 	offset     int64
@@ -37,7 +39,8 @@ type label struct {
 	isPart     bool // the item covers only a part of the named input
 }
 
-// item is a row of the table, or the history of unfinished positions.
+// item is a row in the job's table of inputs. The same type holds the history of earlier attempts at a range that
+// is not finished yet.
 type item struct {
 	label
 	stage    int
@@ -45,7 +48,7 @@ type item struct {
 	took     time.Duration
 	err      string
 	worker   plan.WorkerID
-	badData  bool // the latest error belongs to one record, and not to its neighbours
+	badData  bool // the latest error was caused by one record, not by the whole batch
 }
 
 func ofCall(m *pb.Item) item {
@@ -60,7 +63,8 @@ func clip(text string) string { return protocol.Clip(text, protocol.MaxProgressB
 
 func (it item) bytes() int { return len(it.name) + len(it.file) + len(it.err) }
 
-// then returns the history it, extended by later attempts. It prefers a record's name to a batch's name.
+// then returns the item with later attempts added to it. If one of the two items names a record and the other
+// names a batch, the result has the record's name.
 func (it item) then(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
 		it.label = later.label
@@ -70,13 +74,14 @@ func (it item) then(later item) item {
 	return it
 }
 
-// part returns the history for a part of a batch. It drops the time, because the part's share is unknown.
+// part returns the item that applies to only a part of the original batch. It clears the duration, because the
+// time spent on that part is unknown.
 func (it item) part() item {
 	it.took, it.isPart = 0, true
 	return it
 }
 
-// histories are the earlier attempts at a stage's unfinished positions.
+// histories holds, for each unfinished range of a stage, a summary of the earlier attempts at that range.
 type histories struct{ cut.Spans[item] }
 
 // of returns the history of a range.
@@ -115,11 +120,11 @@ func (h *histories) add(r plan.Range, worker plan.WorkerID, later item) {
 	h.put(r.From, r.To, h.take(r, worker).then(later))
 }
 
-// ended holds the failed, retried and slowest items of finished batches. The job's counters have the total number of
-// failed items.
+// ended holds the items of finished batches that the table lists: failed items, retried items, and the slowest
+// items. It doesn't count the failed items, because the job's counters have that total.
 type ended struct {
-	failed, retried     []item // only the earliest items, as many as fit
-	bytes               int    // the length of the texts in failed and retried
+	failed, retried     []item // limited in size; later items are left out
+	bytes               int    // the total length of the text in the lists failed and retried
 	slowest             []item // the slowest first
 	allRetried, allDone int64
 }
@@ -151,7 +156,7 @@ func (e *ended) addSucceeded(it item) {
 	}
 }
 
-// Report notes what a running attempt works on.
+// Report notes the input and the call that a running attempt is currently processing.
 func (a *Attempt) Report(p *workpb.Progress) { a.reported, a.input, a.call = true, p.Input, p.Call }
 
 // Input returns the name of the attempt's input, or "" before its worker has reported it.
@@ -191,7 +196,7 @@ func (c *Chronicle) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.
 	c.stage(r.Stage).histories.add(r, worker, it)
 }
 
-// failedCall returns the outcome's entry for the failed calls of a bad record, or nil if there is none.
+// failedCall returns the failed call in o.Calls that belongs to a bad record, or nil if there is none.
 func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 	for _, call := range o.Calls {
 		if call.State == itemFailed && ofCall(call).label == ofBadRecord(bad).label {
@@ -237,14 +242,14 @@ func (c *Chronicle) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
 		e.allRetried++
 	case plan.Scans(p):
 		e.allDone++
-	default: // the batch reads intermediate data, which has no name that a user knows
+	default: // list no item: the batch reads intermediate data, whose name means nothing to users
 		return
 	}
 	e.addSucceeded(history.then(item{label: label{name: o.Input}, attempts: 1, took: o.Elapsed.AsDuration()}))
 }
 
-// addCalls adds an item for each reported call of a batch. Earlier attempts at the batch count as attempts at each of
-// its records.
+// addCalls adds an item for each call that a batch has reported. If the batch had earlier attempts, they are added
+// to the attempts of each item.
 func (e *ended) addCalls(o *workpb.Outcome, history item) {
 	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
 	retried := min(int64(o.Recovered), good)
@@ -254,7 +259,7 @@ func (e *ended) addCalls(o *workpb.Outcome, history item) {
 	e.allRetried, e.allDone = e.allRetried+retried, e.allDone+good-retried
 	if o.Counters.GetRecordsIn() > 1 {
 		history = history.part()
-	} else if history.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported
+	} else if history.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here
 		e.addSucceeded(history.then(item{attempts: 1}))
 	}
 	for _, call := range o.Calls {

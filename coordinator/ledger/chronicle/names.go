@@ -22,8 +22,9 @@ func shortName(name string) string {
 	return name
 }
 
-// stageName returns the user's name for a stage, or else the name of its main step. If the planner has divided the
-// user's stage into several, it appends the role, such as "(merge)".
+// stageName returns a stage's name for display: the name that the user gave it, or else the name of its main step.
+// If the planner has divided one of the user's stages into several, stageName appends this stage's role, such as
+// "(merge)".
 func stageName(p *workpb.Plan, n int) string {
 	s := p.Stages[n-1]
 	name := s.Name
@@ -37,8 +38,8 @@ func stageName(p *workpb.Plan, n int) string {
 	return shortName(name)
 }
 
-// mainStep returns the name of a stage's first program or function. Without one, it returns the name of the stage's
-// query, or else of its last step.
+// mainStep returns the name of the first program or function in a stage. If the stage has neither, mainStep
+// returns "query" for a stage with SQL, and otherwise the name of the last step.
 func mainStep(s *workpb.StagePlan) string {
 	var query, last string
 	for _, step := range s.Steps {
@@ -53,7 +54,8 @@ func mainStep(s *workpb.StagePlan) string {
 	return cmp.Or(query, last, "copy")
 }
 
-// roleOf returns a word for how a stage gets its records, such as "sort". It returns "" for an ordinary stage.
+// roleOf returns a short label, such as "sort" or "merge", that describes how a stage gets its records. It returns
+// "" for an ordinary stage.
 func roleOf(s *workpb.StagePlan) string {
 	has := func(mode workpb.ReadMode) bool {
 		return slices.ContainsFunc(s.Reads, func(r *workpb.Read) bool { return r.Mode == mode })
@@ -72,8 +74,8 @@ func roleOf(s *workpb.StagePlan) string {
 	return ""
 }
 
-// stepName says what a step does. It omits queries, which the planner has rewritten, and a program's
-// arguments, which may be secret.
+// stepName returns a short description of a step. It leaves out the text of a query, because the planner has
+// rewritten that text. It also leaves out a program's arguments, because they may be secret.
 func stepName(step *workpb.Step) string {
 	switch p := step.Processor.(type) {
 	case *workpb.Step_Sql:

@@ -7,25 +7,27 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// maxRows is the most rows of a timeline.
+// maxRows is the maximum number of rows in a timeline.
 const maxRows = 24
 
-// rows are the lines of a timeline. Each slot gets its own row, up to maxRows. Beyond that, a worker's slots share
-// rows. With more workers than rows, the remaining workers share the last row. A worker's rows are adjacent.
+// rows are the lines of a timeline. Each slot gets its own row, until there are maxRows rows. After that, slots of
+// the same worker share a row. If there are more workers than rows, the extra workers share the last row. The rows
+// of one worker are always adjacent.
 type rows []*row
 
 // row is one line of the timeline.
 type row struct {
 	worker  plan.WorkerID // empty if several workers share the row
-	cells   []cell        // by column, up to the last one that is painted
+	cells   []cell        // one cell per column, up to the last column that was drawn
 	running int
-	shared  bool // its attempts may overlap
-	into    *row // the row into which this one was merged; running attempts still point here
+	shared  bool // the row may show several attempts at the same time
+	// into is set once this row has been merged into another row. Running attempts may still point to the old row.
+	into *row
 }
 
-// cell is one column of a row. It is idle if it has no outcome.
+// cell is one column of a row. A cell without an outcome shows idle time.
 type cell struct {
-	starts  uint32 // the attempts that began in it
+	starts  uint32 // the number of attempts that began in this cell
 	stage   uint16
 	outcome uint8 // the worst pb.SpanOutcome
 }
@@ -49,7 +51,8 @@ func worse(a, b uint8) uint8 {
 	return a
 }
 
-// then merges a cell with the next one. If one attempt ends and another starts, the merged cell shows the new attempt.
+// then merges a cell with the cell to its right. If an attempt ends in the first cell and another starts in the
+// second, the merged cell shows the new attempt.
 func (c cell) then(next cell) cell {
 	if c.starts == 0 && next.starts > 0 {
 		return next
@@ -92,8 +95,8 @@ func (list *rows) choose(worker plan.WorkerID) *row {
 	return best
 }
 
-// add inserts a new row for a worker that already has own rows. The new row goes after the worker's other rows, or
-// at the end if it has none.
+// add inserts a new row for a worker, and returns it. The argument own is the number of rows that the worker
+// already has. The new row goes after these rows, or at the end of the list if there are none.
 func (list *rows) add(worker plan.WorkerID, own int) *row {
 	at := len(*list)
 	if own > 0 {
@@ -103,11 +106,12 @@ func (list *rows) add(worker plan.WorkerID, own int) *row {
 	return (*list)[at]
 }
 
-// shrink frees a row by merging two rows of the worker with the most rows. It does nothing unless that worker has
-// more than keep rows.
+// shrink makes room for a new row. It finds the worker with the most rows, and merges two of that worker's rows.
+// It does nothing if no worker has more rows than the argument keep.
 func (list *rows) shrink(keep int) {
 	all, last, run := *list, 0, 1
-	if all[len(all)-1].worker == "" { // a shared last row means that no worker has two rows
+	// Workers share the last row only if no worker has two rows, so there is nothing to merge.
+	if all[len(all)-1].worker == "" {
 		return
 	}
 	for i := 1; i < len(all); i++ {
@@ -154,7 +158,8 @@ func (r *row) extend(columns int) {
 	}
 }
 
-// spans converts a row's cells to spans. A span is one attempt, or several that are too short to draw separately.
+// spans converts a row's cells to spans, which are the bars in the timeline. A span shows one attempt, or several
+// attempts that are too short to draw separately.
 func (r *row) spans() (list []*pb.Span) {
 	var last *pb.Span
 	for i, c := range r.cells {
@@ -163,7 +168,8 @@ func (r *row) spans() (list []*pb.Span) {
 		case r.continues(i):
 			last.To, last.Attempts = last.To+1, last.Attempts+c.starts
 		default:
-			if c.starts == 0 && last.GetAttempts() > 1 { // the cell continues an attempt that the previous span has counted
+			// This cell continues an attempt from the previous span. Count that attempt only in the new span.
+			if c.starts == 0 && last.GetAttempts() > 1 {
 				last.Attempts--
 			}
 			last = &pb.Span{From: uint32(i), To: uint32(i + 1), Stage: uint32(c.stage), Outcome: pb.SpanOutcome(c.outcome), Attempts: max(c.starts, 1)}
@@ -173,7 +179,7 @@ func (r *row) spans() (list []*pb.Span) {
 	return list
 }
 
-// continues reports whether a cell belongs to the same span as the previous one.
+// continues reports whether cell i belongs to the same span as the cell before it.
 func (r *row) continues(i int) bool {
 	if i == 0 {
 		return false

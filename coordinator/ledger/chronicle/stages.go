@@ -16,7 +16,7 @@ import (
 // A pb.JobDetail has at most maxStages stages. Each stage shows at most maxSteps steps and maxReads inputs.
 const maxStages, maxSteps, maxReads = 100, 16, 32
 
-// stage is the part of a stage's history that the durable state lacks.
+// stage holds the measurements of one stage that are not part of the job's durable state.
 type stage struct {
 	begun       bool
 	first, last plan.Time
@@ -28,7 +28,8 @@ type stage struct {
 
 func (c *Chronicle) stage(n int) *stage {
 	for len(c.stages) <= n {
-		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed}) // the slot time under earlier leaders
+		// A new entry starts with the slot time that the stage has used under earlier leaders.
+		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed})
 	}
 	return &c.stages[n]
 }
@@ -50,7 +51,8 @@ func (s *stage) addSteps(p *workpb.StagePlan, o *workpb.Outcome) {
 	}
 }
 
-// shownStages returns the indexes of the open stages and the slowest stages, in ascending order.
+// shownStages returns the indexes of the stages to show, in ascending order. If there are more than maxStages, it
+// prefers the open stages, and then the slowest stages.
 func (c *Chronicle) shownStages() []int {
 	var first, others []int
 	open := c.job.Open()
@@ -71,7 +73,7 @@ func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.Stag
 		g, s := c.job.Stages[n], c.peek(n)
 		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
 		if m.Counters = plan.Add(nil, g.Total().Sum); m.Counters != nil {
-			m.Counters.Custom, m.Counters.Notes = nil, nil // omitted, because the job's status has their sums
+			m.Counters.Custom, m.Counters.Notes = nil, nil // the job's status already has their totals
 		}
 		for _, x := range running {
 			if x.stage == n {
@@ -92,7 +94,7 @@ func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.Stag
 	return list
 }
 
-// readStages returns the stages that a stage reads, each once.
+// readStages returns the numbers of the stages whose outputs stage n reads, without duplicates.
 func readStages(p *workpb.Plan, n int) (stages []uint32) {
 	for _, r := range plan.Reads(p, n) {
 		stages = append(stages, r.Stages...)

@@ -22,7 +22,9 @@ const rounding = 1e-9
 // MarkBad notes that a range of a scanning stage has bad records.
 func (c *Chronicle) MarkBad(stage int, from, to plan.Position) {
 	bad := &c.stage(stage).bad
-	if width := c.job.Stages[stage].Width; len(bad.List) >= maxCells { // widen the range to a cell, so that the list stays short
+	// The list is getting long. Widen the range to a whole cell, so that it is more likely to merge with its
+	// neighbours.
+	if width := c.job.Stages[stage].Width; len(bad.List) >= maxCells {
 		to = min(max(to, from+width/maxCells), width)
 	}
 	bad.Add(from, to)
@@ -30,11 +32,12 @@ func (c *Chronicle) MarkBad(stage int, from, to plan.Position) {
 
 // section is the part of a strip that shows one scanning stage.
 type section struct {
-	cells         []*pb.StripCell // of the whole strip
-	offset, scale float64         // a position p is at offset + p*scale, in cells
+	cells         []*pb.StripCell // all cells of the strip, including those of other sections
+	offset, scale float64         // position p is drawn at cell offset + p*scale
 }
 
-// cover yields the cells that a range touches, each with the fraction of the cell that the range covers.
+// cover yields each cell that the range [from, to) touches, together with the fraction of the cell that is
+// covered.
 func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32] {
 	return func(yield func(*pb.StripCell, float32) bool) {
 		left, right := s.offset+float64(from)*s.scale, s.offset+float64(to)*s.scale
@@ -47,8 +50,8 @@ func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32]
 	}
 }
 
-// strip draws the job's scanning stages side by side. Each stage's width is proportional to the size of its input. A
-// stream has no strip.
+// strip returns the cells of the job's progress bar, which shows the scanning stages side by side. Each stage's
+// width is proportional to the size of its input. It returns nil for a stream.
 func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, g := range c.job.Scans() {
@@ -71,7 +74,8 @@ func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
 		c.drawBad(s, n)
 		c.drawFiles(s, n)
 		for _, x := range running {
-			if x.stage == n && !g.Complete() { // a complete stage's attempts only merge outputs
+			// Skip the attempts of a complete stage. They only merge outputs, and read no input.
+			if x.stage == n && !g.Complete() {
 				s.drawRunning(x, at)
 			}
 		}
@@ -95,7 +99,7 @@ func (c *Chronicle) drawDone(s section, stage int) {
 
 func (s section) drawRunning(x Running, at plan.Time) {
 	for cell, share := range s.cover(x.Range.From, x.Range.To) {
-		cell.Running = min(cell.Running+share, 1-cell.Done) // speculative attempts overlap
+		cell.Running = min(cell.Running+share, 1-cell.Done) // capped, since speculative attempts overlap
 		if age := at.Sub(x.began); cell.Age == nil || age > cell.Age.AsDuration() {
 			cell.Worker, cell.Age = string(x.Worker), durationpb.New(age)
 		}
@@ -123,7 +127,8 @@ func (c *Chronicle) drawBad(s section, stage int) {
 	}
 }
 
-// drawFiles puts a file name into each cell. The plan of a large job keeps only some of the names.
+// drawFiles labels each cell with the name of a file that lies in it. Some cells of a large job get no label,
+// because its plan keeps only some of the names.
 func (c *Chronicle) drawFiles(s section, stage int) {
 	kept, from := c.job.Plan.Fragments, plan.Position(0)
 	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
@@ -138,8 +143,8 @@ func (c *Chronicle) drawFiles(s section, stage int) {
 	}
 }
 
-// fileName returns the end of a file's name. It masks secrets before it shortens the name, because masking needs the
-// whole URL.
+// fileName returns a file's name for display, and cuts off the start of a long name. It masks secrets before it
+// shortens the name, because masking needs the whole URL.
 func fileName(f *workpb.Fragment) string {
 	name := givenName(f)
 	if extra := len(name) - maxNameBytes; extra > 0 {

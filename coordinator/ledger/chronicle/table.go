@@ -20,7 +20,9 @@ func (c *Chronicle) inheritItems() {
 	add := func(records int64, reports []*pb.Failure) {
 		for _, f := range reports {
 			for _, bad := range f.BadRecords {
-				if records--; records >= 0 { // there may be more reports than bad records, if a stage ran again
+				// Add no more items than there are bad records. If a stage ran again, it may have reported a
+				// record twice.
+				if records--; records >= 0 {
 					c.ended.addFailed(ofBadRecord(bad))
 				}
 			}
@@ -45,7 +47,9 @@ func (c *Chronicle) inheritItems() {
 // itemTable returns a new message with the job's items.
 func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	fatal := c.fatalItems()
-	if c.job.HasEarlierResult() { // the retry was undone, so the records that it recovered are still set aside
+	// The job's latest retry failed and was undone. Show the durable state instead of this chronicle, because the
+	// records that the retry recovered are set aside again.
+	if c.job.HasEarlierResult() {
 		c, fatal = New(c.job, 0), nil
 	}
 	table, bytes := &pb.ItemTable{LacksHistory: c.lacksHistory}, 0
@@ -70,7 +74,7 @@ func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	}
 	bad, _ := badRecords(c.job)
 	active, busy := c.runningItems(running, at)
-	// Running items come first, so that a hanging item is listed even if the table fills up.
+	// Add the running items first, so that a stuck item is listed even if the table fills up.
 	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active)))
 	add(itemFailed, slices.Concat(fatal, c.ended.failed), bad+int64(len(fatal)))
 	add(itemUnfinished, c.unfinishedItems(busy), 0)
@@ -101,7 +105,8 @@ func (c *Chronicle) fatalItems() (items []item) {
 	return []item{history}
 }
 
-// runningItems returns the items that workers have reported, the oldest first, and their positions by stage.
+// runningItems returns the items that are being processed, oldest first. The result busy holds the positions of
+// these items, with one set for each stage.
 func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item, busy []cut.Set) {
 	busy = make([]cut.Set, len(c.job.Stages))
 	for _, x := range running {
@@ -118,8 +123,8 @@ func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item,
 	return items, busy
 }
 
-// unfinishedItems returns the items that have had an attempt, but are not running, done or the cause of the job's
-// failure.
+// unfinishedItems returns the items that were attempted, and are neither running nor done. It leaves out the item
+// that caused the job to fail.
 func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 	fault := plan.RangeOf(c.job.Fault.GetRange())
 	for n, g := range c.job.Stages[:min(len(c.stages), len(c.job.Stages))] {
@@ -127,7 +132,8 @@ func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 			busy[n].Add(fault.From, fault.To)
 		}
 		for _, x := range c.stages[n].histories.List {
-			if !g.Complete() && !busy[n].Overlaps(x.From, x.To) { // a LIMIT completes a stage early
+			// Skip complete stages. A LIMIT can complete a stage while some of its items are unfinished.
+			if !g.Complete() && !busy[n].Overlaps(x.From, x.To) {
 				items = append(items, x.Value)
 			}
 		}
@@ -138,7 +144,8 @@ func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 func (c *Chronicle) row(it item, state pb.ItemState) *pb.Item {
 	switch {
 	case it.file != "" && c.job.Plan.GetFormat() == pb.Format_FORMAT_FILES:
-		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) { // a function's record has more than the file name
+		// Show the file's name instead of the record. A function's record holds more than just that name.
+		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) {
 			it.name = it.file
 		}
 		it.file, it.offset = "", 0

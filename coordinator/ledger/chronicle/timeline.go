@@ -11,19 +11,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// MaxColumns is the most columns that the API allows in a timeline.
+// MaxColumns is the maximum number of columns that the API allows in a timeline.
 const MaxColumns = 240
 
-// firstWidth is the width of a new timeline's columns. Repeated doubling of it gives whole seconds.
+// firstWidth is the initial width of a timeline's columns. It is chosen so that repeated doubling leads to whole
+// seconds.
 const firstWidth = time.Second / 512
 
-// timeline divides the time from start to now into columns. When it runs out of columns, it merges each pair and
-// doubles their width.
+// timeline divides a job's running time into columns of equal width. When it runs out of columns, it merges each
+// pair of neighbouring columns, which doubles the width.
 type timeline struct {
 	columns    int
 	start, now plan.Time
-	width      time.Duration // of a column; 0 before the first event
-	samples    []sample      // one for each column; the last column contains now
+	width      time.Duration // the width of one column; 0 before the first event
+	samples    []sample      // one sample per column, up to the current time
 	rows       rows
 
 	busy     int // the number of slots in use
@@ -40,7 +41,7 @@ func (g gauges) then(next gauges) gauges {
 	return next
 }
 
-// sample has the sums of one column.
+// sample holds the measurements for one column of the timeline.
 type sample struct {
 	gauges
 	batches          uint32
@@ -73,12 +74,13 @@ func (t *timeline) column(at plan.Time) int { return int(at.Sub(t.start) / t.wid
 
 func (t *timeline) startOf(column int) plan.Time { return t.start.Add(time.Duration(column) * t.width) }
 
-// overlap returns the part of a column that lies between from and now.
+// overlap returns how much of a column's time lies in the interval [from, t.now].
 func (t *timeline) overlap(column int, from plan.Time) time.Duration {
 	return min(t.now, t.startOf(column+1)).Sub(max(from, t.startOf(column)))
 }
 
-// advance moves now forward. It adds the busy slots and the gauges to each column that it passes.
+// advance moves the timeline's current time forward. It records the busy slots and the gauges in each column that
+// it passes.
 func (t *timeline) advance(to plan.Time) {
 	if t.width == 0 {
 		t.start, t.now, t.lastDone, t.width, t.samples = to, to, to, firstWidth, make([]sample, 1)
@@ -104,7 +106,7 @@ func (t *timeline) advance(to plan.Time) {
 	}
 }
 
-// spread distributes records evenly over the time between from and now.
+// spread distributes a number of records evenly over the interval [from, t.now].
 func (t *timeline) spread(records float64, from plan.Time) {
 	if last := len(t.samples) - 1; from >= t.startOf(last) {
 		t.samples[last].records += records
@@ -126,8 +128,8 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	t.lastDone = t.now
 }
 
-// paint draws an attempt from its start to now. If the attempt has ended, its last column is left to the slot's
-// next attempt.
+// paint draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended, paint
+// leaves the last column free for the slot's next attempt.
 func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 	from := t.column(a.began)
 	to := max(len(t.samples)-1, from+1)
@@ -142,7 +144,8 @@ func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 	r.cells[from].starts++
 }
 
-// timeline draws the running attempts on a copy of the timeline. It returns nil before the first attempt.
+// timeline returns the job's timeline as a message, including the running attempts. It draws them on a copy, so
+// the chronicle doesn't change. It returns nil before the first attempt.
 func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.Timeline {
 	t := c.line
 	if len(t.rows) == 0 {
@@ -158,7 +161,8 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	for i, s := range t.samples {
 		m.Samples = append(m.Samples, s.proto(t.overlap(i, t.start)))
 	}
-	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 { // the last column is too short to measure rates
+	// The last column is still too short for meaningful rates, so reuse the rates of the previous column.
+	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 {
 		last, before := m.Samples[n], m.Samples[n-1]
 		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, max(float32(wanted), before.BusySlots)
 	}
@@ -168,14 +172,16 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	return m
 }
 
-// stalledAfter is the time without a progress report after which an attempt is assumed to read nothing.
+// stalledAfter is how long an attempt may go without a progress report before the timeline assumes that it has
+// stopped reading.
 const stalledAfter = 5 * time.Second
 
 // unreported estimates the records that an attempt has read since its last report. Without this estimate, every
 // running job would seem to have just slowed down.
 func (c *Chronicle) unreported(a *Attempt, at plan.Time) float64 {
 	records, took, since := a.records, at.Sub(a.began), at.Sub(a.counted)
-	if g := c.job.Stages[a.stage]; a.counted == a.began { // it has reported nothing yet
+	// The attempt has reported nothing yet, so use the stage's average speed.
+	if g := c.job.Stages[a.stage]; a.counted == a.began {
 		records, took = g.Sum.GetRecordsIn(), g.Elapsed
 	}
 	if took <= 0 || since > stalledAfter {
@@ -192,7 +198,9 @@ func (s sample) proto(length time.Duration) *pb.JobSample {
 	if length > 0 {
 		m.RecordsPerSecond, m.BusySlots = float32(s.records)/seconds(length), seconds(s.slotTime)/seconds(length)
 	}
-	m.WantedSlots = max(s.wanted, m.BusySlots) // a short job uses free slots that it wouldn't ask a pool for
+	// A short job may use more slots than it asks a pool for, if they are free. Never show fewer wanted slots than
+	// busy slots.
+	m.WantedSlots = max(s.wanted, m.BusySlots)
 	return m
 }
 

@@ -16,46 +16,52 @@ func OfRecords(c *workpb.Cut, records plan.Position, bytes int64) *Layout {
 	return New(&workpb.Plan{Fragments: []*workpb.Fragment{all}}, &workpb.StagePlan{Cut: c})
 }
 
-// CallPace sizes the batches of a stage of calls, in which a record may take a microsecond or an hour.
-// Batches start with one call, and grow while they finish in time. They start again with one call after
-// a surprisingly slow record (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
+// CallPace sizes the batches of a stage that calls the user's code, where a record may take a microsecond or an
+// hour. The first batches have one call each, and batches grow as long as they finish in time. After a
+// surprisingly slow record, the size drops back to one call (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
 type CallPace struct {
-	// Calls describes the stage.
+	// Calls has the stage's settings for its calls, from the plan.
 	Calls *workpb.Calls
 	Haste Haste
 	// SparesRuns means that each call runs a program, and that more batches don't make more output files. A slow
 	// run then gets a batch of its own, because an interruption loses all finished runs of a batch.
 	SparesRuns bool
 
-	window             float64 // the maximum size of the next batch, in positions; at least one call
-	positions, seconds float64 // sums over recent batches, without seeking and loading
-	seeking            float64 // the recent time to find a batch's first record, in seconds
+	window float64 // the maximum size of the next batch, in positions; at least one call
+	// positions and seconds are sums over recent batches. The seconds don't include the time for seeking and
+	// loading.
+	positions, seconds float64
+	seeking            float64 // how long recent batches took to find their first record, in seconds
 	quickest           float64 // the duration of the quickest batch, in seconds
-	cheapest           float64 // the lowest seconds per call of any batch
-	handsBack          bool    // even a batch about as quick as the quickest has run out of time
+	cheapest           float64 // the lowest time per call in any batch, in seconds
+	// handsBack is set once a batch has run out of time, even though it was about as quick as the quickest batch.
+	handsBack bool
 }
 
-// Haste limits how long a result waits for the later calls of its batch.
+// Haste says how urgently results are needed. A call's result is delivered only when its whole batch is done, so
+// more haste means shorter batches.
 type Haste uint8
 
 const (
 	// NoHaste gives batches their usual time.
 	NoHaste Haste = iota
-	// Soon makes batches as short as finding their first record allows.
+	// Soon makes batches very short: about as long as a batch needs to find its first record.
 	Soon
-	// EachCall makes each call a batch. It is like Soon in a file that each batch must read from its start.
+	// EachCall puts each call into a batch of its own. The exception is a file that every batch must read from the
+	// start: there, EachCall works like Soon.
 	EachCall
 )
 
 // Timing is the measurement of one batch of calls.
 type Timing struct {
-	// Positions is the number of finished positions, and Records the number of records in them.
+	// Positions is the number of positions that the batch has finished. Records is the number of records at these
+	// positions.
 	Positions plan.Position
 	Records   int64
-	// Calling is the time since the first record was found, and Seeking is the time that it took to find that
-	// record.
+	// Calling is how long the batch ran after it had found its first record. Seeking is how long it took to find
+	// that record.
 	Calling, Seeking time.Duration
-	// HandedBack means that the batch ended because its time, CallFor, was over.
+	// HandedBack means that the batch reached its time limit, CallFor, and gave its remaining records back.
 	HandedBack bool
 	CallFor    time.Duration
 	// Outdated means that the batch was cut before the latest Restart, so its timing must not make batches grow.
@@ -63,20 +69,24 @@ type Timing struct {
 }
 
 const (
-	// growth is the factor by which the next batch may be larger than a finished batch.
+	// growth is the factor by which batches may grow: the next batch may be this many times as large as a finished
+	// batch.
 	growth = 4
 	// memory is the weight of the earlier measurements when a new measurement is added.
 	memory = 0.7
-	// A batch should take seekShare times as long as finding its first record, and fixedShare times as
-	// long as the work that every batch repeats.
+	// To keep overhead low, a batch should run at least seekShare times as long as it takes to find its first
+	// record. It should also run at least fixedShare times as long as the fixed work that every batch repeats.
 	seekShare, fixedShare = 10, 5
-	// patience sets when a batch hands its remaining records back: after this many times its expected duration.
+	// patience sets the time limit of a batch. Once a batch has run this many times as long as expected, it gives
+	// its remaining records back.
 	patience = 2
-	// A compressed file stays in one batch if it takes at most wholeTargets times the target time.
+	// A compressed file is not split if processing it takes at most wholeTargets times the target duration of a
+	// batch.
 	wholeTargets = 30
 	// shortestBatch is the minimum duration to which batches shrink toward the end of a stage, in seconds.
 	shortestBatch = 0.005
-	// shortestCallFor is the minimum of CallFor. It keeps a brief stall of the worker from ending a batch.
+	// shortestCallFor is the shortest time limit that CallFor returns. It keeps a brief stall of the worker from
+	// ending a batch early.
 	shortestCallFor = 100 * time.Millisecond
 	// A run gets a batch of its own if it takes at least shortestOwnRun seconds, which is much more than a lease
 	// costs. To protect the coordinator, the stage must also finish at most maxOwnRunRate runs per second, and have
@@ -84,13 +94,15 @@ const (
 	shortestOwnRun, maxOwnRunRate, maxOwnRuns = 0.02, 500, 100_000
 )
 
-// Learn takes a measurement.
+// Learn updates the pace with the timing of a finished batch.
 func (p *CallPace) Learn(t Timing) {
 	size, seconds := float64(t.Positions), max(t.Calling.Seconds(), 1e-6)
 	if !t.Outdated {
 		p.window = max(p.window, growth*min(size, max(p.window, p.call())))
 	}
-	if t.Records == 0 { // the batch lay inside a long record, or after the end of a compressed file
+	// A batch without records has no call times to learn from. It lay inside a long record, or past the end of a
+	// compressed file.
+	if t.Records == 0 {
 		p.positions += size
 		return
 	}
@@ -99,7 +111,9 @@ func (p *CallPace) Learn(t Timing) {
 	if t.HandedBack {
 		p.positions, p.seconds = 0, 0
 		p.handsBack = p.handsBack || seconds < patience*p.quickest
-		if t.Calling > patience*t.CallFor { // the batch's mean speed hides its last record
+		// The batch ran far over its time limit, so its last record was very slow. The mean speed would hide that,
+		// so start again with one call per batch.
+		if t.Calling > patience*t.CallFor {
 			p.window = 0
 		}
 	}
@@ -107,13 +121,13 @@ func (p *CallPace) Learn(t Timing) {
 	p.seeking = memory*p.seeking + (1-memory)*t.Seeking.Seconds()
 }
 
-// Restart makes the next batches one call each.
+// Restart resets the batch size to one call.
 func (p *CallPace) Restart() { p.window = 0 }
 
-// call returns the positions of one call.
+// call returns the number of positions that one call covers.
 func (p *CallPace) call() float64 { return float64(max(p.Calls.GetPositions(), 1)) }
 
-// speed is in positions per second; 0 while it is unknown.
+// speed returns the stage's recent speed in positions per second, or 0 if it is unknown.
 func (p *CallPace) speed() float64 {
 	if p.seconds == 0 {
 		return 0
@@ -124,7 +138,7 @@ func (p *CallPace) speed() float64 {
 // fixed estimates the fixed overhead of a batch in seconds, apart from seeking.
 func (p *CallPace) fixed() float64 { return p.quickest - p.cheapest }
 
-// target returns how many seconds of calls a batch should have.
+// target returns how many seconds a batch should spend on calls.
 func (p *CallPace) target(s *Sizes) float64 {
 	return max(s.Target.Seconds(), seekShare*p.seeking, fixedShare*p.fixed())
 }
@@ -136,7 +150,8 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 		return plan.Position(p.call())
 	}
 	seconds := p.target(s)
-	if !p.handsBack { // the quickest batch's time may be pure overhead
+	// The quickest batch may have spent all of its time on overhead, so make batches several times as long.
+	if !p.handsBack {
 		seconds = max(seconds, fixedShare*p.quickest)
 	}
 	if p.Haste != NoHaste {
@@ -149,14 +164,16 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	if a.Most > 0 {
 		most = min(most, float64(a.Most))
 	}
-	if a.Enough > 0 { // a smaller batch would spend its time on finding its first record
+	// Limit the batch to a.Enough, but don't make it so small that most of its time goes into finding its first
+	// record.
+	if a.Enough > 0 {
 		most = min(most, max(float64(a.Enough), p.speed()*p.seeking))
 	}
 	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
 }
 
-// Usual returns the size to which batches grow while plenty of positions are left. The argument enough is like
-// Ask.Enough.
+// Usual returns the size that batches eventually reach while plenty of positions are left. The argument enough has
+// the same meaning as Ask.Enough.
 func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 	grown := *p
 	if p.speed() > 0 {
@@ -165,7 +182,7 @@ func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 	return grown.wanted(s, Ask{Left: math.MaxInt64, Enough: enough}, math.Inf(1))
 }
 
-// End returns the end of a batch at the start of the free range [from, end).
+// End returns where the next batch ends. The batch starts at the beginning of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
@@ -178,7 +195,8 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 		return y.late(from, end, want, s.MaxFiles)
 	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
 		return last
-	case y.whole[f], p.call() > 1 && y.unit == workpb.Unit_UNIT_ROWS: // cutting at a row group's end would leave a call short of rows
+	// Cut at the exact position. If the cut moved to the end of a row group, one call would get too few rows.
+	case y.whole[f], p.call() > 1 && y.unit == workpb.Unit_UNIT_ROWS:
 		return from + want
 	}
 	return y.cutNear(f, from, last, from+want)
@@ -199,7 +217,8 @@ func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
 	return othersHaveWork && p.Haste == NoHaste && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
 }
 
-// CallFor returns the time after which the batch [from, to) starts no further call.
+// CallFor returns the time limit of the batch [from, to). After running for this long, the batch starts no more
+// calls.
 func (p *CallPace) CallFor(y *Layout, from, to plan.Position, s *Sizes) time.Duration {
 	if p.speed() == 0 {
 		return shortestCallFor
@@ -208,6 +227,6 @@ func (p *CallPace) CallFor(y *Layout, from, to plan.Position, s *Sizes) time.Dur
 	if f := y.at(from); y.whole[f] && to == y.starts[f+1] {
 		longest *= wholeTargets
 	}
-	const day = 24 * 3600 // a faulty worker's measurement must not overflow
+	const day = 24 * 3600 // caps the result, so that a faulty measurement can't cause an overflow
 	return max(time.Duration(patience*min(float64(to-from)/p.speed(), longest, day)*1e9), shortestCallFor)
 }

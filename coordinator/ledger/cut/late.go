@@ -10,29 +10,31 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Sizes bound the batches that are cut by measured speed.
+// Sizes holds the limits for batches whose size is chosen from the measured speed.
 type Sizes struct {
-	// Target is how long a batch should take. Toward the end, batches shrink to Least.
+	// Target is how long a batch should take. Toward the end of a stage, batches get shorter, down to Least.
 	Target, Least time.Duration
-	// First and Min are the maximum and minimum batch size while the speed is unknown. Max bounds all batches. The
-	// unit is bytes.
+	// First is the maximum batch size while the speed is still unknown, and Min is the minimum size during that
+	// time. Max is the maximum size at any time. All three are in bytes.
 	First, Min, Max int64
-	// FirstRecords, MinRecords and MaxRecords are the same for inline records
-	// and ranges, which have no size in bytes.
+	// FirstRecords, MinRecords and MaxRecords correspond to First, Min and Max, but count records. They apply to
+	// inputs that have no size in bytes: inline records and ranges.
 	FirstRecords, MinRecords, MaxRecords int64
-	// Exchange is the largest batch of a partitioned stage, in bytes. A very large stage doubles it.
+	// Exchange is the maximum size of a batch in a partitioned stage, in bytes. In a very large stage, batches may
+	// be twice this size.
 	Exchange int64
-	// Piece is how many bytes a consumer should get of each keyed output.
+	// Piece is the target size of a piece, in bytes. A piece is the part of one keyed output that one consumer
+	// reads.
 	Piece int64
-	// FanIn limits the keyed outputs of one merge. MergeCost is how many pieces a round of merges must save to be
-	// worthwhile.
+	// FanIn limits how many keyed outputs are merged into one. A round of merges is worthwhile only if it reduces
+	// the number of pieces by at least MergeCost.
 	FanIn, MergeCost int64
 	// MaxFiles bounds the fragments in a batch.
 	MaxFiles int
 }
 
-// columnar scales the byte limits for columnar files. They are read by column, so a byte takes less
-// time than a byte of text.
+// columnar is the factor by which the byte limits are raised for columnar files. Such files are read by column, so
+// they take less time per byte than text.
 const columnar = 4
 
 // bounds are the size limits, in positions, of a batch that is cut by measured speed.
@@ -52,25 +54,28 @@ func (y *Layout) bounds(s *Sizes) bounds {
 
 // Ask holds the inputs for sizing the next batch.
 type Ask struct {
-	// Enough is the size, in positions, of a batch of calls whose results give the next stage all that it can
-	// take. 0 means no limit.
+	// Enough caps a batch of calls, in positions. A batch of this size already produces as many results as the
+	// next stage can take. 0 means no limit.
 	Enough plan.Position
 	// Left is the number of free positions. Slots is how many batches could run at a time.
 	Left  plan.Position
 	Slots int
 	// Speed is the worker's speed in positions per second; 0 while it is unknown.
 	Speed float64
-	// Most caps the size, after a batch ran out of memory or while a LIMIT is probed; 0 is no cap.
+	// Most caps the batch size; 0 means no cap. It is set after a batch ran out of memory, and while small batches
+	// test how much input a LIMIT needs.
 	Most plan.Position
-	// Shared is the bytes of other stages' outputs that each batch reads again.
+	// Shared is the size in bytes of the outputs from other stages that every batch must read in full.
 	Shared int64
-	// Costly: the batches run the user's code or a slow query, so their size says little about their time.
+	// Costly means that the batches run the user's code or a slow query. The size of such a batch says little
+	// about how long it takes.
 	Costly bool
 }
 
-// End returns the end of a batch at the start of the free range [from, end). The batch is sized to take the target
-// time at its worker's speed. Batches shrink toward the end of the stage, so that all workers finish together.
-// While the speed is unknown, each slot gets a fair share. A fixed rule from the user overrides all of this.
+// End returns where the next batch ends. The batch starts at the beginning of the free range [from, end), and is
+// sized to take the target time at its worker's speed. Batches shrink toward the end of the stage, so that all
+// workers finish together. While the speed is unknown, each slot gets a fair share. If the user has set a fixed
+// batch size, that setting overrides all of this.
 func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
@@ -82,17 +87,18 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	return y.late(from, end, max(want, 1), s.MaxFiles)
 }
 
-// recordBytes is the assumed size of a record of a source without bytes.
+// recordBytes is the assumed size of a record if the source has no size in bytes.
 const recordBytes = 8
 
-// assumedBytes is the size of the stage's input.
+// assumedBytes returns the size of the stage's input in bytes. If the source has no size, it estimates the size
+// from the number of records.
 func (y *Layout) assumedBytes() float64 {
 	return cmp.Or(float64(y.SizeOf(0, y.Total())), recordBytes*float64(y.Total()))
 }
 
 // share returns the minimum batch size for a stage in which every batch repeats some work, such as building a
-// join's hash table. It returns 0 for other stages. Such batches have equal sizes, and their number is a multiple
-// of the slots.
+// join's hash table. It divides the input into equal batches, whose number is a multiple of the number of slots.
+// It returns 0 for other stages.
 func (y *Layout) share(a Ask) plan.Position {
 	repeated := float64(max(y.cut.GetLeastBytes(), a.Shared))
 	if repeated <= 0 {
@@ -114,8 +120,8 @@ func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
 	return plan.Position(min(max(min(target, math.Ceil(left/(2*slots))), least), b.most))
 }
 
-// Probe returns the largest batch for a job that needs only its first records. The size starts
-// small, and grows with front, the number of positions read so far.
+// Probe returns the maximum batch size for a job that needs only its first records, as with a LIMIT. The size
+// starts small, and grows with the argument front, which is the number of positions read so far.
 func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) plan.Position {
 	b := y.bounds(s)
 	least := b.least
@@ -125,12 +131,13 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 	return plan.Position(max(least, float64(front)/float64(max(slots, 1)), 1))
 }
 
-// late returns the end of a batch of about want positions at the start of [from, end). The batch holds either a
-// part of one fragment, or several whole small fragments.
+// late returns where the next batch ends if the user has set no fixed size. The batch starts at the beginning of
+// [from, end), and has roughly the size given by want. It holds either a part of one fragment, or several whole
+// small fragments.
 func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
-	partial := from != y.starts[f] || last != y.starts[f+1] // the rest of the fragment is in other batches
+	partial := from != y.starts[f] || last != y.starts[f+1] // other batches cover a part of this fragment
 	tooLarge := !y.whole[f] && last-from > want
 	if partial || tooLarge {
 		if y.whole[f] {
@@ -151,8 +158,8 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 	return last
 }
 
-// inside returns where to cut a fragment, about want positions after from. A small remainder joins
-// the batch.
+// inside returns the end of a batch that lies inside fragment f. The batch has roughly the size given by want. If
+// only a small part of the fragment would remain, the batch includes that part.
 func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	if last-from <= want+want/2 {
 		return last
@@ -160,8 +167,8 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	return y.cutNear(f, from, last, from+want)
 }
 
-// cutNear returns the fragment's allowed cut that is nearest to want. If the unit is rows, any position is
-// allowed, so a cut that is far away is ignored.
+// cutNear returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit is
+// rows can be cut anywhere, so cutNear returns want itself if no listed cut is close.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
 	cuts, start := y.cutsOf(f), y.starts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))

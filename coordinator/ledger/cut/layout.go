@@ -12,28 +12,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Layout maps a stage's fragments to one sequence of positions, and holds the cuts of a fixed rule. It depends
-// only on the plan. Its memory is at most BytesPerFragment for each fragment, plus 8 bytes for each cut.
+// Layout maps a stage's fragments to one sequence of positions. If the user has fixed the size or number of
+// batches, it also holds the batch boundaries. A Layout depends only on the plan. It takes at most
+// BytesPerFragment bytes for each fragment, plus 8 bytes for each cut.
 type Layout struct {
 	cut      *workpb.Cut
 	first    int             // the index of the first fragment in the plan
-	starts   []plan.Position // the start of each fragment, then the end of the last
-	whole    []bool          // per fragment: it can't be split
-	cuts     []int64         // the cuts of all fragments, each relative to its fragment
-	firstCut []int32         // the index of each fragment's first cut, then len(cuts)
+	starts   []plan.Position // where each fragment starts, plus the end of the last fragment
+	whole    []bool          // whole[i] is true if fragment i can't be split
+	cuts     []int64         // the allowed cuts of all fragments, as offsets within each fragment
+	firstCut []int32         // where each fragment's cuts start in cuts, plus a final len(cuts)
 	bytes    int64           // the total size of the fragments; 0 if they have no size
 	unit     workpb.Unit
 	keyed    bool // the outputs go into an exchange
-	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment joins the
-	// previous batch. The slice is nil if batches are cut by measured speed.
+	// pieces holds the number of batches for each fragment, if the user has fixed the size or number of batches. 0
+	// means that the fragment joins the previous batch. The slice is nil if batches are sized by measured speed.
 	pieces []int32
-	stride int64 // positions per piece, if the rule fixes that
+	stride int64 // positions per batch, if the user has fixed the records per batch
 }
 
 // BytesPerFragment is the memory that a Layout takes for a fragment without cuts.
 const BytesPerFragment = 17
 
-// New lays out the fragments of a scanning stage of a checked plan.
+// New returns the layout of a scanning stage. The plan must have passed plan.Check.
 func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 	first, end := plan.ScanOf(s, plan.Count(p))
 	n := end - first
@@ -58,8 +59,8 @@ func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 	return y
 }
 
-// tableUnit returns the unit of the table that a stage scans, which a file list doesn't record. It
-// is unspecified for the job's source.
+// tableUnit returns the unit of positions, bytes or rows, for the table that a stage scans. A file list doesn't
+// record this unit. If the stage scans the job's source instead of a table, the result is UNIT_UNSPECIFIED.
 func tableUnit(s *workpb.StagePlan) workpb.Unit {
 	switch f := formats.Of(s.GetScan().GetTable().GetFiles().GetFormat()); {
 	case f.Text:
@@ -84,13 +85,14 @@ func (y *Layout) at(p plan.Position) int {
 	return sort.Search(y.count(), func(i int) bool { return y.starts[i+1] > p })
 }
 
-// split returns a fragment's part of [from, to).
+// split returns the part of [from, to) that lies in fragment f.
 func (y *Layout) split(f int, from, to plan.Position) *workpb.Split {
 	start := y.starts[f]
 	return &workpb.Split{Fragment: uint32(y.first + f), From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
 }
 
-// Splits returns the splits of [from, to), without their sources.
+// Splits returns one split for each fragment that [from, to) touches. It leaves the Source field of the splits
+// unset.
 func (y *Layout) Splits(from, to plan.Position) []*workpb.Split {
 	f := y.at(from)
 	last := f
@@ -104,7 +106,8 @@ func (y *Layout) Splits(from, to plan.Position) []*workpb.Split {
 	return out
 }
 
-// Ends returns the first and the last split of [from, to), or its only one.
+// Ends returns the first and the last split of [from, to). It returns a single split if the range lies in one
+// fragment.
 func (y *Layout) Ends(from, to plan.Position) []*workpb.Split {
 	if first, last := y.at(from), y.at(to-1); first < last {
 		return []*workpb.Split{y.split(first, from, to), y.split(last, from, to)}
@@ -139,14 +142,15 @@ func (y *Layout) SizeOf(from, to plan.Position) int64 {
 	return mulDiv(y.bytes, int64(to-from), int64(y.Total()))
 }
 
-// mulDiv returns a*b/c without intermediate overflow. All are positive, and the result must fit.
+// mulDiv returns a*b/c without intermediate overflow. The arguments must be positive, and the result must fit in
+// an int64.
 func mulDiv(a, b, c int64) int64 {
 	hi, lo := bits.Mul64(uint64(a), uint64(b))
 	q, _ := bits.Div64(hi, lo, uint64(c))
 	return int64(q)
 }
 
-// Next returns the end of the fixed batch that contains p.
+// Next returns the end of the batch that contains p. The layout must have fixed batch boundaries.
 func (y *Layout) Next(p plan.Position) plan.Position {
 	f := y.at(p)
 	if y.pieces[f] > 1 {
@@ -157,7 +161,8 @@ func (y *Layout) Next(p plan.Position) plan.Position {
 	return y.starts[f]
 }
 
-// piece returns the end of the fragment's piece that contains an offset.
+// piece returns the end of the fixed batch that contains an offset in fragment f. The result is an offset in the
+// same fragment.
 func (y *Layout) piece(f int, offset int64) int64 {
 	cuts, extent := y.cutsOf(f), y.extent(f)
 	k := int64(y.pieces[f])
@@ -181,7 +186,7 @@ func (y *Layout) piece(f int, offset int64) int64 {
 	}
 }
 
-// most returns the largest number of pieces that a fragment allows.
+// most returns the maximum number of batches into which fragment f can be cut.
 func (y *Layout) most(f int) int64 {
 	cuts := y.cutsOf(f)
 	switch {
@@ -193,7 +198,7 @@ func (y *Layout) most(f int) int64 {
 	return min(y.extent(f), 1<<31-1)
 }
 
-// fix computes the pieces of a fixed rule.
+// fix computes the batch boundaries (y.pieces) if the user has fixed the size or number of batches.
 func (y *Layout) fix(fragments iter.Seq2[int, *workpb.Fragment]) {
 	if y.cut.GetRule() == workpb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.GetRule() == workpb.CutRule_CUT_RULE_LATE {
 		return
@@ -215,8 +220,9 @@ func (y *Layout) fix(fragments iter.Seq2[int, *workpb.Fragment]) {
 	}
 }
 
-// fixRecords computes the pieces for a fixed number of records per batch. Each interval between two cuts is one
-// batch. If the positions are records and there are no cuts, it divides them by the batch size instead.
+// fixRecords computes y.pieces for a fixed number of records per batch. If a fragment lists cuts, each interval
+// between two cuts is one batch. Otherwise, if the positions count records, the fragment is cut at each multiple
+// of the batch size.
 func (y *Layout) fixRecords() {
 	if y.unit != workpb.Unit_UNIT_BYTES {
 		y.stride = max(y.cut.GetSize(), 1)
@@ -234,7 +240,8 @@ func (y *Layout) fixRecords() {
 	}
 }
 
-// fixBytes cuts large fragments in equal pieces and packs small ones.
+// fixBytes computes y.pieces for a fixed number of bytes per batch. It cuts a large fragment into equal batches,
+// and packs several small fragments into one batch.
 func (y *Layout) fixBytes(fragments iter.Seq2[int, *workpb.Fragment]) {
 	size := max(y.cut.GetSize(), 1)
 	var packed, files int64
@@ -267,7 +274,7 @@ func (y *Layout) fixGroups() {
 	for f := range y.pieces {
 		middle := y.starts[f] + (y.starts[f+1]-y.starts[f])/2
 		due := mulDiv(min(group, n), int64(y.Total()), n) <= int64(middle)
-		scarce := int64(len(y.pieces)-f) <= n-group // each remaining fragment must begin a group
+		scarce := int64(len(y.pieces)-f) <= n-group // so few fragments remain that each needs its own group
 		wanted := group < n && (due || scarce)
 		if f == 0 || files == y.maxFiles() || wanted {
 			y.pieces[f] = 1
@@ -277,16 +284,16 @@ func (y *Layout) fixGroups() {
 	}
 }
 
-// fixPieces gives each fragment its share of the batches, and at least one. The sum is the
-// requested number if the fragments allow that many cuts.
+// fixPieces divides the requested number of batches among the fragments, in proportion to their sizes. Each
+// fragment gets at least one batch. The total is lower than requested if the fragments don't allow enough cuts.
 func (y *Layout) fixPieces() {
 	left := y.cut.GetSize()
 	order := make([]int, len(y.pieces))
 	for f := range order {
 		order[f] = f
 	}
-	// Handle the fragments with the fewest cuts for their size first, so that the other fragments can take the
-	// remaining batches.
+	// Start with the fragments that allow the fewest cuts relative to their size. If such a fragment can't take
+	// its share of the batches, the later fragments make up for it.
 	density := func(f int) float64 { return float64(y.most(f)) / float64(y.extent(f)) }
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(density(a), density(b)) })
 	extent := int64(y.Total())

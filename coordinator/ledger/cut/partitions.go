@@ -5,22 +5,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Exchange is the input of a partitioned stage. Its records are assumed to be spread evenly.
+// Exchange describes the input of a partitioned stage. The records are assumed to be spread evenly over the
+// partitions.
 type Exchange struct {
 	Cut   *workpb.Cut
 	Width plan.Position
-	// Divided is the bytes that are divided among the batches. Shared is the bytes that every batch reads in full.
+	// Divided is the number of input bytes that are divided among the batches. Shared is the number of input bytes
+	// that every batch reads in full.
 	Divided, Shared int64
-	// Keyed: each batch reads a piece of every output.
+	// Keyed means that the input is sorted by key, so each batch reads a piece of every output of the earlier
+	// stage.
 	Keyed bool
 }
 
-// End returns the end of a batch at the start of the free range [from, end). An exchange with fewer bytes than the
-// argument small is a single batch.
+// End returns where the next batch ends. The batch starts at the beginning of the free range [from, end). If the
+// exchange has fewer bytes than the argument small, all of it is a single batch.
 func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) plan.Position {
 	width := int64(x.Width)
 	n := min(x.batches(s, small, x.usefulSlots(s, a)), width)
-	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
+	next := (int64(from+1)*n + width - 1) / width // the index of the next batch boundary
 	end = min(end, plan.Position(next*width/n))
 	if a.Most > 0 && x.Cut.GetRule().IsLate() {
 		end = min(end, from+a.Most)
@@ -28,7 +31,8 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	return end
 }
 
-// usefulSlots returns the slots that the stage should use. With more, its pieces would be too small.
+// usefulSlots returns how many slots the stage should use. With more slots, each batch would read too small a
+// piece of each output.
 func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
 	slots := int64(max(a.Slots, 1))
 	if !x.Keyed || a.Costly {
@@ -37,13 +41,13 @@ func (x Exchange) usefulSlots(s *Sizes, a Ask) int64 {
 	return min(slots, s.side(float64(x.Divided)))
 }
 
-// manyBatches is the number of batches above which a keyed exchange makes its batches larger, up to twice the
-// usual size.
+// manyBatches is a soft limit on the number of batches in a keyed exchange. To stay within it, batches grow to up
+// to twice the usual size.
 const manyBatches = 2048
 
-// batches returns the number of batches. If the number follows from the input's size, it is a multiple of the
-// slots, so that no slot is idle in the last round. A very large exchange gets the same number on most fleets,
-// which Merges relies on.
+// batches returns the number of batches in the stage. If that number is derived from the input's size, it is a
+// multiple of the number of slots, so that no slot is idle in the last round. For a very large exchange, the
+// result hardly depends on the number of slots. Merges relies on that.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
 	case x.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
@@ -62,8 +66,9 @@ func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	return n
 }
 
-// Forwarded returns the position that receives an output, in a stage of the given width. Outputs are spread by
-// size: this output has size bytes, the earlier outputs have before bytes, and all outputs have total bytes.
+// Forwarded returns the position in a stage that receives a forwarded output. It spreads the outputs over the
+// stage's width in proportion to their bytes. The argument size is this output's size, before is the total size of
+// the earlier outputs, and total is the size of all outputs.
 func Forwarded(before, size, total int64, width plan.Position) plan.Position {
 	return plan.Position(mulDiv(before+size/2, int64(width), total))
 }

@@ -7,24 +7,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A piece is the part of one keyed output that one consumer reads. Each piece costs a request, and about one frame
-// of other consumers' rows. The number of pieces is producers times consumers, so both of these numbers grow with
-// the square root of the bytes. If the pieces are still small, neighbouring outputs are merged first.
+// A piece is the part of one keyed output that one consumer reads. Reading a piece costs one request, and also
+// fetches about one frame of rows that belong to other consumers. So pieces should not be too small. The number of
+// pieces is the number of producers times the number of consumers, so each of these two numbers grows only with
+// the square root of the data size. If the pieces are still too small, neighbouring outputs are merged before they
+// are read.
 
 const (
-	// A merge copies all bytes, so it pays off only for pieces smaller than Sizes.Piece divided by pieceRange. In
-	// a large exchange, pieces grow up to pieceRange times Sizes.Piece, to keep their number below manyPieces.
+	// pieceRange is the factor by which the size of a piece may differ from Sizes.Piece. If pieces are smaller
+	// than Sizes.Piece/pieceRange, it pays to merge outputs, even though a merge copies all bytes. In a large
+	// exchange, pieces grow up to Sizes.Piece*pieceRange, so that their number stays below manyPieces.
 	pieceRange = 4
 	manyPieces = 1_900_000
-	// guessMargin multiplies Sizes.MergeCost if the number of consumers is only a guess. A small fleet has fewer
-	// consumers than guessed.
+	// guessMargin is the factor by which Sizes.MergeCost is raised if the number of consumers is only a guess. On
+	// a small fleet, there are fewer consumers than guessed, so a merge saves less than expected.
 	guessMargin = 128
-	// fewProducers is the number of producers that is allowed for any input, so that the slots of a small machine
-	// finish together.
+	// fewProducers is the number of producer batches that even a small input may have. It lets the slots of a
+	// small machine finish together.
 	fewProducers = 8
 )
 
-// side returns the number of producers, and of consumers, at which pieces have the wanted size.
+// side returns a number n such that n producers and n consumers divide the given bytes into pieces of the target
+// size, s.Piece.
 func (s *Sizes) side(bytes float64) int64 {
 	return int64(max(math.Ceil(math.Sqrt(bytes/float64(s.Piece))), 1))
 }
@@ -42,11 +46,12 @@ func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 	return plan.Position(math.Ceil(least))
 }
 
-// Merges returns the ranges of a stage's keyed outputs that should each be merged into one output before the
-// exchange is read. No range overlaps the set apart.
+// Merges decides which keyed outputs of a stage should be merged before the exchange is read. The outputs in each
+// returned range become one output. No range overlaps the positions in the argument apart.
 //
-// The answer must not depend on the fleet. Consumers compute their bounds from the outputs, so a new leader must
-// not merge outputs whose consumers an earlier leader has started.
+// The answer must not depend on the fleet, so that every leader gets the same answer. Consumers compute their
+// bounds
+// from the outputs, so a new leader must not merge outputs after an earlier leader has started their consumers.
 func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [][2]plan.Position {
 	consumers, cost := x.Cut.GetSize(), s.MergeCost
 	if x.Cut.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
@@ -91,5 +96,6 @@ func runsOf(list []Span[*workpb.Output], apart *Set, target, fanIn int64) (runs 
 	return runs, fewer
 }
 
-// OutputBytes returns the size of an output. It caps the worker's number, so that sums can't overflow.
+// OutputBytes returns the size of an output. It caps the size that the worker has reported, so that sums can't
+// overflow.
 func OutputBytes(o *workpb.Output) int64 { return min(o.GetBytes(), 1<<40) }

@@ -1,5 +1,6 @@
-// Package cut works with positions: sets of them, where a source may be cut, and how large a batch
-// should be. It doesn't decide which worker gets a batch.
+// Package cut divides a stage's positions into batches. It keeps sets of positions, knows where a source may be
+// cut,
+// and computes how large a batch should be. It doesn't decide which worker gets a batch.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package cut
@@ -17,8 +18,8 @@ type Span[T any] struct {
 	Value    T
 }
 
-// Spans are disjoint ranges, sorted by position. A slice is enough: there is one span per gap or
-// lease, and most changes are near an end.
+// Spans is a list of disjoint ranges, sorted by position. A plain slice is fast enough: there is only one span per
+// gap or lease, and most changes happen near the start or the end of the list.
 type Spans[T any] struct {
 	List []Span[T]
 	Size plan.Position // the sum of all lengths
@@ -79,7 +80,7 @@ func (s *Spans[T]) RemoveOverlapping(from, to plan.Position) {
 	s.Remove(i, j)
 }
 
-// Set is a set of positions, as ranges that do not touch.
+// Set is a set of positions, stored as ranges. Adjacent ranges are always merged.
 type Set struct{ Spans[struct{}] }
 
 // Add puts [from, to) into the set.

@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestSet compares a set with a slice of booleans.
+// TestSet checks Set against a simple model, a slice of booleans.
 func TestSet(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {
@@ -70,7 +70,7 @@ func TestSpans(t *testing.T) {
 	}
 }
 
-// Under every rule, the batches cover the source, and start only where a file may be cut.
+// With every rule for cutting, the batches cover the whole source, and start only where a file may be cut.
 func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 2))

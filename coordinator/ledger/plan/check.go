@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Fair reports whether a user may take n more units of a resource. The resource's capacity is most, the user
-// already holds own, and all users together hold all.
+// Fair reports whether a user may take n more units of a resource. The argument most is the resource's capacity,
+// own is the amount that the user already holds, and all is the amount that all users hold together.
 //
 // A user may hold at most as much as would remain free. One greedy user leaves half of the capacity free, and two
 // leave a third, so a newcomer finds room (the dynamic threshold of Choudhury and Hahne, IEEE/ACM Transactions on
@@ -26,11 +26,14 @@ func Fair(own, all, n, most int64) bool {
 // Limits of a plan, besides the limits in package api.
 const (
 	maxPositions = 1 << 60
-	maxReplanned = 32 << 20 // bytes of all stages; a stage that replans gets them in one message
-	sumBytes     = 32       // the length of a file list's hash
+	// maxReplanned limits the total size of a plan's stages, in bytes, if one of them replans. That stage receives
+	// all stages in one message.
+	maxReplanned = 32 << 20
+	sumBytes     = 32 // the length of a file list's hash
 )
 
-// Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
+// Check validates a plan. It returns the first error from each part of the plan, joined into one error. An invalid
+// plan fails its job.
 func Check(p *workpb.Plan) error {
 	var faults []error
 	if n := Count(p); n > jobspec.MaxFragments {
@@ -66,8 +69,8 @@ func checkFragments(p *workpb.Plan) error {
 	return nil
 }
 
-// listIsValid reports whether a file list has as many files as it claims, has a hash, and is the
-// plan's only source of fragments.
+// listIsValid reports whether a plan's file list is consistent. The list must have as many files as it claims, and
+// a hash. The plan must have no inline fragments besides the list.
 func listIsValid(p *workpb.Plan, files int) bool {
 	return files == Count(p) && len(p.FileList.Sha256) == sumBytes && len(p.Fragments) == 0
 }
@@ -136,8 +139,8 @@ func checkFeeds(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	return nil
 }
 
-// forwardsInput reports whether a stage's first read forwards each record to exactly one batch, as the input of
-// its first step.
+// forwardsInput reports whether a stage gets its main input by forwarding, in which each record goes to exactly
+// one batch. The main input is the stage's first read, which feeds its first step.
 func forwardsInput(s *workpb.StagePlan) bool {
 	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }

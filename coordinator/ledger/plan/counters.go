@@ -31,7 +31,8 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	return sum
 }
 
-// Minus returns a minus b, with the custom counters of a. It changes neither.
+// Minus returns the counters a minus b. It doesn't subtract custom counters, but copies them from a. It modifies
+// neither argument.
 func Minus(a, b *pb.Counters) *pb.Counters {
 	return Add(proto.CloneOf(a), &pb.Counters{
 		RecordsIn: -b.GetRecordsIn(), BytesIn: -b.GetBytesIn(), RecordsOut: -b.GetRecordsOut(), BytesOut: -b.GetBytesOut(),
@@ -39,7 +40,7 @@ func Minus(a, b *pb.Counters) *pb.Counters {
 	})
 }
 
-// AddCustom adds custom counters to sum. It ignores new names once sum has protocol.MaxCounters.
+// AddCustom adds custom counters to sum. Once sum has protocol.MaxCounters different names, it ignores new names.
 func AddCustom(sum *pb.Counters, custom map[string]int64) {
 	var added []string
 	for name, n := range custom {
@@ -52,16 +53,16 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 	if sum.Custom == nil && len(added) > 0 {
 		sum.Custom = map[string]int64{}
 	}
-	slices.Sort(added) // every replica must keep the same names
+	slices.Sort(added) // sort, so that every replica keeps the same names at the limit
 	for _, name := range added {
 		protocol.AddCounter(sum.Custom, name, custom[name])
 	}
 }
 
-// SlotTime is a pb.SlotTime as a value that can be added to.
+// SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
 type SlotTime struct{ Useful, Retried, Bisected, Raced, Refused, Idle, Link Duration }
 
-// SlotTimeOf returns the value of a message; zero for nil.
+// SlotTimeOf converts a message to a SlotTime. It returns the zero value for nil.
 func SlotTimeOf(m *pb.SlotTime) SlotTime {
 	if m == nil {
 		return SlotTime{}
@@ -69,7 +70,7 @@ func SlotTimeOf(m *pb.SlotTime) SlotTime {
 	return SlotTime{m.Useful.AsDuration(), m.Retried.AsDuration(), m.Bisected.AsDuration(), m.Raced.AsDuration(), m.Refused.AsDuration(), m.Idle.AsDuration(), m.Link.AsDuration()}
 }
 
-// Proto returns a new message.
+// Proto converts t to a new protobuf message.
 func (t SlotTime) Proto() *pb.SlotTime {
 	d := durationpb.New
 	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Raced), Refused: d(t.Refused), Idle: d(t.Idle), Link: Limit(t.Link)}

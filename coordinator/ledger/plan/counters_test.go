@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// A program may report a new counter name in every batch.
+// A program may report a new counter name in every batch, so the number of names must be limited.
 func TestAddLimitsCustomCounters(t *testing.T) {
 	const batches = 2 * protocol.MaxCounters
 	var sum *pb.Counters

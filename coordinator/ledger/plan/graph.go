@@ -9,7 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Divided reports whether each record of a read goes to only one batch.
+// Divided reports whether a read divides its records among the batches, so that each record goes to only one
+// batch.
 func Divided(r *workpb.Read) bool { return !r.Mode.IsAll() }
 
 // ByKey reports whether a read divides its records by their keys.
@@ -20,7 +21,7 @@ func ByKey(r *workpb.Read) bool {
 // Keyed reports whether a stage's outputs are sorted by a key. It is false for nil.
 func Keyed(s *workpb.StagePlan) bool { return s.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED }
 
-// Scans reports whether a stage reads fragments. It is false for nil, the planning stage.
+// Scans reports whether a stage reads fragments. It returns false for nil, which stands for the planning stage.
 func Scans(s *workpb.StagePlan) bool {
 	return s != nil && s.Input.IsSource()
 }
@@ -30,7 +31,8 @@ func OverRecords(s *workpb.StagePlan) bool {
 	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// HasRecords reports whether a stage's positions locate records, so that one can be set aside.
+// HasRecords reports whether a stage's positions identify records. Only such a stage can set a single bad record
+// aside.
 func HasRecords(s *workpb.StagePlan) bool { return Scans(s) || OverRecords(s) }
 
 // Partitioned reports whether a stage's positions are partitions. It is false for nil.
@@ -46,8 +48,8 @@ func RunsUsersCode(s *workpb.StagePlan) bool {
 	return slices.ContainsFunc(s.Requires, usersCode)
 }
 
-// ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads, in a plan with count
-// fragments. The stage's position 0 is the start of the first of these fragments.
+// ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads. The argument count is the
+// number of fragments in the plan. The stage's position 0 is the start of the fragment at index first.
 func ScanOf(s *workpb.StagePlan, count int) (first, end int) {
 	if s.Scan == nil {
 		return 0, count
@@ -55,7 +57,8 @@ func ScanOf(s *workpb.StagePlan, count int) (first, end int) {
 	return int(s.Scan.First), int(s.Scan.First) + int(s.Scan.Count)
 }
 
-// Scanned yields the fragments of a scanning stage as Fragments does, but numbered from 0.
+// Scanned yields the fragments that a scanning stage reads. It works like Fragments, except that the stage's first
+// fragment has the index 0.
 func Scanned(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workpb.Fragment] {
 	first, end := ScanOf(s, Count(p))
 	return func(yield func(int, *workpb.Fragment) bool) {
@@ -67,8 +70,8 @@ func Scanned(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workpb.Fragmen
 	}
 }
 
-// Reads returns the reads of a stage, numbered from 1. A stage that names no input reads all
-// outputs of the previous stage.
+// Reads returns the inputs that a stage reads from earlier stages. Stages are numbered from 1. A stage that names
+// no input reads all outputs of the previous stage.
 func Reads(p *workpb.Plan, stage int) []*workpb.Read {
 	if s := p.Stages[stage-1]; Scans(s) || len(s.Reads) > 0 {
 		return s.Reads
@@ -95,7 +98,7 @@ func WithTail(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
 	return q
 }
 
-// AsPlanned returns a plan as it was before any stage replaced its tail.
+// AsPlanned returns a plan in its original form, before any stage that replans replaced the later stages.
 func AsPlanned(p *workpb.Plan) *workpb.Plan {
 	if p.Original != nil {
 		p = Copy(p)

@@ -9,7 +9,8 @@ import (
 // Duration is a span of time.
 type Duration = time.Duration
 
-// Limit returns the message for a time limit or a delay. It is nil for 0, which means none.
+// Limit converts a time limit or a delay to a protobuf duration. It returns nil for 0, which means no limit or no
+// delay.
 func Limit(d Duration) *durationpb.Duration {
 	if d == 0 {
 		return nil
@@ -46,10 +47,10 @@ type LogID uint64
 // WorkerID is a worker's name.
 type WorkerID string
 
-// SessionID is a session's number; a worker's later session has a higher one.
+// SessionID is the number of a worker's session. Each new session of a worker has a higher number.
 type SessionID uint64
 
-// Position is a place in a stage's input. In a scanning stage, positions run through its fragments,
-// each as wide as its extent. In a partitioned stage they are partitions. Planning and collecting
-// stages have the single position 0.
+// Position is a place in a stage's input. In a scanning stage, the fragments lie end to end, and each fragment
+// takes as many positions as its extent. In a partitioned stage, each position is a partition. Planning and
+// collecting stages have the single position 0.
 type Position int64

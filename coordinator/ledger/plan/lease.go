@@ -5,10 +5,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Kind is what a lease asks for.
+// Kind is the kind of work that a lease is for, such as planning, processing or merging.
 type Kind = pb.LeaseKind
 
-// Short names for the kinds, which most of the ledger's rules mention.
+// Short names for the kinds of leases. Most of the ledger's rules use them.
 const (
 	KindUnspecified = pb.LeaseKind_LEASE_KIND_UNSPECIFIED
 	KindPlan        = pb.LeaseKind_LEASE_KIND_PLAN
@@ -26,7 +26,7 @@ func SearchesBadRecord(k Kind) bool { return k == KindHalve || k == KindSetAside
 // Class is how an attempt ended.
 type Class = pb.OutcomeClass
 
-// Short names for the classes.
+// Short names for the classes of outcomes.
 const (
 	ClassUnspecified   = pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED
 	ClassDone          = pb.OutcomeClass_OUTCOME_CLASS_DONE
@@ -47,31 +47,32 @@ const (
 	ClassUnavailable   = pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
 )
 
-// Succeeded reports whether an attempt of a class has an output that may count.
+// Succeeded reports whether an outcome class means success, so that the ledger may accept the attempt's output.
 func Succeeded(c Class) bool { return c == ClassDone || c == ClassDoneWithSkips }
 
-// OfWorker reports whether a failure of a class describes only its worker, and says nothing about
-// the batch: the worker lacks the input or the program.
+// OfWorker reports whether a class of failure is the worker's problem, and says nothing about the batch. This is
+// the case if the worker lacks the input or the program.
 func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
 
-// Replaces reports whether a new failure replaces the failure that a batch has kept as its cause. It does if the
-// new failure spends an attempt, and the kept failure describes only a worker (see OfWorker).
+// Replaces reports whether a new failure should replace the failure that is recorded for a batch. The argument
+// kept is the class of the recorded failure. The argument spends says whether the new failure uses up an attempt.
+// Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
 func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
 
-// Fence is a workpb.Fence without its seal, as a value that can be compared.
+// Fence is a workpb.Fence as a comparable Go value. It leaves out the seal, which is the coordinator's signature.
 type Fence struct {
 	Log   LogID
 	Term  Term
-	Lease uint64 // from 1 in its term
+	Lease uint64 // the lease's number within its term, from 1
 	Basis uint64 // the number of facts that the lease depends on
 }
 
-// FenceOf returns the value of a message; zero for nil.
+// FenceOf converts a message to a Fence. It returns the zero value for nil.
 func FenceOf(m *workpb.Fence) Fence {
 	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetBasis()}
 }
 
-// Proto returns a new message.
+// Proto converts f to a new protobuf message.
 func (f Fence) Proto() *workpb.Fence {
 	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.Basis}
 }
@@ -84,18 +85,18 @@ type Range struct {
 	From, To Position
 }
 
-// RangeOf returns the value of a message; zero for nil.
+// RangeOf converts a message to a Range. It returns the zero value for nil.
 func RangeOf(m *pb.Range) Range {
 	return Range{JobID(m.GetJob()), int(m.GetStage()), Position(m.GetFrom()), Position(m.GetTo())}
 }
 
-// Proto returns a new message.
+// Proto converts r to a new protobuf message.
 func (r Range) Proto() *pb.Range {
 	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
 }
 
-// Kept returns a lease's range without the positions that its worker has released. If releasedFrom is not inside
-// the range, the range is returned unchanged.
+// Kept returns the part of a lease's range that its worker still processes. The worker has given back all
+// positions starting at releasedFrom. If releasedFrom is not inside the range, Kept returns the whole range.
 func Kept(r *pb.Range, releasedFrom int64) *pb.Range {
 	if releasedFrom <= r.GetFrom() || releasedFrom >= r.GetTo() {
 		return r

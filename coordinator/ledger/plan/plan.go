@@ -1,8 +1,9 @@
-// Package plan has the ledger's identifiers, and the functions that read plans, leases and outcomes. Plans, leases
-// and outcomes are the protobuf messages of proto/. The parts that the ledger compares or adds up also exist as
-// compact Go values. The package decides nothing, except whether a plan is valid.
+// Package plan has the ledger's identifiers, and helper functions that inspect plans, leases and outcomes. Plans,
+// leases and outcomes are the protobuf messages of proto/. For the parts that the ledger compares or adds up, the
+// package also has compact Go types. It decides nothing, except whether a plan is valid.
 //
-// A message in a fact is never changed. The state, snapshots, leases and views share it, across goroutines.
+// A message must never be modified once it is part of a fact, because the state, snapshots, leases and views all
+// share it across goroutines.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package plan
@@ -20,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Copy returns a shallow copy of a message. Its fields may be replaced, but their contents are
-// shared: don't append to its lists.
+// Copy returns a shallow copy of a message. The caller may replace the copy's fields, but must not append to its
+// lists, because their contents are shared with the original.
 func Copy[M proto.Message](m M) M {
 	from := m.ProtoReflect()
 	to := from.New()
@@ -33,17 +34,17 @@ func Copy[M proto.Message](m M) M {
 	return to.Interface().(M)
 }
 
-// Marshal encodes a message. Equal messages give equal bytes. It panics on a text that is not UTF-8,
-// unless the text is a field in facts.proto.
+// Marshal encodes a message. Equal messages give equal bytes. It panics if a string field is not valid UTF-8. The
+// fields in facts.proto are exempt from that check.
 func Marshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // decoded messages have valid UTF-8
+		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // can't happen: decoding has checked the UTF-8
 	}
 	return b
 }
 
-// Count returns the number of a plan's fragments, inline or listed.
+// Count returns the number of fragments in a plan, whether they are inline or in a file list.
 func Count(p *workpb.Plan) int {
 	if p.FileList != nil {
 		return int(p.FileList.Files)
@@ -80,7 +81,7 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	}
 }
 
-// WithoutCuts returns a fragment without its cuts, which is how workers and clients get it.
+// WithoutCuts returns a fragment without its list of cuts. Workers and clients receive fragments in this form.
 func WithoutCuts(f *workpb.Fragment) *workpb.Fragment {
 	if len(f.Cuts) > 0 {
 		f = Copy(f)

@@ -8,7 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RepeatOf returns the step with which a stage ends a round of an iteration, or nil.
+// RepeatOf returns a stage's repeat step, which ends a round of an iteration. It returns nil if the stage has
+// none.
 func RepeatOf(s *workpb.StagePlan) *workpb.RepeatStep {
 	if steps := s.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
@@ -16,7 +17,8 @@ func RepeatOf(s *workpb.StagePlan) *workpb.RepeatStep {
 	return nil
 }
 
-// IterationOf returns the repeat step of the iteration that replaces a stage's outputs in each round, or nil.
+// IterationOf returns the repeat step of the iteration that a stage belongs to, or nil. A stage belongs to an
+// iteration if each round replaces the stage's outputs.
 func IterationOf(p *workpb.Plan, stage int) *workpb.RepeatStep {
 	for _, s := range p.GetStages() {
 		if r := RepeatOf(s); r != nil && (stage == int(r.Before) || within(int64(stage), int64(r.First), int64(r.Last))) {
@@ -26,7 +28,7 @@ func IterationOf(p *workpb.Plan, stage int) *workpb.RepeatStep {
 	return nil
 }
 
-// checkRepeat checks the iteration that stage n ends, if it ends one.
+// checkRepeat validates the iteration whose last stage is stage n. It returns nil if stage n ends no iteration.
 func checkRepeat(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	r := RepeatOf(s)
 	if r == nil {

@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Apply applies a fact. A fact that doesn't fit the state is an error and changes nothing. No
-// leader writes such a fact, so the log is corrupt.
+// Apply applies a fact to the state. If the fact is inconsistent with the state, Apply changes nothing and returns
+// an error. No leader writes such a fact, so the error means that the log is corrupt.
 func (s *State) Apply(f Fact) error {
 	err := s.apply(f)
 	if err == nil {
@@ -134,7 +134,7 @@ func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
 	})
 }
 
-// with adds a name to a sorted list, and without removes a name from it.
+// with adds a name to a sorted list, unless the list already has it.
 func with[T ~string](list []T, w T) []T {
 	i, found := slices.BinarySearch(list, w)
 	if found {
@@ -200,15 +200,17 @@ func (s *State) keysDropped(f *facts.KeysDropped) {
 	})
 }
 
-// planned gives the job its stages.
+// planned stores the job's plan, and creates its stages.
 func (j *Job) planned(p *workpb.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", j.ID)
 	}
-	if j.Before != nil { // a retry of dead letters keeps the fragments
+	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
+	if j.Before != nil {
 		again := plan.Copy(p)
 		again.Fragments, again.FileList = slices.Clone(j.Plan.Fragments), j.Plan.FileList
-		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] { // see sameFile
+		// Take the new paths, because a file may have been renamed. See sameFile.
+		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] {
 			again.Fragments[i] = plan.Copy(again.Fragments[i])
 			again.Fragments[i].Path = f.Path
 		}
@@ -221,7 +223,7 @@ func (j *Job) planned(p *workpb.Plan) error {
 	return nil
 }
 
-// Step returns how many positions each HandedOut fact adds.
+// Step returns by how many positions each HandedOut fact advances the stage's HandedOut field.
 func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
 
 func (j *Job) handedOut(f *facts.HandedOut) error {
@@ -235,7 +237,7 @@ func (j *Job) handedOut(f *facts.HandedOut) error {
 // end ends a job, and frees the state that only a live job needs.
 func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if why != nil && why.Spent {
-		j.Retries-- // the last failure was not retried
+		j.Retries-- // the last failure was counted as a retry, but won't be retried
 		j.notRepeated(plan.RangeOf(why.Range))
 	}
 	j.setPaused(false, at)
@@ -249,12 +251,13 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	j.freeEnded()
 }
 
-// freeEnded forgets the outputs and uploads of an ended job that no retry and no client needs.
+// freeEnded drops an ended job's outputs and uploads, unless a retry or a client still needs them.
 func (j *Job) freeEnded() {
 	if j.Before != nil && j.Phase != PhaseDone && !j.Resumable {
 		j.restore()
 	}
-	if !j.Resumable { // otherwise the same retry continues later
+	// A resumable job keeps Before, because its current retry may continue later.
+	if !j.Resumable {
 		j.Before = nil
 	}
 	again := j.mayRun()
@@ -271,7 +274,8 @@ func (j *Job) freeEnded() {
 	j.setPlan(j.Plan) // trims the plan if the job can't run again
 }
 
-// forDisplay returns a plan without the large fields that only cutting and retries need.
+// forDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
+// cut batches and to retry the job.
 func forDisplay(p *workpb.Plan) *workpb.Plan {
 	p = plan.Copy(p)
 	p.Fragments, p.Original = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)]), nil
@@ -285,7 +289,7 @@ func forDisplay(p *workpb.Plan) *workpb.Plan {
 	return p
 }
 
-// keptFragments is how many inline fragments of an ended job's plan are kept for display.
+// keptFragments is how many inline fragments an ended job keeps in its plan, for display.
 const keptFragments = 100
 
 func (j *Job) ended(f *facts.JobEnded) error {

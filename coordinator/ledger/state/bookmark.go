@@ -12,16 +12,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Incremental reports whether the job adds its result to those of its bookmark's earlier runs.
+// Incremental reports whether the job is incremental: it processes only new input, and adds to the result of
+// earlier runs with the same bookmark.
 func (j *Job) Incremental() bool { return j.Settings.Identity.GetIncremental() }
 
-// KeptByBookmark reports whether the job must not expire because it has set-aside records, which no later run of
-// its bookmark will read again.
+// KeptByBookmark reports whether an incremental job must not expire, because it has set records aside. Later runs
+// with the same bookmark won't read these records again, so only a retry of this job can process them.
 func (j *Job) KeptByBookmark() bool {
 	return j.Incremental() && j.Phase == PhaseDone && j.Retriable() && j.SupersededBy == 0
 }
 
-// JobsOfBookmark yields the jobs that share a job's bookmark, newest first.
+// JobsOfBookmark yields the jobs that use the bookmark in the given settings, newest first.
 func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 	return func(yield func(*Job) bool) {
 		if of.Identity.GetBookmark() == 0 {
@@ -35,7 +36,8 @@ func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 	}
 }
 
-// ToContinue returns the unfinished job that a new job with the given settings should retry first, or nil.
+// ToContinue returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
+// none. The argument holds the new job's settings. Both jobs use the same bookmark.
 func (s *State) ToContinue(by *facts.Settings) *Job {
 	for j := range s.JobsOfBookmark(by) {
 		hasProgress := j.Resumable && j.HasProgress() && !j.Uploading
@@ -55,8 +57,8 @@ func (j *Job) drop() error {
 	return nil
 }
 
-// AwaitsClient reports whether a stage's outputs wait for the client. They are either the result, or the changes
-// to the bookmark that the client has to confirm.
+// AwaitsClient reports whether a stage's outputs are kept for the client. Such outputs are either the job's
+// result, or changes to the bookmark that the client has to confirm.
 func (j *Job) AwaitsClient(stage int) bool {
 	result := j.ResultStage()
 	return result > 0 && (stage == result || j.changesBookmark(stage))
@@ -73,18 +75,19 @@ func (j *Job) readsTotals(stage int) bool {
 	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= stage })
 }
 
-// SetAsideOnlyTotals reports whether a done job's set-aside records are rows of its totals.
+// SetAsideOnlyTotals reports whether the records that a done job has set aside are rows of the bookmark's totals,
+// rather than input records.
 func (j *Job) SetAsideOnlyTotals() bool { return j.readsTotals(j.retryFrom(j.Stages)) }
 
-// A retry of a done incremental job must produce rows only for the set-aside records. So the stages that set those
-// records aside forget all their other outputs, and the later stages run over the new outputs only.
+// When a done incremental job is retried, it must produce rows only for the records that were set aside. So each
+// stage that has set records aside forgets its earlier outputs, and the later stages read only the new outputs.
 
 // RetryAdds reports whether a done incremental job is retrying its set-aside records, and adding their rows to the
 // output.
 func (j *Job) RetryAdds() bool { return j.Incremental() && j.Before != nil }
 
-// NeedsRebuild reports whether the job has set-aside records that neither a retry nor a later run can add to the
-// output.
+// NeedsRebuild reports whether the job's output can be completed only by building it again. This is the case if
+// the job has set records aside, and neither a retry nor a later run can add their rows.
 func (j *Job) NeedsRebuild() bool {
 	return j.KeptByBookmark() && !j.canAdd() && !j.SetAsideOnlyTotals()
 }
@@ -103,14 +106,16 @@ func (j *Job) canAdd() bool {
 	return from == 1 || j.carriesAllInput(from) && !j.readsTotals(from)
 }
 
-// runsOnlyAside reports whether a retry that adds rows runs only the set-aside ranges of a stage. The argument
-// from is the result of retryFrom.
+// runsOnlyAside reports whether a retry of an incremental job runs only the ranges of a stage that were set aside,
+// instead of the whole stage. The argument from is the first stage of the retry; see retryFrom.
 func (j *Job) runsOnlyAside(stage, from int) bool {
 	if j.IsFed(stage) && stage > from {
 		return j.runsOnlyAside(stage-1, from)
 	}
 	if from > 1 {
-		return stage == from || stage < from && j.changesBookmark(stage) // its old changes must not be committed again
+		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
+		// second time.
+		return stage == from || stage < from && j.changesBookmark(stage)
 	}
 	return scansSource(j.StagePlan(stage))
 }
@@ -130,14 +135,16 @@ func (j *Job) carriesAllInput(stage int) bool {
 	return true
 }
 
-// onlyAside returns a copy of a complete stage without outputs, in which the set-aside ranges are not done.
+// onlyAside returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
+// ranges are done except those that were set aside.
 func (g *Stage) onlyAside() *Stage {
 	var others cut.Set
 	others.Add(0, g.Width)
 	for _, x := range g.Aside.List {
 		others.Cut(x.From, x.To)
 	}
-	bare := *g // rebuild Done: its ranges may have been merged with set-aside ranges
+	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were set aside.
+	bare := *g
 	bare.Done, bare.Dropped = cut.Spans[*workpb.Output]{}, false
 	for _, x := range others.List {
 		bare.Done.Put(x.From, x.To, nil)

@@ -7,14 +7,14 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Certified is a worker with the name in its certificate.
+// Certified pairs a worker's name with the name in the worker's certificate.
 type Certified struct {
 	Worker      plan.WorkerID
 	Certificate string
 }
 
-// CertificateOf returns the certificate name that owns a worker's name, or "" if the
-// name is free. The ownership ends when the worker is forgotten.
+// CertificateOf returns the name of the certificate that owns a worker's name, or "" if no certificate owns it.
+// The ownership ends when the ledger forgets the worker.
 func (s *State) CertificateOf(w plan.WorkerID) string {
 	if i, found := s.findCertified(w); found {
 		return s.Certified[i].Certificate

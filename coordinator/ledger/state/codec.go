@@ -36,7 +36,7 @@ func Encode(f Fact) []byte {
 // ErrNewer is the error for a fact or a snapshot with a field that this version doesn't know.
 var ErrNewer = errors.New("a newer version of Millrace has written this log: use that version")
 
-// Decode undoes Encode.
+// Decode decodes a fact that Encode has encoded.
 func Decode(b []byte) (Fact, error) {
 	m := (&facts.Fact{}).ProtoReflect()
 	if err := unmarshal(b, m.Interface()); err != nil {
@@ -49,7 +49,8 @@ func Decode(b []byte) (Fact, error) {
 	return m.Get(field).Message().Interface(), nil
 }
 
-// unmarshal decodes a fact or a snapshot, and refuses one of a newer version.
+// unmarshal decodes a fact or a snapshot. It returns ErrNewer if the data has a field from a newer version of
+// Millrace.
 func unmarshal(b []byte, m proto.Message) error {
 	if err := proto.Unmarshal(b, m); err != nil {
 		return err
@@ -57,11 +58,11 @@ func unmarshal(b []byte, m proto.Message) error {
 	return checkKnown(m.ProtoReflect())
 }
 
-// checkKnown returns ErrNewer if m, or any message of package facts within m, has an unknown field. Ignoring the
-// field would make this replica's state differ from the leader's.
+// checkKnown returns ErrNewer if m has an unknown field. It also checks the nested messages that belong to package
+// facts. A replica that ignored an unknown field would end up with a different state than the leader.
 //
-// It doesn't check the protocol's messages. Workers and clients create those messages, and must not be able to
-// make a log unreadable. The state keeps them whole, including unknown fields.
+// It doesn't check nested messages from the worker and client protocols, because a worker or a client must not be
+// able to make a log unreadable. The state keeps these messages whole, including their unknown fields.
 func checkKnown(m protoreflect.Message) (err error) {
 	if unknown := m.GetUnknown(); len(unknown) > 0 {
 		number, _, _ := protowire.ConsumeTag(unknown)

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Names from certificates can have any bytes.
+// Names from certificates can contain any bytes, so facts must accept strings that are not valid UTF-8.
 func TestFactsAcceptInvalidUTF8(t *testing.T) {
 	const name = "a\xff"
 	s := New()
@@ -73,7 +73,7 @@ func TestANewerVersionIsRefused(t *testing.T) {
 	}
 }
 
-// A newer worker's plan must not make the log unreadable.
+// A plan from a newer worker may have unknown fields. They must not make the log unreadable.
 func TestUnknownFieldsOfAPlanAreKept(t *testing.T) {
 	f := &facts.RangeDone{Plan: withUnknown(&workpb.Plan{})}
 	if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
@@ -81,7 +81,7 @@ func TestUnknownFieldsOfAPlanAreKept(t *testing.T) {
 	}
 }
 
-// A damaged fact is an error, and applying a decoded fact never panics.
+// Decoding a damaged fact returns an error, and applying any decoded fact never panics.
 func FuzzFact(f *testing.F) {
 	planning := &pb.Range{Job: 1, To: 1}
 	for _, fact := range []Fact{

@@ -10,8 +10,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A scan larger than smallSource bytes is handed out in several steps, each with a HandedOut fact. A new leader
-// can then lease the positions beyond the last step at once, without waiting for the previous leader's workers.
+// If a scan has more than smallSource bytes, the leader makes its positions available for leases in several steps,
+// and logs a HandedOut fact for each step. A new leader then knows that no lease exists beyond the last logged
+// step. It can lease these positions at once, without waiting for the previous leader's workers to reconnect.
 const (
 	smallSource = 1 << 30
 	steps       = 16
@@ -34,7 +35,7 @@ func (j *Job) addStages() {
 			g = newScan(sums[first], sums[end])
 		case j.IsFed(n):
 			g = &Stage{Weight: j.Stages[n-1].Weight}
-		case plan.OverRecords(s): // countRecords sets its width
+		case plan.OverRecords(s): // the width is not known yet; countRecords sets it later
 			g.Weight = min(callsWeight*j.exchangeWeight(n), maxWeight)
 		case plan.Partitioned(s):
 			width := plan.Position(s.Partitions)
@@ -52,10 +53,12 @@ func (j *Job) addStages() {
 	}
 }
 
-// callsWeight guesses how much more work a stage of calls is than an exchange of the same records.
+// callsWeight is a guess at the cost of calling the user's code. A stage that does so is assumed to take this many
+// times as much work as an exchange of the same records.
 const callsWeight = 40
 
-// countRecords gives the current stage its width, if it is a new stage over records.
+// countRecords sets the width of the current stage to the number of its input records. It does so only if the
+// stage's positions are the records of earlier stages, and no batch of the stage is done yet.
 func (j *Job) countRecords() {
 	n, g := j.Current()
 	if g == nil || g.Batches > 0 || !j.numbersStored(n) {
@@ -70,12 +73,14 @@ func (j *Job) countRecords() {
 	g.Width, g.HandedOut = max(records, 1), max(records, 1)
 }
 
-// numbersStored reports whether a stage's positions are the records of complete stages.
+// numbersStored reports whether a stage's positions are the records that earlier, complete stages have stored. It
+// is false for a consumer in a pipeline, whose input is still being produced.
 func (j *Job) numbersStored(stage int) bool {
 	return plan.OverRecords(j.StagePlan(stage)) && !j.IsFed(stage)
 }
 
-// RecordsOf returns the records of an output. It caps the worker's number, so that sums can't overflow.
+// RecordsOf returns the number of records in an output. It caps the count that the worker has reported, so that
+// sums can't overflow.
 func RecordsOf(o *workpb.Output) plan.Position {
 	return plan.Position(min(max(o.GetRecords(), 0), 1<<38))
 }
@@ -104,8 +109,9 @@ func newScan(from, to fragmentSum) *Stage {
 	return g
 }
 
-// exchangeWeight estimates the weight of a partitioned stage as half the weight of the stages whose outputs it
-// divides. The real size is unknown until those stages are done.
+// exchangeWeight estimates the weight of a partitioned stage, which is its share of the job's work. The estimate
+// is half the total weight of the stages that produce its partitioned input. The real size of that input is
+// unknown until these stages are done.
 func (j *Job) exchangeWeight(stage int) int64 {
 	sum := int64(0)
 	for _, r := range plan.Reads(j.Plan, stage) {
@@ -129,8 +135,8 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	}
 }
 
-// Combines reports whether a retry of the job's dead letters runs more than one stage or pipeline before its commit.
-// A row of its result can then depend on several batches.
+// Combines reports whether a row of the job's result can depend on several batches in a retry of dead letters.
+// This is the case if the retry runs more than one stage before its commit. A pipeline counts as one stage.
 func (j *Job) Combines() bool {
 	stages := j.Stages
 	if j.Before != nil {
@@ -144,8 +150,8 @@ func (j *Job) Combines() bool {
 	return false
 }
 
-// Progress returns how much of a planned job is done. The unit is the first stage's positions, or
-// Weight if a later stage has batches too.
+// Progress returns how much of a planned job is done. It counts positions of the first stage. If later stages have
+// a Weight too, it counts units of Weight instead.
 func (j *Job) Progress() (done, total plan.Position) {
 	for i, g := range j.Stages[1:] {
 		if total += plan.Position(g.Weight); g.Complete() {
@@ -160,12 +166,12 @@ func (j *Job) Progress() (done, total plan.Position) {
 	return done, total
 }
 
-// MayReplan reports whether an unfinished stage may replace the end of the plan.
+// MayReplan reports whether the job has an unfinished stage that may replace the stages after it.
 func (j *Job) MayReplan() bool {
 	return j.anyUnfinished(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
 }
 
-// anyUnfinished reports whether an incomplete stage of the plan matches.
+// anyUnfinished reports whether match returns true for any incomplete stage.
 func (j *Job) anyUnfinished(match func(stage int, s *workpb.StagePlan) bool) bool {
 	for n := len(j.Stages) - 1; n > 0; n-- {
 		if !j.Stages[n].Complete() && match(n, j.StagePlan(n)) {
@@ -175,7 +181,8 @@ func (j *Job) anyUnfinished(match func(stage int, s *workpb.StagePlan) bool) boo
 	return false
 }
 
-// CheckTail returns an error if the stages of tail can't follow a stage that replans.
+// CheckTail validates the new stages that a replanning stage has returned. It returns an error if the stages in
+// tail can't follow the given stage.
 func (j *Job) CheckTail(stage int, tail *workpb.Plan) error {
 	if plan.Count(tail) > 0 || len(tail.Stages) == 0 {
 		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", plan.Count(tail), len(tail.Stages))
@@ -203,17 +210,17 @@ func (j *Job) replan(stage int, tail *workpb.Plan) {
 	j.addStages()
 }
 
-// Release is a stage whose outputs the job no longer needs.
+// Release holds the outputs of one stage that the job no longer needs.
 type Release struct {
 	Stage   int
 	Outputs []Span
 }
 
-// Released returns the stages whose outputs the job's latest RangeDone has dropped.
+// Released returns the outputs that were dropped by the job's latest RangeDone fact, grouped by stage.
 func (j *Job) Released() []Release { return j.released }
 
-// release drops the outputs of the stages before current that no remaining stage reads. It keeps the
-// last stage, and the stages that a retry of dead letters may reuse.
+// release drops the outputs that no remaining stage will read. It looks only at the stages before the index
+// current. It keeps the outputs of the last stage, and the outputs that a retry of dead letters may reuse.
 func (j *Job) release(current int) {
 	read, again := make([]bool, len(j.Stages)), current
 	if from := j.retryFrom(j.Stages); from > 1 && j.Retriable() {
@@ -222,7 +229,8 @@ func (j *Job) release(current int) {
 	for n := again; n < len(j.Stages); n++ {
 		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
-				// A retry reruns the stages from again on, so it doesn't need their outputs.
+				// A retry of dead letters recomputes all stages starting at the index `again`. So it needs only
+				// the outputs of the stages before that index.
 				read[from] = read[from] || n >= current || int(from) < again
 			}
 		}
@@ -241,15 +249,16 @@ func (j *Job) release(current int) {
 	}
 }
 
-// maySetAside reports whether a scan that is still to run can make the job Retriable.
+// maySetAside reports whether an unfinished stage may still set records aside, which would make the job Retriable.
 func (j *Job) maySetAside() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
 	allowsBad := !j.MaxBad().None() || j.ExcusesRuns()
 	return allowsBad && !j.Consumed() && j.anyUnfinished(scansLater)
 }
 
-// ExcusesRuns reports whether the job may set aside any number of failed runs, but no other records. This is the
-// case if the job has runs, and the user has set no limit on bad records.
+// ExcusesRuns reports whether the job may set aside any number of failed program runs, although it allows no other
+// bad records. This is the case if a stage runs a program (see workpb.Runs), and the user has set no limit on bad
+// records.
 func (j *Job) ExcusesRuns() bool {
 	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
 	return j.MaxBad().None() && j.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(j.Plan.GetStages(), hasRuns)

@@ -10,11 +10,12 @@ import (
 // A stage is open while its batches may run. Which stages are open depends only on the plan and on which stages
 // are complete, so every leader finds the same open stages. An open stage stays open until it is complete.
 
-// lookAhead is how many stages, from the first incomplete one, may be open. It bounds the work for
-// each lease, and the outputs that wait in the store for their readers.
+// lookAhead limits how many stages may be open, counted from the first incomplete stage. This bounds the
+// scheduling work for each lease. It also bounds the outputs that wait in the store for their readers.
 const lookAhead = 32
 
-// Open returns the open stages, ascending. The first incomplete stage is always open.
+// Open returns the indexes of the stages whose batches may run now, in ascending order. The first incomplete stage
+// is always open.
 func (j *Job) Open() []int {
 	first, g := j.Current()
 	if g == nil {
@@ -29,13 +30,14 @@ func (j *Job) Open() []int {
 	return open
 }
 
-// IsOpen reports whether a stage is open.
+// IsOpen reports whether a stage's batches may run now.
 func (j *Job) IsOpen(stage int) bool {
 	first, _ := j.Current()
 	return stage == first || stage > first && j.opensBeside(first, stage)
 }
 
-// opensBeside reports whether a later stage is open at the same time as first, the first incomplete stage.
+// opensBeside reports whether a later stage may run at the same time as the first incomplete stage. The argument
+// first is the index of that incomplete stage.
 func (j *Job) opensBeside(first, stage int) bool {
 	switch {
 	case stage >= first+lookAhead, j.Stages[stage].Complete():
@@ -56,19 +58,20 @@ func (j *Job) opensBeside(first, stage int) bool {
 // runsAlone reports whether a stage runs after all earlier stages, and before all later ones.
 func (j *Job) runsAlone(stage int) bool {
 	switch s := j.StagePlan(stage); {
-	case s == nil || s.Replans: // it decides on the later stages
+	case s == nil || s.Replans: // this stage determines the later stages, so they must wait for it
 		return true
-	case s.Commits || stage == len(j.Stages)-1: // the user sees its results
+	case s.Commits || stage == len(j.Stages)-1: // the user sees this stage's results, so all earlier stages must be done
 		return true
-	case s.Feeds: // only its pipeline runs beside it
+	case s.Feeds: // only the other stages of the same pipeline may run at the same time
 		return true
-	default: // user code runs alone, to order side effects and keep models loaded
+	default: // the user's code runs alone, so that side effects stay in order and models stay loaded
 		return plan.RunsUsersCode(s) || plan.OverRecords(s)
 	}
 }
 
-// waitsFor reports whether a stage must wait for an earlier stage. The readers of a mergeable stage run one after
-// another, because a merge for one reader would replace the inputs of the other.
+// waitsFor reports whether a stage must wait for an earlier stage. If two stages read the same outputs, and these
+// outputs may be merged, the two stages run one after the other. Otherwise a merge for one reader would replace
+// the inputs of the other reader.
 func (j *Job) waitsFor(stage, earlier int) bool {
 	if j.runsAlone(earlier) {
 		return true
@@ -83,7 +86,8 @@ func mergeable(s *workpb.StagePlan) bool {
 	return s.Combine != nil || s.Output == workpb.OutputKind_OUTPUT_KIND_KEYED
 }
 
-// openReader returns the open stage that reads a mergeable stage, or nil.
+// openReader returns the open stage that reads the outputs of the given stage, or nil. The given stage must be
+// mergeable, so it has at most one open reader.
 func (j *Job) openReader(from int) *Stage {
 	for _, n := range j.Open() {
 		if n > from && j.reads(n, from) {
@@ -93,18 +97,19 @@ func (j *Job) openReader(from int) *Stage {
 	return nil
 }
 
-// mayMerge reports whether a stage's outputs have an open reader that has finished no batch.
+// mayMerge reports whether a stage's outputs may be merged now. This is the case if the stage that reads them is
+// open, and has not finished a batch yet.
 func (j *Job) mayMerge(stage int) bool {
 	reader := j.openReader(stage)
 	return reader != nil && reader.Done.Size == 0
 }
 
-// reads reports whether a stage reads the outputs of another.
+// reads reports whether the first given stage reads the outputs of the second.
 func (j *Job) reads(stage, from int) bool {
 	return j.readsAny(stage, func(n int) bool { return n == from })
 }
 
-// readsAny reports whether a stage reads the outputs of a stage that matches.
+// readsAny reports whether match returns true for any of the stages whose outputs the given stage reads.
 func (j *Job) readsAny(stage int, match func(from int) bool) bool {
 	return slices.ContainsFunc(plan.Reads(j.Plan, stage), func(r *workpb.Read) bool {
 		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })

@@ -10,7 +10,7 @@ type Pauses struct {
 	Since plan.Time
 }
 
-// Until returns the sum of all pauses up to a moment.
+// Until returns the total time that the job has been paused, up to the given time.
 func (p Pauses) Until(at plan.Time) plan.Duration {
 	if p.Since == 0 {
 		return p.Past
@@ -18,8 +18,8 @@ func (p Pauses) Until(at plan.Time) plan.Duration {
 	return p.Past + max(at.Sub(p.Since), 0)
 }
 
-// worked notes that a batch has finished. Running batches still finish during a pause, so the paused time counts
-// from the end of the last batch.
+// worked notes that a batch has finished. Batches that were already running continue after the job is paused, so
+// the pause is measured from the end of the last such batch.
 func (p *Pauses) worked(at plan.Time) {
 	if p.Since != 0 {
 		p.Since = max(p.Since, at)

@@ -24,8 +24,8 @@ func (j *Job) stage(r plan.Range) (*Stage, error) {
 	return g, nil
 }
 
-// WhyObsolete returns why an attempt at a range can no longer win, or "" if it can. The answer
-// doesn't depend on the lease.
+// WhyObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
+// is the same for all leases of the given kind.
 func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	j := s.jobs[r.Job]
 	if j == nil || j.Phase.Over() {
@@ -50,7 +50,8 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// hasKind reports whether a stage can have facts about leases of a kind. Executors leave no facts.
+// hasKind reports whether the log may have facts about leases of the given kind in a stage. The leases of a
+// stream's executors never lead to facts.
 func (j *Job) hasKind(stage int, kind plan.Kind) bool {
 	switch {
 	case stage == 0 || kind == plan.KindPlan:
@@ -61,8 +62,8 @@ func (j *Job) hasKind(stage int, kind plan.Kind) bool {
 	return kind == plan.KindProcess || kind == plan.KindMerge
 }
 
-// HasFailed reports whether an attempt's failure is already logged. A worker repeats an outcome
-// until a leader acknowledges it.
+// HasFailed reports whether an attempt's failure is already logged. The same failure can arrive twice, because a
+// worker repeats an outcome until a leader acknowledges it.
 func (s *State) HasFailed(f plan.Fence, r plan.Range) bool {
 	g := s.stageOf(r)
 	if g == nil {
@@ -82,8 +83,9 @@ func (s *State) stageOf(r plan.Range) *Stage {
 	return g
 }
 
-// Holds reports whether an object is the output of a done range. This includes the outputs from before a retry,
-// which count again if the retry fails. It also includes the outputs of a suspended retry.
+// Holds reports whether the job still refers to an object as the output of a done range. Outputs from before a
+// running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
+// retry that may be continued (Job.Suspended).
 func (s *State) Holds(r plan.Range, object string) bool {
 	if g := s.stageOf(r); g != nil && g.holds(r.From, object) {
 		return true
@@ -93,7 +95,7 @@ func (s *State) Holds(r plan.Range, object string) bool {
 		return false
 	}
 	if step := plan.IterationOf(j.Plan, r.Stage); step != nil && j.Stages[step.Before].holds(r.From, object) {
-		return true // it has become the state of the next round
+		return true // the output has become the input of the iteration's next round
 	}
 	others := cmp.Or(j.Before, j.Suspended).stages()
 	if queues(j.Stages, object) || queues(others, object) {
@@ -107,7 +109,7 @@ func (g *Stage) holds(at plan.Position, object string) bool {
 	return object != "" && i < len(g.Done.List) && g.Done.List[i].Value.GetObject() == object
 }
 
-// HoldsLetters reports whether an object has dead letters that a job keeps.
+// HoldsLetters reports whether the job still keeps dead letters in the given object.
 func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 	if j := s.jobs[id]; j != nil && object != "" {
 		for _, x := range j.Letters.Done.List {
@@ -119,14 +121,14 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 	return false
 }
 
-// tiles reports whether [from, to) starts and ends at bounds of done ranges.
+// tiles reports whether [from, to) starts at the start of a done range, and ends at the end of a done range.
 func (g *Stage) tiles(from, to plan.Position) bool {
 	i, j := g.Done.After(from), g.Done.After(to-1)
 	return j < len(g.Done.List) && g.Done.List[i].From == from && g.Done.List[j].To == to
 }
 
-// isMerged reports whether [from, to) is one done range. A pile of keyed outputs doesn't count, because
-// each of them is sorted on its own.
+// isMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
+// outputs that were only concatenated still need a merge, because each of them is sorted separately.
 func (g *Stage) isMerged(from, to plan.Position) bool {
 	x := g.Done.Get(from, to)
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
@@ -203,10 +205,10 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	return nil
 }
 
-// maxSkips limits a job's Skips, and its Breaks.
+// maxSkips limits the length of Job.Skips and of Job.Breaks.
 const maxSkips = 20
 
-// add appends an output, and returns its first position.
+// add appends an output to the stage, and returns the first position of that output.
 func (g *Stage) add(out *workpb.Output) (from plan.Position) {
 	from = g.Width
 	if out != nil {
@@ -249,14 +251,16 @@ func (g *Stage) count(out *workpb.Output) {
 	g.Held = g.Held || out.GetHolder() != nil
 }
 
-// FullPile is the size in bytes at which a pile of inline outputs stops growing and is packed.
+// FullPile is the maximum size of a pile, in bytes. A pile is a series of small outputs that are concatenated in
+// the ledger's state. A full pile is moved to an object in the store.
 const FullPile = 1 << 20
 
-// mayGrow reports whether an output is an inline pile that is not full.
+// mayGrow reports whether more data may be appended to an output: the output must be inline, and smaller than
+// FullPile.
 func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
 
-// join joins the ranges i and i+1 if they are adjacent, and either one of them has no output or both have small
-// outputs.
+// join joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition, one of
+// them must have no output, or both outputs must be small.
 func (g *Stage) join(i int) {
 	list := g.Done.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
@@ -264,7 +268,7 @@ func (g *Stage) join(i int) {
 	}
 	a, b := list[i].Value, list[i+1].Value
 	switch {
-	case g.Aside.Overlaps(list[i].From, list[i+1].To): // a retry may undo set-aside ranges
+	case g.Aside.Overlaps(list[i].From, list[i+1].To): // keep set-aside ranges separate, because a retry may undo them
 		return
 	case a == nil && b == nil:
 	case g.Apart:
@@ -280,16 +284,16 @@ func (g *Stage) join(i int) {
 	g.extend(i)
 }
 
-// extend adds the positions of the range i+1 to the range i, which keeps its output.
+// extend widens done range i to cover range i+1, and removes range i+1. Range i keeps its output.
 func (g *Stage) extend(i int) {
 	list := g.Done.List
 	to := list[i+1].To
-	g.Done.Size += to - list[i].To // Remove subtracts it again
+	g.Done.Size += to - list[i].To // cancels out the subtraction in Remove below
 	list[i].To = to
 	g.Done.Remove(i+1, i+2)
 }
 
-// cutOff ends a stage at its front, and discards everything after it.
+// cutOff ends a stage early, at the end of its finished prefix (Front). It discards all work after that position.
 func (g *Stage) cutOff() {
 	i := g.Done.After(g.Front)
 	for _, x := range g.Done.List[i:] {
@@ -378,7 +382,9 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
-	known.Isolated = known.Isolated && f.Class == plan.ClassExpired // any other failure shows that the worker survived
+	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
+	// didn't crash.
+	known.Isolated = known.Isolated && f.Class == plan.ClassExpired
 	g.Failed.Put(from, to, known)
 	if f.Class == plan.ClassKilledMemory {
 		if most := max((to-from)/2, 1); g.Most == 0 || most < g.Most {
@@ -400,8 +406,9 @@ func (j *Job) rangeStarted(f *facts.RangeStarted) error {
 	return nil
 }
 
-// notRepeated decrements Repeats when a batch is given up, because its last failure is not retried. Failed calls
-// need no correction, because they are counted only when they are retried.
+// notRepeated corrects Job.Repeats when the ledger gives up on a batch. The batch's last failure was counted as a
+// retry, but won't be retried. Failed calls need no correction, because they are counted only when they are
+// retried.
 func (j *Job) notRepeated(r plan.Range) {
 	g, err := j.stage(r)
 	if err != nil {
@@ -412,7 +419,8 @@ func (j *Job) notRepeated(r plan.Range) {
 	}
 }
 
-// rangeCrashed isolates a range. A merge has no failure record, because its range is done.
+// rangeCrashed marks a range as isolated after its worker crashed, so that its next attempt runs alone. It doesn't
+// mark the range of a merge: that range is already done, and so can't have a failure record.
 func (j *Job) rangeCrashed(f *facts.RangeCrashed) error {
 	if r := plan.RangeOf(f.Range); f.Kind != plan.KindMerge {
 		g, known, err := j.takeFailure(r)
@@ -467,8 +475,8 @@ func (j *Job) Inline(r plan.Range) []byte {
 	return nil
 }
 
-// pile returns the span that holds a range's inline output, or nil. The span may be wider than the range, because
-// neighbours without output may have been joined to it.
+// pile returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
+// because neighbouring ranges without output may have been joined to it.
 func (j *Job) pile(r plan.Range) (*Span, error) {
 	g, err := &j.Letters, error(nil)
 	if r.Stage != LetterStage {
@@ -487,7 +495,7 @@ func (j *Job) pile(r plan.Range) (*Span, error) {
 	return nil, nil
 }
 
-// resultRead forgets the outputs that the client has read, unless they are retained.
+// resultRead forgets the outputs that the client has read, unless the fact says to retain them.
 func (j *Job) resultRead(f *facts.ResultRead) error {
 	g, err := j.stage(plan.RangeOf(f.Range))
 	if err != nil {
@@ -502,8 +510,8 @@ func (j *Job) resultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// pileUp joins the small outputs in a range that the client has read, together with the output just before that
-// range.
+// pileUp concatenates the small outputs in [from, to), which the client has already read. It also includes the
+// output just before that range.
 func (g *Stage) pileUp(from, to plan.Position) {
 	g.Apart = false
 	for i := g.Done.After(from - 1); i+1 < len(g.Done.List) && g.Done.List[i+1].To <= to; {
@@ -515,7 +523,7 @@ func (g *Stage) pileUp(from, to plan.Position) {
 	g.Apart = true
 }
 
-// dropOutputsTo forgets the outputs up to a position, and returns their number.
+// dropOutputsTo forgets the outputs up to a position, and returns how many it has dropped.
 func (g *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
 	for i := range g.Done.List {
 		x := &g.Done.List[i]

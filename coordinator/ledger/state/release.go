@@ -14,7 +14,9 @@ func (j *Job) Release(keepsResult bool) {
 		j.end(PhaseCancelled, j.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
 	j.Before, j.Suspended = nil, nil
-	if j.Gone.Size == j.Letters.Width { // all letters were retried; drop their errors, which may quote variables
+	// All dead letters have been retried. Drop them, because their error messages may contain the values of
+	// variables.
+	if j.Gone.Size == j.Letters.Width {
 		j.Letters, j.Broken, j.Gone = Stage{}, cut.Set{}, cut.Set{}
 	}
 	for i, g := range j.Stages {
@@ -24,7 +26,8 @@ func (j *Job) Release(keepsResult bool) {
 		}
 	}
 	if g := j.Result(); g != nil && !keepsResult {
-		j.Read, j.ReadOutputs = g.Front, max(j.ReadOutputs, 1) // so that a reader gets an error, not an empty result
+		// Mark the result as already read, so that a reader gets an error instead of an empty result.
+		j.Read, j.ReadOutputs = g.Front, max(j.ReadOutputs, 1)
 	}
 	j.setPlan(j.Plan)
 }

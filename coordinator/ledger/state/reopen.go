@@ -18,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Before is a saved state of a job. It holds either a done job's state before a retry of its dead letters, or the
-// progress of such a retry at the time it failed.
+// Before is a saved copy of a job's progress. It has two uses. Job.Before holds the state of a done job from
+// before a retry of its dead letters. Job.Suspended holds the progress of such a retry after it has failed.
 type Before struct {
 	Plan   *workpb.Plan
 	Stages []*Stage
@@ -31,7 +31,7 @@ type Before struct {
 	Pauses Pauses
 }
 
-// progress returns the state that a retry of dead letters replaces.
+// progress returns a copy of the job fields that a retry of dead letters will overwrite.
 func (j *Job) progress() *Before {
 	return &Before{
 		Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
@@ -52,7 +52,7 @@ func (j *Job) Retriable() bool {
 	return !j.Consumed() && !j.PlanOnly && slices.ContainsFunc(j.Stages, (*Stage).hasAside)
 }
 
-// Consumed reports whether reading deletes the job's result, which rules out a retry.
+// Consumed reports whether the job's result is deleted as the client reads it. Such a job can't be retried.
 func (j *Job) Consumed() bool {
 	return j.Settings.Once && (j.Settings.RetainBytes == 0 || j.Read > 0)
 }
@@ -68,10 +68,11 @@ func (j *Job) CanReopen() bool {
 // AwaitsRetry reports whether the job is a failed stream that a retry can continue. Such a job doesn't expire.
 func (j *Job) AwaitsRetry() bool { return j.Settings.Stream && j.Phase == PhaseFailed && j.Resumable }
 
-// RetryNumber changes whenever a retry plans the job again.
+// RetryNumber returns a counter that increases whenever a retry plans the job again.
 func (j *Job) RetryNumber() uint32 { return uint32(j.Again + j.Replanned) }
 
-// Repair returns how the job's running or next retry completes the output that the job has committed.
+// Repair returns how a retry completes the output that the job has already committed: by adding to that output, or
+// by replacing it. The answer applies to the running retry, or else to the next one.
 func (j *Job) Repair() workpb.Repair {
 	switch {
 	case len(j.Commits) == 0:
@@ -109,16 +110,18 @@ func (j *Job) SourceBatches() (n int64) {
 }
 
 // HasProgress reports whether an ended job has finished batches that a retry can keep. If not, a retry plans the
-// job again. Outputs on holders don't count, because holders delete them when the job ends.
+// job again. Outputs on the disks of workers can't be kept, because workers delete them when the job ends.
 func (j *Job) HasProgress() bool {
-	if j.Settings.Stream { // it may have written results before its first checkpoint
+	// Any planned stream counts, because it may have written results even before its first checkpoint.
+	if j.Settings.Stream {
 		return j.Plan != nil
 	}
 	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].Done.Size == j.Stages[1].Aside.Size
 	return j.SourceBatches() > 0 && !noRunSucceeded && !j.HasHolders()
 }
 
-// Sending reports whether the job's result is complete, and only sending it to the sink is unfinished.
+// Sending reports whether the job has computed its whole result, but has not finished sending that result to the
+// sink.
 func (j *Job) Sending() bool {
 	n, unfinished := j.Current()
 	lacksRuns := j.failedBy(note.RunsMissing) || j.failedBy(note.NoRunSucceeded)
@@ -129,7 +132,7 @@ func (j *Job) failedBy(cause *note.Kind) bool {
 	return cause.In(j.Fault.GetCauses()) != nil
 }
 
-// reopen makes an ended job live again. A job without a finished batch is planned again.
+// reopen makes an ended job run again. If the job has no finished batch, it starts over with planning.
 func (j *Job) reopen(f *facts.JobReopened) error {
 	if !j.CanReopen() {
 		return fmt.Errorf("job %d is reopened, and has nothing to try again", j.ID)
@@ -139,7 +142,8 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	}
 	j.revise(f.Revision)
 	committed, interrupted := false, j.Fault.GetInterrupted()
-	hasProgress, sending := j.HasProgress(), j.Sending() // call these now: both depend on the fault, which is cleared below
+	// Evaluate both now, because they depend on j.Fault, which is cleared below.
+	hasProgress, sending := j.HasProgress(), j.Sending()
 	switch retry := j.Suspended; {
 	case retry != nil && !f.DiscardFailedRetry: // resume the failed retry, with the same staging area and RetryNumber
 		j.Before = j.progress()
@@ -153,21 +157,27 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	j.Rested += at.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
 	j.EarlierRetries, j.Crashes = j.Retries, 0
-	if sending { // the result must stay as it is, so dead letters wait for the next retry
+	// Only finish sending the result. The result must not change now, so the dead letters wait for the next retry.
+	if sending {
 		j.Phase = PhaseCommitting
 		return nil
 	}
 	if !hasProgress && j.Before == nil {
 		j.Skips, j.Breaks, j.Gone = nil, nil, cut.Set{}
-		j.Gone.Add(0, j.Letters.Width) // the new run reports its bad records again
-		if !interrupted {              // after an interruption nothing was cleaned up, so the staging area is reused
+		// Mark the old dead letters as gone, because the new run reports its bad records again.
+		j.Gone.Add(0, j.Letters.Width)
+		// Raising Replanned gives the new run a new staging area. An interrupted job reuses its old area, which
+		// was not cleaned up.
+		if !interrupted {
 			j.Replanned++
 		}
 		j.setPlan(nil)
 		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
-	if j.Retriable() && (committed || !j.RetryAdds()) { // an unfinished retry that adds rows must not rerun a whole stage
+	// Skip this for an unfinished retry of an incremental job. That retry only adds rows, so it must not rerun a
+	// whole stage.
+	if j.Retriable() && (committed || !j.RetryAdds()) {
 		j.undoSetAside(committed)
 	}
 	for n, g := range j.Stages {
@@ -178,8 +188,9 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	return nil
 }
 
-// revise applies the changes of a retry. Workers take variables and modules from the spec, so the only change that
-// must be copied into the plan is the number of retries for calls.
+// revise applies the changes that the user has made to the job for a retry. The only change that must be copied
+// into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
+// read them from the spec.
 func (j *Job) revise(r *facts.Revision) {
 	if r == nil {
 		return
@@ -209,14 +220,16 @@ func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 	return p
 }
 
-// supersede is called when the job by has committed. It marks the other jobs whose retries are now stale. The mark
-// stays after by is forgotten. The flag repairs means that by has only completed its earlier output.
+// supersede is called after a job has committed; the argument by is that job. It sets SupersededBy in the other
+// jobs that must no longer be retried, because their results would be stale. The field stays set after the
+// committed job is forgotten. The argument repairs is true if the commit only completed that job's earlier output.
 func (s *State) supersede(by *Job, repairs bool) {
 	if by.Settings.Identity.GetOutput() == 0 && !by.Incremental() {
 		return
 	}
 	for _, j := range s.Jobs {
-		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 { // bookmark names are per user
+		// Each user has separate bookmarks, so a commit can't supersede another user's job that has a bookmark.
+		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 {
 			continue
 		}
 		later := by.ID > j.ID && !repairs
@@ -227,7 +240,8 @@ func (s *State) supersede(by *Job, repairs bool) {
 	by.SupersededBy = 0
 }
 
-// LostOnlyAttempt reports whether the job has failed because a batch without retries was interrupted.
+// LostOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
+// retries.
 func (j *Job) LostOnlyAttempt() bool {
 	return j.Fault.GetClass() == plan.ClassExpired && slices.ContainsFunc(j.Plan.GetStages(), func(s *workpb.StagePlan) bool {
 		return plan.RunsUsersCode(s) && j.MaxAttempts(j.StepLimits().OfBatches(s)) == 1
@@ -235,8 +249,8 @@ func (j *Job) LostOnlyAttempt() bool {
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. This is normally stage 1. But if the first
-// stage with set-aside records is a stage over records, the retry starts there, so that the stage's successful
-// calls are not repeated.
+// stage with set-aside records reads the records of earlier stages (plan.OverRecords), the retry starts at that
+// stage. This avoids repeating the stage's successful calls.
 func (j *Job) retryFrom(stages []*Stage) int {
 	for n, end := 1, min(len(stages), j.firstVarying()); n < end; n++ {
 		if stages[n].Aside.Size == 0 {
@@ -250,7 +264,8 @@ func (j *Job) retryFrom(stages []*Stage) int {
 	return 1
 }
 
-// RedoesStage reports whether the retry of a done job replaces all results of a stage, because its input is new.
+// RedoesStage reports whether the running retry of a done job recomputes a whole stage, because that stage's input
+// has changed.
 func (j *Job) RedoesStage(stage int) bool {
 	if j.Before == nil || j.RetryAdds() {
 		return false
@@ -267,9 +282,10 @@ func redoes(p *workpb.Plan, stage, from int) bool {
 	return stage > from && !reusable(p.Stages[stage-1])
 }
 
-// RedoneCalls returns the last stage over records whose finished calls are repeated by the running or next retry
-// of dead letters, or 0 if there is none. The result onlyGrows means that the stage gets the same records as
-// before, plus the records of the retried ranges.
+// RedoneCalls finds out whether a retry of dead letters repeats calls that have already succeeded. It returns the
+// last stage whose calls are repeated, or 0 if there is none. The answer applies to the running retry, or else to
+// the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records that
+// the retry recovers.
 func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
 	p, stages := j.Plan, j.Stages
 	if j.Before != nil {
@@ -286,8 +302,9 @@ func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
 	return 0, false
 }
 
-// undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
-// stages run again in full. A job that has committed is also planned again, for a new staging area.
+// undoSetAside prepares a retry of dead letters. In each scanning stage, it marks the set-aside ranges as not
+// done. Stages that depend on other stages are reset, and run again in full. If the job has committed, it is also
+// planned again, so that it gets a new staging area.
 func (j *Job) undoSetAside(committed bool) {
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
 	from := j.retryFrom(old)
@@ -301,7 +318,8 @@ func (j *Job) undoSetAside(committed bool) {
 			j.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
-		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n): // keep its bad records, which it won't see again
+		// The retry doesn't read this stage's bad records again, so keep their count and their dead letters.
+		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n):
 			g := j.Stages[n]
 			g.Sum, g.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
 			g.Letters.List, old[n] = slices.Clone(g.Letters.List), &Stage{}
@@ -313,7 +331,9 @@ func (j *Job) undoSetAside(committed bool) {
 		}
 	}
 	j.markGrowing()
-	for _, g := range old { // these stages run again in full, and report their bad records again
+	// The stages that remain in old run again in full. Drop their dead letters, because they will report their bad
+	// records again.
+	for _, g := range old {
 		gone = append(gone, g.Letters.List...)
 	}
 	if committed {
@@ -325,8 +345,8 @@ func (j *Job) undoSetAside(committed bool) {
 	}
 }
 
-// undo returns a copy of the stage in which the set-aside ranges are not done. If the other outputs
-// were committed, the copy omits them.
+// undo returns a copy of the stage in which the set-aside ranges are not done. If the argument committed is true,
+// the copy also omits the outputs of the other ranges.
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
 	again.Done, again.Aside, again.AsideSum = cut.Spans[*workpb.Output]{}, cut.Set{}, nil
@@ -334,11 +354,12 @@ func (g *Stage) undo(committed bool) *Stage {
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
 	if again.Sum != nil {
-		// These hints were about the set-aside runs.
+		// Remove the hints about the failed program runs, because these runs are now retried.
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.RetryWithLimit.Is)
 	}
-	if committed && again.Sum.GetFilesOut() > 0 { // a retry reports only its own files
+	// Reset the output counts, so that the retry reports only the files that it writes itself.
+	if committed && again.Sum.GetFilesOut() > 0 {
 		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0
 	}
 	for _, x := range g.Done.List {
@@ -353,17 +374,19 @@ func (g *Stage) undo(committed bool) *Stage {
 	return &again
 }
 
-// restore undoes a failed retry of dead letters. Only the retry's fault and end time remain.
+// restore undoes a failed retry of dead letters, and returns the job to its earlier result. The job keeps only the
+// error and the end time of the retry.
 func (j *Job) restore() {
 	b := j.Before
 	j.Phase, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Plan, b.Gone, b.Breaks
 	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
-	j.Gone.Add(b.Width, j.Letters.Width) // these letters were created by the undone retry
+	j.Gone.Add(b.Width, j.Letters.Width) // discard the dead letters that the failed retry has added
 }
 
-// HasEarlierResult reports whether the job is done only because its latest retry was undone.
+// HasEarlierResult reports whether the job's latest retry has failed or was cancelled, so that the job has
+// returned to its earlier result.
 func (j *Job) HasEarlierResult() bool { return j.Phase == PhaseDone && j.Fault != nil }
 
 // HasBadRecords reports whether any stage has set records aside.
@@ -371,10 +394,12 @@ func (j *Job) HasBadRecords() bool {
 	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
 }
 
-// LeavesInput reports whether the job's bookmark has input that waits for the user's decision.
+// LeavesInput reports whether the job has skipped input that needs a decision from the user, such as files that
+// have changed since the bookmark's last run.
 func (j *Job) LeavesInput() bool { return j.Plan.GetLeavesInput() && !j.PlanOnly }
 
-// PublicState returns the state that clients see. PhaseDone only says that the job has a result.
+// PublicState returns the job's state as clients see it. It can differ from the phase: a job in PhaseDone has a
+// result, but may be shown as partial, failed or cancelled.
 func (j *Job) PublicState() pb.JobState {
 	switch {
 	case j.HasEarlierResult() && j.Fault.Class == plan.ClassCancelled:
@@ -390,8 +415,9 @@ func (j *Job) PublicState() pb.JobState {
 // Began is when a job was submitted, or last reopened.
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
-// SamePlan reports whether a new plan p has the same source and stages as the job's plan. It removes from p the
-// files that were added since the job was first planned. For a file list, the planner has already removed them.
+// SamePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect, it
+// removes any files from p that have appeared since the job was first planned. If p uses a file list, the planner
+// has already removed such files.
 func (j *Job) SamePlan(p *workpb.Plan) bool {
 	if list := j.Plan.FileList; list != nil {
 		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(j.Plan, p)
@@ -407,9 +433,10 @@ func (j *Job) SamePlan(p *workpb.Plan) bool {
 	return len(had) == 0 && plan.SameGraph(j.Plan, p)
 }
 
-// sameFile reports whether a fragment is the same file as its earlier version. The planner of an incremental job
-// identifies a file by its content, so the file may have been renamed. The file of a failed run may have been
-// corrected; the worker checks that case.
+// sameFile reports whether a fragment in a new plan is the same file as a fragment in the earlier plan. For an
+// incremental job it ignores the path: the planner identifies files by their content, so a file may have been
+// renamed. For a stage that runs a program it compares only the path: the user may have corrected a file after a
+// failed run, and the worker checks that case.
 func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 	if j.Incremental() {
 		now = plan.Copy(now)
@@ -423,8 +450,8 @@ func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 // LettersDropped reports whether the job had dead letters, and all of them were dropped.
 func (j *Job) LettersDropped() bool { return j.Letters.Width > 0 && len(j.Letters.Done.List) == 0 }
 
-// dropLetters forgets all dead letters. Their numbers are not reused, because a pack of some letters may still be
-// in progress.
+// dropLetters forgets all dead letters. Their positions are not reused, because some of the letters may still be
+// on their way to the store.
 func (j *Job) dropLetters() error {
 	n := j.Letters.Width
 	j.Letters, j.Broken, j.Gone, j.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil

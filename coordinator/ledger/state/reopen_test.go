@@ -9,7 +9,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A worker that missed its acknowledgement must not delete an output that the job needs again if its retry fails.
+// During a retry, the job must still claim its earlier outputs, because it needs them again if the retry fails.
+// Otherwise a worker that missed the acknowledgement for such an output would delete it.
 func TestRetryKeepsEarlierResults(t *testing.T) {
 	const object = "result"
 	stageWith := func(object string) *Stage {
@@ -29,7 +30,8 @@ func TestRetryKeepsEarlierResults(t *testing.T) {
 	}
 }
 
-// A done job needs its spec and its file list for a replay, and its scans for a retry of dead letters.
+// A done job keeps its spec and its file list, which a replay needs. It also keeps the outputs of its scans, which
+// a retry of dead letters needs.
 func TestObjectsOfADoneJob(t *testing.T) {
 	scan, result := &Stage{Width: 2}, &Stage{Width: 1}
 	scan.Done.Put(0, 1, &workpb.Output{Object: "scan"})

@@ -10,9 +10,12 @@ import (
 )
 
 // MayRestart reports whether the job can start again with wider column types, now or in a later stage. A job can
-// restart only once, only from a scanning stage, and only if no client has received rows that it can't discard.
+// restart only once, and only a scanning stage can cause the restart. A restart is also impossible if a client has
+// already received rows, and can't discard them.
 func (j *Job) MayRestart() bool {
-	firstRun := j.RestartedBy == nil && j.Before == nil // a retry of dead letters must keep its result's types
+	// A retry of dead letters can't restart the job, because the column types of the existing result must not
+	// change.
+	firstRun := j.RestartedBy == nil && j.Before == nil
 	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
 		return false
 	}
@@ -23,9 +26,9 @@ func (j *Job) MayRestart() bool {
 	})
 }
 
-// restart replaces the job by a new one that has no plan and no outputs. The new job keeps the
-// ID, so the key, the uploads, the watchers and the readers stay with it. Leases from before basis
-// are void.
+// restart replaces the job by a new job that has no plan and no outputs. The new job has the same ID, so it keeps
+// the submission key, the uploads, and the clients that watch or read it. The argument basis becomes Job.Basis,
+// which voids all earlier leases.
 func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	widens, hasLost := f.Cause != nil && j.MayRestart(), f.LostHolder != "" && j.HasHolders()
 	if widens == hasLost {

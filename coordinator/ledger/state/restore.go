@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Restore undoes Snapshot. An empty snapshot gives a new state.
+// Restore decodes a state that Snapshot has encoded. An empty snapshot gives a new state.
 func Restore(snapshot []byte) (*State, error) {
 	m := &facts.Snapshot{}
 	if err := unmarshal(snapshot, m); err != nil {
@@ -49,8 +49,8 @@ func pausesFrom(m *facts.Pauses) Pauses {
 	return Pauses{Past: plan.Duration(m.GetPast()), Since: plan.Time(m.GetSince())}
 }
 
-// restorer converts the parts of a snapshot that can be malformed. If a part is malformed, restorer sets err, and
-// its results must not be used.
+// restorer converts the parts of a snapshot that need validation. If a part is malformed, the restorer sets its
+// err field, and the converted values must not be used.
 type restorer struct{ err error }
 
 func (r *restorer) job(m *facts.Job) *Job {
@@ -189,7 +189,8 @@ func count(list []bool) (n int) {
 
 func (r *restorer) set(bounds []int64) cut.Set { return cut.Set{Spans: spansFrom[struct{}](r, bounds)} }
 
-// spansFrom undoes boundsOf. The spans have zero values.
+// spansFrom is the inverse of boundsOf: it builds spans from a flat list of their bounds. The Value of each span
+// is zero.
 func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
 	if len(bounds)%2 != 0 {
 		r.err = errColumns

@@ -8,11 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. The same
-// range therefore means different work in each round. So each round raises Job.Basis, which voids the earlier
-// leases.
+// All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
+// result, the same range stands for different work in each round. Each round therefore raises Job.Basis, which
+// voids the leases of earlier rounds.
 
-// Round returns the number of an iteration's current round, from 1. Each round ends with one batch.
+// Round returns the number of an iteration's current round, from 1. It counts the batches of the iteration's last
+// stage, which runs exactly one batch per round.
 func (j *Job) Round(step *workpb.RepeatStep) uint32 {
 	return uint32(j.Stages[step.Last].PastRounds.Batches) + 1
 }
@@ -37,7 +38,8 @@ func (j *Job) nextRound(step *workpb.RepeatStep, basis uint64) {
 	}
 }
 
-// Counts holds the sums, over several rounds, of the Stage fields with the same names.
+// Counts holds a stage's statistics, summed over several rounds of an iteration. Each field corresponds to the
+// Stage field of the same name.
 type Counts struct {
 	Sum, AsideSum   *pb.Counters
 	Batches, Merges int64
@@ -65,7 +67,7 @@ func (g *Stage) hasAside() bool {
 	return g.Aside.Size > 0 || g.PastRounds.AsideSum != nil
 }
 
-// markNextRounds marks the stages whose outputs another round would read.
+// markNextRounds sets read[n] for each stage n whose outputs are needed if an iteration runs another round.
 func (j *Job) markNextRounds(read []bool) {
 	for _, s := range j.Plan.Stages {
 		step := plan.RepeatOf(s)

@@ -13,9 +13,9 @@ import (
 // Snapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
 func (s *State) Snapshot() []byte { return s.Freeze()() }
 
-// Freeze returns a function that encodes the state as it is now. Another goroutine may call that
-// function while facts are applied. Freeze copies only what facts change in place: plans, outputs
-// and specs are shared, so its cost doesn't depend on their sizes.
+// Freeze returns a function that encodes the state as it is now. Another goroutine may call that function while
+// more facts are applied. Freeze copies only the data that facts modify in place. It shares plans, outputs and
+// specs with the live state, so their sizes don't affect its cost.
 func (s *State) Freeze() (snapshot func() []byte) {
 	m := &facts.Snapshot{
 		Facts:     s.Facts,
@@ -173,7 +173,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 	}
 }
 
-// boundsOf returns From and To of each span.
+// boundsOf returns a flat list that has the From and the To of each span.
 func boundsOf[T any](s cut.Spans[T]) []int64 {
 	bounds := make([]int64, 0, 2*len(s.List))
 	for _, x := range s.List {

@@ -16,13 +16,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unstored lists the fields that a snapshot leaves out. Restore computes them, except for released and spent,
-// which matter only directly after a fact.
+// unstored lists the fields that a snapshot leaves out. Restore recomputes most of them. The exceptions are
+// Job.released and Job.spent, which matter only directly after a fact is applied.
 var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.released", "Job.spent"}
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
 func TestASnapshotStoresEveryField(t *testing.T) {
-	for seed := range uint64(20) { // enough seeds to notice two swapped flags
+	// Use enough seeds that the test notices if two boolean fields are swapped.
+	for seed := range uint64(20) {
 		want := New()
 		fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(want).Elem())
 		got, err := Restore(want.Snapshot())
@@ -49,7 +50,7 @@ func storedFields(t *testing.T, of reflect.Type) (indexes []int) {
 	return indexes
 }
 
-// fill sets a value and everything within it at random.
+// fill sets a value, and everything nested in it, to random contents.
 func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
 	switch v.Kind() {
 	case reflect.Bool:
@@ -83,7 +84,8 @@ func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
 	}
 }
 
-// fillMessage sets one field, because a message is stored as a whole.
+// fillMessage sets one field of a protobuf message to a random value. One field is enough, because a snapshot
+// stores each message as a whole.
 func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
 	v := reflect.ValueOf(m).Elem()
 	for i := range v.NumField() {
@@ -95,7 +97,8 @@ func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
 	t.Fatalf("the test can't fill a %T: add a case", m)
 }
 
-// orderSpans makes a cut.Spans valid. Some of its values become zero, as for a range without output.
+// orderSpans turns a randomly filled cut.Spans into a valid one. It also zeroes some of the values, to cover
+// ranges that have no output.
 func orderSpans(r *rand.Rand, spans reflect.Value) {
 	var at, size int64
 	for _, span := range spans.FieldByName("List").Seq2() {
@@ -149,8 +152,8 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 	}
 }
 
-// BenchmarkRestore restores ten million batches that are packed 1,000 to an object, and one
-// million batches with an object each.
+// BenchmarkRestore measures Restore in two cases: ten million batches with 1,000 outputs packed into each object,
+// and one million batches with one object each.
 func BenchmarkRestore(b *testing.B) {
 	b.Run("packed", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
 	b.Run("apart", func(b *testing.B) { benchmarkRestore(b, 1_000_000, 1) })
@@ -181,8 +184,9 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	}
 }
 
-// BenchmarkFreeze compares the part of a snapshot that stops the ledger with the encoding, for
-// 10,000 jobs and a plan of 500,000 files. The simulator checks that frozen states are right.
+// BenchmarkFreeze measures the two steps of a snapshot: Freeze, which blocks the ledger, and the encoding, which
+// doesn't. The state has 10,000 jobs and a plan of 500,000 files. The simulator checks that frozen states are
+// correct.
 func BenchmarkFreeze(b *testing.B) {
 	s := New()
 	for range 10_000 {

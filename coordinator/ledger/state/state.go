@@ -1,5 +1,6 @@
-// Package state is the durable part of the ledger. Facts change it in the same way on every replica
-// that reads the log. It checks whether a fact fits, and makes no scheduling decisions.
+// Package state is the durable part of the ledger. Facts change the state in the same way on every replica that
+// reads
+// the log. The package checks that each fact is consistent with the state, and makes no scheduling decisions.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package state
@@ -30,7 +31,7 @@ type State struct {
 	// Cordoned lists the workers that get no new leases. Workers lists the workers that have attached, and may
 	// return with leases. Both lists are sorted.
 	Cordoned, Workers []plan.WorkerID
-	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
+	// Banned lists the names of the certificates and tokens that coordinators refuse. It is sorted.
 	Banned []string
 	// Certified lists the Workers that have a certificate, sorted by name.
 	Certified []Certified
@@ -45,7 +46,7 @@ type State struct {
 // Term marks the start of a leader's term.
 type Term struct {
 	Number plan.Term
-	Facts  uint64 // the number of facts before it
+	Facts  uint64 // the number of facts before the term began
 }
 
 // keptTerms is how many terms are remembered. Leases from older terms are void.
@@ -56,15 +57,18 @@ func New() *State {
 	return &State{jobs: map[plan.JobID]*Job{}, keys: map[keyOf]*Key{}}
 }
 
-// Key makes a submission idempotent. It belongs to one user, and outlives its job.
+// Key makes a job's submission idempotent. A key belongs to one user, and is kept after its job has been
+// forgotten.
 type Key struct {
 	Name string
 	User string
 	Job  plan.JobID
 	Gone plan.Time // when the job was forgotten; 0 until then
-	// Temporary: the client generated the key itself, only so that it can safely repeat its call.
+	// Temporary means that the user didn't choose the key. The client generated it, so that the client can safely
+	// repeat its call.
 	Temporary bool
-	// Identity and Complete describe the job once it is forgotten. A temporary key keeps no identity.
+	// Identity and Complete describe the job after the ledger has forgotten it. Identity stays nil for a temporary
+	// key.
 	Identity *workpb.JobIdentity
 	Complete bool
 }
@@ -91,100 +95,112 @@ func (p Phase) Over() bool { return p >= PhaseDone }
 
 // Job is the durable state of a job.
 type Job struct {
-	ID          plan.JobID
-	Key         string
-	Settings    *facts.Settings
-	Spec        []byte
-	PlanOnly    bool
-	Uploads     []byte // the files that its client uploads
-	Uploading   bool   // some uploads, or the overflow, are not in the store yet
-	Submitted   plan.Time
-	Reopened    plan.Time   // when it was last retried; 0 for never
-	Again       int         // how often it was retried after it was done
-	Replanned   int         // how often it was retried before any batch had finished
-	RestartedBy *pb.Failure // the failure that asked for wider column types; nil without a restart
-	LostHolder  string      // the worker whose lost outputs made the job start again; may be empty
-	// RestartedAt has the table snapshots that the plan used before a restart. The next plan uses the same
+	ID       plan.JobID
+	Key      string
+	Settings *facts.Settings
+	Spec     []byte
+	PlanOnly bool
+	Uploads  []byte // the files that its client uploads
+	// Uploading means that some uploads, or the large fields of the spec, are not in the store yet.
+	Uploading bool
+	Submitted plan.Time
+	Reopened  plan.Time // when it was last retried; 0 for never
+	Again     int       // how often it was retried after it was done
+	Replanned int       // how often it was retried before any batch had finished
+	// RestartedBy is the failure that made the job restart with wider column types, or nil.
+	RestartedBy *pb.Failure
+	LostHolder  string // the worker whose lost outputs made the job start again; may be empty
+	// RestartedAt has the table snapshots that the job read before it restarted. The new plan reads the same
 	// snapshots.
 	RestartedAt []*workpb.LakeSnapshot
-	Resumable   bool   // it failed or was cancelled, and has kept what a retry needs
-	Numbered    uint32 // the highest batch number when it failed, was cancelled or started again
+	// Resumable means that the job failed or was cancelled, and has kept the data that a retry needs.
+	Resumable bool
+	// Numbered is the highest batch number at the time the job failed, was cancelled or restarted. The next run
+	// continues from this number.
+	Numbered uint32
 	// EarlierRetries is the value of Retries when the job was last reopened.
 	EarlierRetries int64
-	// Rested is the total time that the job has spent ended, waiting for a retry.
+	// Rested is the total time between each end of the job and the retry that followed.
 	Rested plan.Duration
 	// Pauses is the time that the job has spent paused.
-	Pauses    Pauses
-	Basis     uint64 // the number of facts at the last retry, restart or round; leases with a lower basis are void
+	Pauses Pauses
+	// Basis is the number of facts in the log at the job's latest retry, restart or new round. Leases with a lower
+	// basis are void.
+	Basis     uint64
 	Phase     Phase
 	Paused    bool
 	Ended     plan.Time    // 0 before the end
 	Fault     *facts.Fault // why it failed, or was cancelled
 	Plan      *workpb.Plan
-	Fragments int           // the plan's original number of fragments
-	Stages    []*Stage      // planning, then those of the plan
-	Retries   int64         // attempts that failed, and were or will be tried again
-	Repeats   int64         // like Retries, for display: counts each call, but not an item's last failure
-	Skips     []*pb.Failure // workers' reports on the first unreadable records
-	Breaks    []*pb.Failure // reports on the first records that failed a stage
-	// Letters holds the dead letters, numbered by position. Broken marks the letters whose records made a stage
-	// fail. Gone marks the letters that have since been retried.
+	Fragments int      // the plan's original number of fragments
+	Stages    []*Stage // the planning stage, followed by the stages of the plan
+	Retries   int64    // attempts that failed, and were or will be tried again
+	// Repeats is the number of retries that users see. Unlike Retries, it counts each retried call. It doesn't
+	// count the last failure of a batch or call that was given up.
+	Repeats int64
+	Skips   []*pb.Failure // workers' reports on the first unreadable records
+	Breaks  []*pb.Failure // reports on the first records that made a stage fail
+	// Letters holds the job's dead letters. It is a Stage in which each position is one letter. Broken is the set
+	// of letters whose records made a stage fail. Gone is the set of letters that have since been retried.
 	Letters      Stage
 	Broken, Gone cut.Set
 	// Commits lists the commits whose results are in the output. It is set only if a retry may have to repair the
 	// output.
 	Commits []*workpb.Commit
-	// Before is set while dead letters are being retried.
+	// Before holds the job's earlier state while its dead letters are being retried. Otherwise it is nil.
 	Before *Before
-	// Suspended is the progress of a retry of dead letters that has failed. The next retry continues it.
+	// Suspended holds the progress of a failed retry of dead letters. The next retry continues from there.
 	Suspended *Before
-	// SupersededBy is a job whose result makes a retry of this one stale; 0 for none.
+	// SupersededBy is the ID of another job whose commit has made a retry of this job stale, or 0.
 	SupersededBy plan.JobID
-	Time         plan.SlotTime // the slot time spent on it
-	// Read is the position up to which a read-once result was read. ReadOutputs counts those
-	// outputs.
+	Time         plan.SlotTime // the slot time that the job has used
+	// Read and ReadOutputs apply to a result that can be read only once. Read is the position up to which the
+	// client has read. ReadOutputs is the number of outputs that it has read.
 	Read        plan.Position
 	ReadOutputs int64
-	// Crashes counts the crashes of workers on which a batch of the job ran alone. A retry of the job
-	// resets it, and so does a stream's checkpoint.
+	// Crashes counts how often a worker has crashed while it ran a batch of this job and nothing else. The count
+	// is reset when the job is retried, and when a stream writes a checkpoint.
 	Crashes uint32
-	// Reading: a client is currently reading the result, the dead letters or the logs. LastRead is when Reading
-	// last changed; 0 for never.
+	// Reading means that a client is currently reading the result, the dead letters or the logs. LastRead is when
+	// Reading last changed, or 0 if it never has.
 	Reading  bool
 	LastRead plan.Time
 
 	released  []Release
 	spent     []Span
-	planBytes int64 // see Planned
+	planBytes int64 // the estimated memory use of Plan, in bytes
 }
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// Width is the number of positions: the total extent of the stage's fragments, the number of its partitions,
-	// or 1.
+	// Width is the number of positions in the stage. Depending on the kind of stage, it is the total extent of the
+	// fragments, the number of input records, the number of partitions, or 1.
 	Width plan.Position
 	// Weight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
 	Weight int64
-	// Dropped: the outputs were deleted after their last reader.
+	// Dropped means that the stage's outputs were deleted after their last reader finished.
 	Dropped bool
-	// Held: some of its outputs were written to the disks of workers.
+	// Held means that some of the stage's outputs were written to the disks of workers instead of the store.
 	Held bool
-	// HandedOut is the position up to which any leader may have granted leases.
+	// HandedOut is an upper bound for leases: no leader has leased a position beyond it.
 	HandedOut plan.Position
-	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
-	// joined. A range without an output has nil.
+	// Done holds the finished ranges with their outputs. Neighbouring ranges are joined if their outputs are small
+	// or absent. The value of a range without output is nil.
 	Done cut.Spans[*workpb.Output]
-	// Apart: outputs are not joined, because a client or a consumer reads them as they are made.
+	// Apart means that the stage's outputs must not be joined, because a client or a consumer reads each output as
+	// soon as it is made.
 	Apart bool
-	// Growing: the stage's producer is incomplete, so Width may rise. Queue holds the producer's outputs that the
-	// stage still needs, by the positions of their records.
+	// Growing and Queue apply to a consumer in a pipeline. Growing means that the producer is not complete, so
+	// Width may still increase. Queue holds the producer's outputs that this stage still needs, indexed by the
+	// positions of their records.
 	Growing bool
 	Queue   cut.Spans[*workpb.Output]
-	// Failed holds the unfinished ranges that have failed. They keep their bounds.
+	// Failed holds the unfinished ranges that have failed. Such a range is retried with the same bounds.
 	Failed cut.Spans[Failure]
-	// Started holds the leases of batches that may run only once, until their outcome is logged.
+	// Started records the leases of batches that must not run twice. An entry stays until the batch's outcome is
+	// logged.
 	Started cut.Spans[*facts.RangeStarted]
-	// Front is the end of the finished prefix. Records counts the output records of that prefix.
+	// Front is the position up to which all positions are done. Records counts the output records before Front.
 	Front   plan.Position
 	Records int64
 	// Bytes is the total size of the outputs in Done.
@@ -193,19 +209,21 @@ type Stage struct {
 	// the largest finished batch.
 	Most, Largest plan.Position
 
-	// Aside holds the ranges that were set aside, and AsideSum their counters.
+	// Aside holds the ranges that were set aside. AsideSum is the sum of the counters of these ranges.
 	Aside    cut.Set
 	AsideSum *pb.Counters
-	// Letters marks the job's dead letters that come from this stage.
+	// Letters holds the positions in Job.Letters of the dead letters that come from this stage.
 	Letters cut.Set
 
-	Sum     *pb.Counters // the sum over winning attempts; facts change Sum and AsideSum in place
+	// Sum adds up the counters of the accepted attempts. Facts modify Sum and AsideSum in place.
+	Sum     *pb.Counters
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
 	// EarlierBatches is the value of Batches at the job's last retry.
 	EarlierBatches int64
-	// PastRounds has the counts of an iteration's earlier rounds. The other counts cover only the current round.
+	// PastRounds has the stage's counts from the earlier rounds of an iteration. All other counts in Stage cover
+	// only the current round.
 	PastRounds Counts
 }
 
@@ -214,20 +232,26 @@ type Span = cut.Span[*workpb.Output]
 
 // Failure is the history of a failed range.
 type Failure struct {
-	Spent    uint32       // the number of attempts used
-	Reported []plan.Fence // reported attempts that were spent or postponed a retry
+	Spent uint32 // the number of attempts used
+	// Reported identifies the attempts whose reports are already logged: each of them used up an attempt, or
+	// postponed a retry.
+	Reported []plan.Fence
 	Class    plan.Class
-	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
-	Isolated bool        // its worker crashed, so its next attempt runs alone
-	Calls    uint32      // attempts in which every call for its only record failed
-	// Postponed is the latest retry that its only record has waited for, or nil.
+	// Detail is the first error that came with details. A later error may replace it; see plan.Replaces.
+	Detail   *pb.Failure
+	Isolated bool // its worker crashed, so its next attempt runs alone
+	// Calls applies to a range with a single record. It counts the attempts in which every call for that record
+	// failed.
+	Calls uint32
+	// Postponed applies to a range with a single record. It describes the latest retry of that record that a
+	// worker has left to a later lease, or is nil.
 	Postponed *workpb.PostponedRetry
 }
 
 // Complete reports whether every position is done.
 func (g *Stage) Complete() bool { return g.Done.Size == g.Width && !g.Growing }
 
-// Term returns the highest term that began, 0 before the first.
+// Term returns the latest term that has begun, or 0 if no term has begun.
 func (s *State) Term() plan.Term {
 	if len(s.Terms) == 0 {
 		return 0
@@ -251,14 +275,14 @@ func (s *State) Job(id plan.JobID) *Job { return s.jobs[id] }
 // Key returns a user's submission key, or nil.
 func (s *State) Key(user, name string) *Key { return s.keys[keyOf{user, name}] }
 
-// HasCordoned reports whether a worker of that name gets no new leases.
+// HasCordoned reports whether the named worker is cordoned, which means that it gets no new leases.
 func (s *State) HasCordoned(w plan.WorkerID) bool {
 	_, found := slices.BinarySearch(s.Cordoned, w)
 	return found
 }
 
-// StoredSpec names the object with the large fields of the job's submission. It is nil if Spec and
-// Uploads are complete.
+// StoredSpec returns a reference to the object that holds the large fields of the job's submission. It returns nil
+// if there is no such object, because Spec and Uploads hold everything.
 func (j *Job) StoredSpec() *workpb.Overflow {
 	o := j.Settings.Overflow
 	if o == nil {
@@ -272,11 +296,11 @@ func (j *Job) MaxBad() jobspec.MaxBad {
 	return jobspec.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
 }
 
-// mayRun reports whether a batch of the job can still run: the job is live, or a retry can continue
-// it. Only then does it need its uploads and its whole plan.
+// mayRun reports whether a batch of the job can still run, because the job is live or a retry can continue it.
+// Once this is false, the job no longer needs its uploads or its full plan.
 func (j *Job) mayRun() bool { return !j.Phase.Over() || j.Resumable || j.Retriable() }
 
-// Planned is about how much memory the job's plan takes, in bytes.
+// Planned estimates how much memory the job's plan takes, in bytes.
 func (j *Job) Planned() int64 { return j.planBytes }
 
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
@@ -286,15 +310,16 @@ func (j *Job) setPlan(p *workpb.Plan) {
 		p = forDisplay(p)
 	}
 	encoded := plan.Marshal(p)
-	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor()) // the encoder writes each field once
+	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
+	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor())
 	j.Plan, j.planBytes = p, int64(len(encoded))+lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
 		j.planBytes += list.Files * cut.BytesPerFragment
 	}
 }
 
-// Current returns the first stage that is not complete and its index. The stage is nil if
-// all are complete.
+// Current returns the index of the first incomplete stage, and that stage. The stage is nil if all stages are
+// complete.
 func (j *Job) Current() (int, *Stage) {
 	for i, g := range j.Stages {
 		if !g.Complete() {
@@ -312,8 +337,8 @@ func (j *Job) StagePlan(stage int) *workpb.StagePlan {
 	return j.Plan.Stages[stage-1]
 }
 
-// ResultStage returns the index of the stage whose outputs a client can read. It is 0 if the job
-// has no plan, or writes its results elsewhere. It can change while MayReplan holds.
+// ResultStage returns the index of the stage whose outputs a client can read. It returns 0 if the job has no plan,
+// or writes its results elsewhere. The index can change as long as MayReplan returns true.
 func (j *Job) ResultStage() int {
 	if j.Plan == nil || j.PlanOnly {
 		return 0
@@ -325,8 +350,9 @@ func (j *Job) ResultStage() int {
 	return last
 }
 
-// Unordered reports whether a client gets a stage's outputs as soon as they are done. A LIMIT may discard
-// outputs, and a query's order may be part of its answer.
+// Unordered reports whether a client gets a stage's outputs in the order in which they finish. This is never the
+// case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
+// answer.
 func (j *Job) Unordered(stage int) bool {
 	if !j.Settings.Unordered || stage == 0 || stage != j.ResultStage() {
 		return false
@@ -343,8 +369,8 @@ func (j *Job) Result() *Stage {
 	return nil
 }
 
-// Checkpoint returns the last output of a serial stage, or nil. A job that replaces this one starts
-// from it.
+// Checkpoint returns a stream's latest checkpoint, which is the last output of its stage. It returns nil if there
+// is none. A job that replaces this job starts from the checkpoint.
 func (j *Job) Checkpoint() *workpb.Output {
 	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.GetSerial() {
 		return nil
@@ -356,8 +382,8 @@ func (j *Job) Checkpoint() *workpb.Output {
 	return done[len(done)-1].Value
 }
 
-// Keeps reports what an ended job still needs in the store: its result or progress, and its dead
-// letters.
+// Keeps reports which objects an ended job still needs in the store. The first value is true if the job needs its
+// result or its progress. The second value is true if it has dead letters.
 func (j *Job) Keeps() (result, letters bool) {
 	done := j.Phase == PhaseDone && j.ResultStage() > 0 || j.keepsScans()
 	return j.Resumable || j.Suspended != nil || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
@@ -377,7 +403,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 	switch {
 	case j.Stages[stage].Dropped:
 		return false
-	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // the job, a retry or a successor continues from them
+	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // this job, a retry or a successor may still read the outputs
 		return true
 	case j.Phase == PhaseDone && j.AwaitsClient(stage):
 		return true
@@ -388,11 +414,12 @@ func (j *Job) keepsOutputs(stage int) bool {
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
 func (j *Job) NeedsUploads() bool { return !j.Uploading && j.mayRun() }
 
-// Objects yields the objects in the store that a job still needs, except its uploads: its spec, its
-// file list, its result, its dead letters, and the inputs of the stages that may still run.
+// Objects yields the objects in the store that a job still needs: its spec, its file list, its result, its dead
+// letters, and the inputs of the stages that may still run. It doesn't yield the job's uploads.
 func (j *Job) Objects() iter.Seq[*workpb.Output] {
 	return func(yield func(*workpb.Output) bool) {
-		needsSpec := j.NeedsUploads() || j.Plan != nil // a job with a plan can be shown and replayed
+		// Any job with a plan keeps its spec, because the job can still be shown and replayed.
+		needsSpec := j.NeedsUploads() || j.Plan != nil
 		if o := j.StoredSpec(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}

@@ -15,8 +15,8 @@ type Items struct {
 	Done, Total int64
 }
 
-// CountItems counts the input of a job's finished batches. The argument is the first stage's layout, or nil if
-// that stage is not running.
+// CountItems returns the job's progress in files, runs or records. It counts the input of finished batches. The
+// argument is the first stage's layout, or nil if that stage is not running.
 func (v *Job) CountItems(layout *cut.Layout) Items {
 	items := Items{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
@@ -35,7 +35,8 @@ func (v *Job) CountItems(layout *cut.Layout) Items {
 	default:
 		items.Total = v.records()
 	}
-	if g.Complete() { // a query may have needed only a part of the input
+	// The stage may have finished without reading all input, so make the total match the count.
+	if g.Complete() {
 		items.Total = items.Done
 	}
 	return items
@@ -44,13 +45,14 @@ func (v *Job) CountItems(layout *cut.Layout) Items {
 // RecordsAreFiles reports whether each file of the input is one record.
 func (v *Job) RecordsAreFiles() bool { return v.Plan.GetFormat() == pb.Format_FORMAT_FILES }
 
-// filesDone counts the finished files of a first stage whose batches are whole files.
+// filesDone counts the files that the job's first stage has finished. The batches of that stage must consist of
+// whole files.
 func (v *Job) filesDone(layout *cut.Layout) (n int64) {
 	s, g := v.Plan.Stages[0], v.Stages[1]
 	switch {
 	case g.Complete() && s.PrefixLimit == nil:
 		return int64(v.Fragments)
-	case layout == nil: // an ended job has no layout, so this is an estimate
+	case layout == nil: // an ended job has no layout, so estimate the count from the number of batches
 		return min(g.Batches*int64(max(s.Cut.GetMaxFiles(), 1)), int64(v.Fragments))
 	}
 	for _, x := range g.Done.List {
@@ -59,7 +61,7 @@ func (v *Job) filesDone(layout *cut.Layout) (n int64) {
 	return n
 }
 
-// records returns the number of records in the input, or 0 if the plan doesn't have it.
+// records returns the number of records in the input, or 0 if the plan doesn't know that number.
 func (v *Job) records() (n int64) {
 	if len(v.Plan.Fragments) != v.Fragments {
 		return 0

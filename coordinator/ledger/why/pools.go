@@ -8,10 +8,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// longBatchAdvice helps with batches that outlast their workers.
+// longBatchAdvice is the advice for a job whose workers end before its batches finish.
 const longBatchAdvice = "give workers more time, or make batches smaller (--batch)"
 
-// PoolState describes a pool whose workers could run a batch.
+// PoolState describes what a pool is doing, such as starting workers. It is for a pool whose workers would be able
+// to run a waiting batch.
 func PoolState(p *pb.Pool) Reason {
 	var state string
 	switch {
@@ -30,8 +31,8 @@ func PoolState(p *pb.Pool) Reason {
 	return Reason{Kind: Pool, Name: fmt.Sprintf("pool `%s` %s", p.Name, state)}
 }
 
-// PoolUnfit describes a pool whose new workers could not run a batch. The reason r applies to a single such
-// worker.
+// PoolUnfit explains why a pool's new workers would be unable to run a batch. The argument r is the reason for a
+// single such worker.
 func PoolUnfit(name string, r Reason) Reason {
 	_, phrase := r.phrases()
 	if r.Kind == Ending {

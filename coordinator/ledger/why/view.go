@@ -13,11 +13,11 @@ import (
 type Job struct {
 	*state.Job
 	Stats Stats
-	// Unable are the workers that can't run an open stage of the job.
+	// Unable lists the workers that can't run one of the job's open stages.
 	Unable []Unfit
-	// CutOff counts the attempts that this leader has lost to workers that left.
+	// CutOff counts the attempts that were lost under this leader because their workers left.
 	CutOff CutOff
-	// Slow are the oldest leases that take unusually long.
+	// Slow lists the leases that are taking unusually long. If there are many, it has only the oldest.
 	Slow []Lease
 	// Programs has the latest status of the running programs.
 	Programs []*pb.RunningProgram
@@ -35,15 +35,15 @@ type Lease struct {
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range
-	Ends           []*workpb.Split // the first and last split of its input from the source
+	Ends           []*workpb.Split // the first and last split of the source that the lease reads
 	Batch, Attempt uint32
 	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
 	// unknown. Left is the estimated remaining time.
 	Age, Usual, Left plan.Duration
-	// Waits: the lease has no slot on its worker yet.
+	// Waits means that the lease is queued at its worker, and has no slot yet.
 	Waits bool
 	Read  *workpb.Progress // nil before the first report
-	// SlowRecord is the record of a call that takes long, if any.
+	// SlowRecord names the record that a slow call is processing. It is empty if no call is slow.
 	SlowRecord string
 }
 
@@ -60,27 +60,30 @@ type Stats struct {
 	Batches, Running int64
 	// Done and Total are the job's progress, as in state.Job.Progress.
 	Done, Total plan.Position
-	// Counters sums the winning attempts: the scanning stages' input, the last stage's output, and
-	// the custom counters of all stages.
+	// Counters sums the counters of the accepted attempts. The input counts come from the scanning stages, the
+	// output counts from the last stage, and the custom counters from all stages.
 	Counters *pb.Counters
-	// Wasted counts the finished attempts that this leader has discarded.
+	// Merges counts the finished merges. Wasted counts the finished attempts that this leader has discarded.
 	Merges, Wasted int64
 	// Time is the job's slot time.
 	Time plan.SlotTime
-	// BatchRecords and BatchTime are means over the scanning stages' batches.
+	// BatchRecords and BatchTime are the mean record count and the mean duration of a batch in the scanning
+	// stages.
 	BatchRecords float64
 	BatchTime    plan.Duration
-	// Elapsed is the time from submission to the end, without the pauses before retries.
+	// Elapsed is the time from the job's submission to its end, or to now. It excludes any time in which the job
+	// had ended and was waiting for a retry.
 	Elapsed plan.Duration
 	// Paused is the part of Elapsed in which the job was paused.
 	Paused plan.Duration
-	// Remaining is estimated from the speed so far, without pauses; negative while unknown.
+	// Remaining is the estimated time until the job ends, or negative if that is unknown. The estimate uses the
+	// job's speed so far, and ignores pauses.
 	Remaining plan.Duration
-	// Status is the status text of a serial stage's lease.
+	// Status is the status text that a stream's worker has reported.
 	Status string
 	// Stream is the latest report of a stream, or nil.
 	Stream *pb.StreamStatus
-	// Items is the progress in the user's units.
+	// Items is the job's progress in units that users know: files, runs or records.
 	Items Items
 	// Retrying is the error of a batch that is being retried, if any.
 	Retrying string
@@ -114,7 +117,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.GetRecordsIn(), c.BytesIn+g.Sum.GetBytesIn()
 		s.BatchTime += g.Elapsed
 	}
-	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream's total is unknown
+	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time
 		s.Done, s.Total = j.Progress()
 		s.Remaining = remaining(j, &s)
 	}
@@ -125,19 +128,21 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	return s
 }
 
-// AddRunning adds the positions of a stage that running batches have processed.
+// AddRunning adds the work of running batches to the job's progress. The argument positions is how many positions
+// of the stage these batches have processed.
 func (s *Stats) AddRunning(j *state.Job, stage int, positions float64) {
 	if positions <= 0 {
 		return
 	}
-	if g := j.Stages[stage]; stage > 1 || s.Total != g.Width { // the unit is Weight
+	// The job's progress is measured in units of Weight, so convert the positions.
+	if g := j.Stages[stage]; stage > 1 || s.Total != g.Width {
 		positions *= float64(g.Weight) / j.ExpectedWidth(stage)
 	}
 	s.Done = min(s.Done+plan.Position(positions), s.Total)
 	s.Remaining = remaining(j, s)
 }
 
-// written returns the last stage that is not a commit step.
+// written returns the stage that writes the job's output, which is the last stage before any commit stages.
 func written(j *state.Job, stages []*state.Stage) *state.Stage {
 	n := len(stages) - 1
 	for n > 0 && j.Plan.Stages[n].Commits {
@@ -163,7 +168,8 @@ func remaining(j *state.Job, s *Stats) plan.Duration {
 	return s.TimeFor(left)
 }
 
-// TimeFor estimates the time needed for a given multiple of the work done so far.
+// TimeFor estimates how long further work will take. The argument is the amount of that work, as a multiple of the
+// work done so far.
 func (s *Stats) TimeFor(multiple float64) plan.Duration {
 	return plan.Duration(float64(max(s.Elapsed-s.Paused, 0)) * multiple)
 }
@@ -175,7 +181,7 @@ type Worker struct {
 	// Reason explains the state, and may be empty.
 	Reason  string
 	Session pb.SessionOpinion
-	// Running leases have a slot; Waiting ones wait for one.
+	// Running counts the worker's leases that have a slot. Waiting counts the leases that wait for a slot.
 	Running, Waiting int
 }
 

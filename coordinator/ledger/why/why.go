@@ -1,5 +1,6 @@
-// Package why describes jobs, workers and the reasons for waiting in words that users can read. It has only the
-// wording and the views. The ledger finds the reasons, by the same rule that grants leases.
+// Package why describes jobs, workers and the reasons for waiting in words that users can read. It contains only
+// the
+// wording and the read-only views. The ledger finds the reasons, with the same code that it uses to grant leases.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package why
@@ -15,57 +16,57 @@ import (
 // Kind is a kind of reason why a batch is not leased.
 type Kind uint8
 
-// The kinds. The first group applies to a job, and the second group to a worker.
+// The kinds of reasons. The first group applies to a job, and the second group to a worker.
 const (
 	Nothing   Kind = iota // the batch can be leased
-	Uploading             // its client has not uploaded all of its files yet
-	Earlier               // an unfinished job of its bookmark runs first
+	Uploading             // the job's client has not uploaded all files yet
+	Earlier               // an unfinished job with the same bookmark must run first
 	Paused                // the job is paused
 	Gathering             // a new leader waits for N workers that may be running the job
 	Limit                 // the job is at its limit of N leases
 	Quota                 // the user is at the quota of N slots
-	Delay                 // its data is not old enough
-	Alike                 // N batches failed with the named error, and the breaker is open
-	NoRoom                // the named disk is full, and the job fails after For, unless that is 0
+	Delay                 // the job's data is not old enough yet
+	Alike                 // N batches failed with the error in Name, so the circuit breaker is open
+	NoRoom                // the disk in Name is full; if For is set, the job fails after that time
 	Backoff               // N batches wait for a retry
-	Suspect               // N batches have no attempt left, and wait for the outcome of others
-	Leased                // all remaining batches are in N leases
-	Later                 // the named stage waits for this one: N of M positions are done
+	Suspect               // N batches have no attempts left; other batches will show if the data is at fault
+	Leased                // all remaining batches are leased; N is the number of leases
+	Later                 // the stage in Name waits for this stage, which has done N of M positions
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
-	Holder                // the named worker moves its outputs to the store
-	Failing               // a stage has failed, and the others finish their batches
+	Holder                // the worker in Name must first move its outputs to the store
+	Failing               // a stage has failed, and the other stages are finishing their batches
 	NoWorkers             // no worker is attached
-	NoHosts               // no host of --ssh is attached
-	Pool                  // Name says what a pool does, or why it can't help
+	NoHosts               // none of the hosts given with --ssh is attached
+	Pool                  // Name says what a pool is doing, or why the pool can't help
 
-	LacksLabel     // the worker lacks the label named
-	LacksProcessor // the worker lacks the processor named
-	LacksGPUs      // the worker has fewer GPUs than named
-	Away           // it has no session
-	Draining       // it is shutting down
-	Cordoned       // an operator cordoned it
-	Suspected      // its session or gossip suggests that it is dead
-	Quarantined    // it failed batches while other workers succeeded
-	Failed         // it has failed the batch
-	Doubted        // the batch's error has occurred only on its host, which is in Name
-	NoInput        // it can't find the batch's input
-	Full           // its disk is full
-	Unable         // it can't run the stage, for the named reason
-	Ending         // its allocation ends before the batch would
-	Alone          // it is busy, and the batch needs all of it
+	LacksLabel     // the worker lacks the label in Name
+	LacksProcessor // the worker lacks the processor in Name
+	LacksGPUs      // the worker has fewer GPUs than the amount in Name
+	Away           // the worker has no session
+	Draining       // the worker is shutting down
+	Cordoned       // an operator has cordoned the worker
+	Suspected      // the session or gossip suggests that the worker is dead
+	Quarantined    // the worker failed batches while other workers succeeded
+	Failed         // the worker has already failed this batch
+	Doubted        // the batch's error has occurred only on this worker's host, which is in Name
+	NoInput        // the worker can't find the batch's input
+	Full           // the worker's disk is full
+	Unable         // the worker can't run the stage; Name says why
+	Ending         // the worker's allocation ends before the batch would finish
+	Alone          // the worker is busy, and the batch needs the whole worker
 	Cramped        // other stages of the job hold slots that the batch would use
-	Reserved       // it is reserved for a batch that needs a whole worker
-	GPUsTaken      // its GPUs have no room for the named amount
-	FewSlots       // it has fewer free slots than the stage has cores
-	Awaited        // it saves its slots or GPUs for another job
-	NotLoaded      // other workers have the processes of the stage
-	Streaming      // keepers have all of its slots
-	Busy           // it has no free slot
+	Reserved       // the worker is reserved for another batch that must run alone
+	GPUsTaken      // the worker's free GPU capacity is less than the amount in Name
+	FewSlots       // the worker has fewer free slots than the stage needs cores
+	Awaited        // the worker keeps its slots or GPUs free for another job
+	NotLoaded      // the worker has not loaded the stage's function, but other workers have
+	Streaming      // all of the worker's slots are taken by the keepers of streams
+	Busy           // the worker has no free slot
 	Kinds
 )
 
-// workerPhrases has the singular and the plural phrase for each reason of a worker.
+// workerPhrases has a singular and a plural phrase for each kind of reason that applies to workers.
 var workerPhrases = [Kinds][2]string{
 	LacksLabel:     {"lacks the label `%s`", "lack the label `%s`"},
 	LacksProcessor: {"lacks the processor `%s`", "lack the processor `%s`"},
@@ -94,7 +95,8 @@ var workerPhrases = [Kinds][2]string{
 // Reason is why a batch or a job waits.
 type Reason struct {
 	Kind Kind
-	// Name is the label, processor, stage or user concerned, or a worker's message.
+	// Name is the label, processor, stage or user that the reason refers to. For some kinds, it is a message from
+	// a worker.
 	Name string
 	// N out of M workers, batches or positions are affected by the reason.
 	N, M int
@@ -163,7 +165,7 @@ func (r Reason) String() string {
 	return r.workers()
 }
 
-// Sentence joins reasons.
+// Sentence returns the reasons as one text, separated by commas.
 func Sentence(reasons []Reason) string {
 	parts := make([]string, len(reasons))
 	for i, r := range reasons {
@@ -172,7 +174,7 @@ func Sentence(reasons []Reason) string {
 	return strings.Join(parts, ", ")
 }
 
-// phrases returns the singular and the plural phrase for a reason of a worker.
+// phrases returns the singular and the plural phrase for a reason that applies to workers.
 func (r Reason) phrases() (one, many string) {
 	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
 	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {

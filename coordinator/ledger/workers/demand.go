@@ -9,11 +9,11 @@ import (
 // Demand is how urgently a worker needs a lease.
 type Demand int
 
-// The demands, the most urgent first.
+// The levels of demand, from most urgent to least urgent.
 const (
-	Idle  Demand = iota // it has no lease
-	Spare               // it has a free slot
-	Ahead               // it is busy, and short leases may wait there
+	Idle  Demand = iota // the worker has no lease
+	Spare               // the worker has a free slot
+	Ahead               // the worker is busy, but can queue short leases
 	Demands
 	NoDemand Demand = -1
 )
@@ -41,9 +41,9 @@ func (w *Worker) awaitsTrial() bool {
 // Ready reports whether the worker's state allows new leases.
 func (w *Worker) Ready() bool { return w.State() == pb.WorkerState_WORKER_STATE_READY }
 
-// reindex updates the cluster's counts after a change to a worker, and moves the worker to the back
-// of the list for its new demand. An idle worker whose last batch succeeded goes to the front,
-// because it is awake and its caches are warm.
+// reindex updates the fleet's counts after a change to a worker. If the worker's demand has changed, reindex moves
+// it to the back of the list for the new demand. An idle worker goes to the front instead if its last batch
+// succeeded, because it is awake and its caches are warm.
 func (f *Fleet) reindex(w *Worker) {
 	able, free := w.Ready(), 0
 	if able {
@@ -78,8 +78,8 @@ func (f *Fleet) MoveToBack(w *Worker) {
 	}
 }
 
-// WithDemand yields the workers with a demand. The current worker may change its place during the
-// iteration.
+// WithDemand yields the workers that have the given demand. The loop body may move the current worker within the
+// list, or out of it.
 func (f *Fleet) WithDemand(h Demand) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
 		for e := f.byDemand[h].Front(); e != nil; {
@@ -88,7 +88,7 @@ func (f *Fleet) WithDemand(h Demand) iter.Seq[*Worker] {
 				return
 			}
 			if e = next; e != nil && e.Value.(*Worker).place != e {
-				e = f.byDemand[h].Front() // the next worker has left the list
+				e = f.byDemand[h].Front() // the next worker has left the list, so start over
 			}
 		}
 	}

@@ -2,9 +2,13 @@
 // knows nothing about jobs.
 //
 // There are two signs of a worker's death. The first is that its session ends or falls silent. The second is that
-// gossip reports it dead or its port is closed. With both signs, the worker is dead. With only one, it gets no new
-// leases, and keeps its current leases until they expire. After the session of a supervised worker has ended,
-// gossip's verdict doesn't count as a sign, because the supervisor may be starting another process.
+// gossip reports it dead, or that its port is closed. A worker that shows both signs is dead. A worker that shows
+// only
+// one sign gets no new leases, but keeps its current leases until they expire.
+//
+// There is one exception. If a worker has a supervisor and its session has ended, a report from gossip doesn't
+// count
+// as a sign, because the supervisor may be starting a new process.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package workers
@@ -21,17 +25,17 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Config has the times and limits of workers.
+// Config has the timeouts and limits that apply to workers.
 type Config struct {
 	// Lease is how long a lease lasts without a renewal.
 	Lease time.Duration
 	// Heartbeat is the interval between a worker's heartbeats. It grows in large fleets.
 	Heartbeat time.Duration
-	// Gone is how long a worker may be away before it is not expected back.
+	// Gone is how long a worker may be disconnected before the ledger stops expecting it back.
 	Gone time.Duration
-	// PauseAfter is how many different batches in a row a worker must fail, while others succeed,
-	// to be quarantined. It gets a trial lease after PauseMin. Each failed trial doubles the wait,
-	// up to PauseMax.
+	// PauseAfter is how many different batches a worker must fail in a row before it is quarantined. This applies
+	// only while other workers succeed. After a wait of PauseMin, a quarantined worker gets a trial lease. Each
+	// failed trial doubles that wait, up to PauseMax.
 	PauseAfter         int
 	PauseMin, PauseMax time.Duration
 	// MaxWorkers limits attached workers. MaxSlots and MaxCredit limit each worker's slots and
@@ -39,20 +43,21 @@ type Config struct {
 	MaxWorkers, MaxSlots, MaxCredit int
 }
 
-// Fleet holds the workers that are attached, were recently, or are known to gossip.
+// Fleet holds the known workers: those that are attached, those that were attached recently, and those that gossip
+// has reported.
 type Fleet struct {
 	cfg      Config
 	workers  map[plan.WorkerID]*Worker
 	failing  map[*Worker]bool // workers whose last batch failed
 	attached int
 	byDemand [Demands]list.List
-	// Version increases when the set of ready workers, or their slots, may have changed.
+	// Version increases whenever the set of ready workers or their number of slots may have changed.
 	Version uint64
 	// Free is the number of free slots on ready workers.
 	Free int
 }
 
-// New returns a cluster without workers.
+// New returns a fleet without workers.
 func New(cfg Config) *Fleet {
 	return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}, failing: map[*Worker]bool{}}
 }
@@ -61,24 +66,24 @@ func New(cfg Config) *Fleet {
 type Hello struct {
 	Worker  plan.WorkerID
 	Session plan.SessionID
-	// Incarnation identifies its process, and increases with each restart; 0 if it is unknown.
+	// Incarnation identifies the worker's process, and increases with each restart. It is 0 if unknown.
 	Incarnation uint64
 	Slots       int
-	Cores       int // as in Attach; 0 if unknown
+	Cores       int // the worker's number of CPU cores; 0 if unknown
 	GPUs        int
 	Memory      int64
 	Labels      map[string]string
 	// Processors lists the processors that the worker can run. "command:*" matches every program.
 	Processors []string
-	// Host is the name of its machine.
+	// Host is the name of the worker's machine.
 	Host string
-	// Zone is its location, for display.
+	// Zone is the worker's location, for display.
 	Zone string
-	// Supervisor identifies the process that restarts it after a crash; 0 if there is none.
+	// Supervisor identifies the process that restarts the worker after a crash; 0 if there is none.
 	Supervisor uint64
-	// Crash is the last crash under that supervisor.
+	// Crash describes the worker's last crash under its current supervisor.
 	Crash Crash
-	// TimeLeft is the time until its allocation ends; 0 if it has no end.
+	// TimeLeft is the time until the worker's allocation ends; 0 if the allocation has no end.
 	TimeLeft time.Duration
 }
 
@@ -88,13 +93,13 @@ type Crash struct {
 	Count uint32
 	// Reason is the cause, in words for users.
 	Reason string
-	// Deliberate: the process exited on purpose because of one attempt. The next process reports that attempt's
-	// outcome.
+	// Deliberate means that the process exited on purpose, because of one attempt. The next process reports the
+	// outcome of that attempt.
 	Deliberate bool
 }
 
-// ReplacedBy reports whether the attaching process was started because the worker's last known process crashed. It
-// orders the two processes by their crash counts, because clocks can be set back.
+// ReplacedBy reports whether the process that sent h was started to replace w's process after a crash. It tells
+// which process is newer by comparing their crash counts, because clocks can be set back.
 func (w *Worker) ReplacedBy(h Hello) bool {
 	return h.Supervisor != 0 && h.Supervisor == w.Supervisor && h.Crash.Count > w.Crash.Count
 }
@@ -102,7 +107,7 @@ func (w *Worker) ReplacedBy(h Hello) bool {
 // Refusal is why a session is refused.
 type Refusal uint8
 
-// The refusals.
+// The reasons for refusing a session.
 const (
 	Accepted     Refusal = iota // the session is accepted
 	RefusedStale                // the worker has a later session
@@ -114,7 +119,8 @@ const (
 // Get returns a worker, or nil if it is unknown.
 func (f *Fleet) Get(id plan.WorkerID) *Worker { return f.workers[id] }
 
-// Of returns a worker if the session is its current one, and otherwise nil.
+// Of returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
+// returns nil.
 func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
 	if w := f.workers[id]; w != nil && w.Attached && w.Session == session {
 		return w
@@ -129,7 +135,7 @@ func (f *Fleet) All() []*Worker {
 
 // Some reports whether any worker satisfies a condition.
 func (f *Fleet) Some(is func(*Worker) bool) bool {
-	for _, w := range f.workers { // the order doesn't affect the answer
+	for _, w := range f.workers { // map order doesn't affect the answer
 		if is(w) {
 			return true
 		}
@@ -150,13 +156,13 @@ func (f *Fleet) add(id plan.WorkerID) *Worker {
 	return w
 }
 
-// Expect adds a worker of the previous leader, which may come back.
+// Expect adds a worker that was attached to the previous leader, and that may reconnect.
 func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 	w := f.add(id)
 	w.Expected, w.AwaySince = true, at
 }
 
-// Attach opens a worker's session, or says why not.
+// Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
 func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, string) {
 	w := f.workers[h.Worker]
 	restarted := w != nil && w.ReplacedBy(h)
@@ -177,7 +183,9 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		w.opinion, w.doubt = w.rumour.of(h.Incarnation), doubt{}
 	}
 	w.doubt.since = 0
-	if w.Incarnation != h.Incarnation && !restarted { // a crash ends neither a quarantine nor an operator's drain
+	// A new process starts with a clean record. But a restart after a crash doesn't end a quarantine or an
+	// operator's drain.
+	if w.Incarnation != h.Incarnation && !restarted {
 		w.health, w.DrainBy = health{}, 0
 	}
 	if w.rumour.incarnation <= h.Incarnation {
@@ -194,7 +202,8 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	return w, Accepted, ""
 }
 
-// setEnd sets Until and Life for a session that begins.
+// setEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
+// Life.
 func (w *Worker) setEnd(h Hello, at plan.Time) {
 	if h.TimeLeft == 0 {
 		w.Until, w.Life = 0, 0
@@ -207,9 +216,10 @@ func (w *Worker) setEnd(h Hello, at plan.Time) {
 	}
 }
 
-// supersedes reports whether the worker's last session is newer than the attaching session. A process numbers its
-// sessions from the clock at its start, and clocks can be set back. So a higher session number from a different
-// process counts only while that process is still attached and sending messages.
+// supersedes reports whether the worker's last known session is newer than the session in h. Session numbers from
+// different processes are not reliably ordered: each process derives them from the clock when it starts, and
+// clocks can be set back. So a higher number from another process wins only while that process is still attached
+// and sending messages.
 func (w *Worker) supersedes(h Hello, at plan.Time) bool {
 	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.silentAt()) {
 		return h.Session == w.Session
@@ -217,8 +227,8 @@ func (w *Worker) supersedes(h Hello, at plan.Time) bool {
 	return h.Session <= w.Session
 }
 
-// nameTaken reports whether another live process has the worker's name. A process that has left, or
-// shows a sign of death, gives up the name.
+// nameTaken reports whether another live process is using the worker's name. The name becomes free when that
+// process leaves, or shows a sign of death.
 func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
 	other := w.Session != 0 && w.Incarnation != incarnation
 	shutDown := w.Draining && !w.Attached
@@ -228,8 +238,9 @@ func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
 	return at < w.silentAt()
 }
 
-// heartbeat returns the interval for a worker that attaches now. It aims at no more than 1,000
-// heartbeats per second in the cluster, but at least three per lease period.
+// heartbeat returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet, so
+// that the cluster sends at most about 1,000 heartbeats per second. But each worker still sends at least three
+// heartbeats per lease period.
 func (f *Fleet) heartbeat() time.Duration {
 	scaled := time.Duration(f.attached) * time.Millisecond
 	return max(f.cfg.Heartbeat, min(scaled, f.cfg.Lease/3))
@@ -242,8 +253,8 @@ func (f *Fleet) Detach(w *Worker, at plan.Time) {
 	f.reindex(w)
 }
 
-// Forget removes a worker that is not expected back. It keeps gossip about another process with the
-// same name.
+// Forget removes a worker that is not expected back. If gossip has reported another live process with the same
+// name, Forget keeps that report.
 func (f *Fleet) Forget(w *Worker) {
 	delete(f.workers, w.Worker)
 	delete(f.failing, w)
@@ -253,8 +264,8 @@ func (f *Fleet) Forget(w *Worker) {
 	f.Version++
 }
 
-// Gossiped records gossip's opinion of a process. It returns the worker if that process is the one
-// that attached last, and otherwise nil.
+// Gossiped records what gossip reports about a worker's process. If that process is the one that attached most
+// recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
 func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinion) *Worker {
 	w := f.workers[id]
 	if w == nil {

@@ -10,47 +10,47 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Worker is a worker's state. It counts leases, and doesn't know their content.
+// Worker is the fleet's record of one worker. It counts the worker's leases, but doesn't know what they are for.
 type Worker struct {
 	Hello
 	Attached   bool
 	Expected   bool // it is attached, or may come back
-	Cordoned   bool // by an operator
+	Cordoned   bool // an operator has stopped new leases for it
 	Draining   bool
 	DrainBy    plan.Time // the deadline of an operator's drain; 0 for none
 	AttachedAt plan.Time
-	AwaySince  plan.Time // set while it is not attached
+	AwaySince  plan.Time // when it disconnected; valid only while it is not attached
 	Heard      plan.Time // the time of its last message
 	Renewed    plan.Time // when its leases were last renewed
 	Heartbeat  time.Duration
 
-	// Until is the end of its allocation; 0 for none. Life is the time that it had left when it first attached; 0
-	// if it first attached to an earlier leader.
+	// Until is when the worker's allocation ends, or 0 if it has no end. Life is how much time the allocation had
+	// left when the worker first attached. Life is 0 if that happened under an earlier leader.
 	Until plan.Time
 	Life  time.Duration
 
-	// Credit is how many more leases the worker can take. Leases is how many it has, and Taken is how many slots
-	// they need in total. Leases that don't fit into Slots are queued at the worker. Ahead is the longest duration
-	// of a lease that may be queued there.
+	// Credit is how many more leases the worker can take. Leases is how many leases it has, and Taken is how many
+	// slots they need in total. If Taken exceeds Slots, the extra leases are queued at the worker. A lease may be
+	// queued only if its expected duration is at most Ahead.
 	Credit, Leases, Taken int
 	Ahead                 time.Duration
 	Done, Failed          int64
-	// Speed is the worker's speed relative to the mean of the workers in the same stages.
+	// Speed is the worker's speed, relative to the average speed of the workers that ran the same stages.
 	Speed float64
-	// UsedCores and UsedMemory, in bytes, are from its last heartbeat.
+	// UsedCores and UsedMemory are the worker's resource use, as of its last heartbeat. UsedMemory is in bytes.
 	UsedCores  float32
 	UsedMemory int64
 
 	opinion    pb.GossipOpinion
 	doubt      doubt
-	rumour     rumour // about a process other than the one that attached last
+	rumour     rumour // gossip's report on another process with this worker's name
 	portClosed bool   // its address has refused a connection since its session broke
 	silent     bool   // a lease expired, and no message has come since
 	health     health
-	ready      bool          // as of the last reindex
-	free       int           // slots, as of the last reindex
-	listed     Demand        // as of the last reindex
-	place      *list.Element // in the list for that demand, or nil
+	ready      bool          // the value of Ready at the last reindex
+	free       int           // the number of free slots at the last reindex
+	listed     Demand        // the worker's demand at the last reindex
+	place      *list.Element // the worker's element in Fleet.byDemand[listed], or nil
 }
 
 var opinions = [...]string{
@@ -82,7 +82,7 @@ func (r rumour) of(incarnation uint64) pb.GossipOpinion {
 	return pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
 }
 
-// State returns the worker's availability. If several states apply, the first case decides.
+// State returns the worker's availability. If several states apply, it returns the first one in the switch below.
 func (w *Worker) State() pb.WorkerState {
 	switch {
 	case w.Session == 0 && !w.Expected && w.rumour.alive():
@@ -109,8 +109,8 @@ func (w *Worker) Dead(at plan.Time) bool {
 	return w.reportedDead() && (!w.Attached || at >= w.silentAt()) && !w.mayRestart()
 }
 
-// mayRestart reports whether the worker's supervisor may be replacing a crashed process. Gossip knows
-// only the old process, so its verdict says nothing about the next one, which will report the crash.
+// mayRestart reports whether the worker's supervisor may be replacing a crashed process. In that case, gossip's
+// verdict is about the old process only. The new process may still attach and report the crash.
 func (w *Worker) mayRestart() bool {
 	gone := w.portClosed || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT
 	return w.Supervisor != 0 && !w.Attached && !gone
@@ -122,15 +122,16 @@ func (w *Worker) reportedDead() bool { return meansDead(w.Opinion()) || w.portCl
 
 // Left reports whether the worker announced its shutdown and is gone.
 func (w *Worker) Left() bool {
-	// Without gossip there is no port to probe. Forgetting a live worker is harmless, unless it has leases
-	// or may have missed an operator's order to drain.
+	// Without gossip, there is no port to probe, so nothing confirms that a draining worker has exited. Assume
+	// that it has, because forgetting a live worker is usually harmless. The exceptions are a worker with leases,
+	// and a worker that may have missed an operator's order to drain.
 	unwatched := w.opinion == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.Leases == 0 && w.DrainBy == 0
 	exited := w.Draining && (w.portClosed || unwatched)
 	return !w.Attached && (exited || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 }
 
-// RecheckAt returns when the session of a worker that gossip reports dead would count as silent. It
-// returns Never for other workers.
+// RecheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as dead,
+// that is the time at which its session would count as silent. For all other workers, RecheckAt returns Never.
 func (w *Worker) RecheckAt() plan.Time {
 	if w.Attached && meansDead(w.opinion) {
 		return w.silentAt()
@@ -148,14 +149,16 @@ func (f *Fleet) Hear(w *Worker, at plan.Time) {
 	}
 }
 
-// doubt is a disagreement between gossip and the active session of one process.
+// doubt tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
+// active.
 type doubt struct {
-	since     plan.Time // 0 while they agree
+	since     plan.Time // when the disagreement began; 0 if there is none
 	overruled bool      // gossip is ignored, unless it reports that the process left
 }
 
-// weighDoubt overrules gossip if a worker still sends messages after gossip has doubted it for one lease time.
-// Gossip's probes don't reach a worker behind NAT or a firewall, and such a worker would otherwise get no leases.
+// weighDoubt overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
+// lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
+// get no leases.
 func (f *Fleet) weighDoubt(w *Worker) {
 	switch {
 	case w.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
@@ -189,14 +192,14 @@ func (f *Fleet) Drain(w *Worker) {
 	f.reindex(w)
 }
 
-// AddCredit lets a worker take more leases, and sets the longest duration of a lease that may be queued at the
-// worker.
+// AddCredit lets a worker take more leases. It also sets Worker.Ahead, which limits the duration of the leases
+// that may be queued at the worker.
 func (f *Fleet) AddCredit(w *Worker, more int, ahead time.Duration) {
 	w.Credit, w.Ahead = min(w.Credit+more, f.cfg.MaxCredit), ahead
 	f.reindex(w)
 }
 
-// Take counts a new lease and its slots.
+// Take records that a worker has a new lease, which needs the given number of slots.
 func (f *Fleet) Take(w *Worker, slots int) {
 	w.Leases, w.Taken = w.Leases+1, w.Taken+slots
 	f.reindex(w)
@@ -244,7 +247,7 @@ func (w *Worker) Opinion() pb.GossipOpinion {
 	return w.opinion
 }
 
-// SessionOpinion returns the session's view of whether the worker is alive.
+// SessionOpinion returns whether the worker seems alive, judging only by its session.
 func (w *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 	switch {
 	case w.Session == 0:
@@ -259,7 +262,7 @@ func (w *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 
 // health is a worker's record of failures since its last success.
 type health struct {
-	failed      []any     // distinct batches, at most PauseAfter
+	failed      []any     // the distinct batches that it failed; at most PauseAfter
 	streak      int       // failures in a row
 	since       plan.Time // the time of the first failure
 	quarantined bool
@@ -271,8 +274,8 @@ type health struct {
 // FailingSince returns the time of the worker's first failure since its last success.
 func (w *Worker) FailingSince() plan.Time { return w.health.since }
 
-// Fail records a failed batch. It quarantines a worker that fails several batches in a row while
-// others succeed, and reports whether it did.
+// Fail records that a worker has failed a batch. If the worker has failed several batches in a row while other
+// workers succeed, Fail quarantines it and returns true.
 func (f *Fleet) Fail(w *Worker, batch any, othersSucceed bool, at plan.Time) bool {
 	t := &w.health
 	w.Failed++
@@ -296,8 +299,8 @@ func (f *Fleet) Fail(w *Worker, batch any, othersSucceed bool, at plan.Time) boo
 	return true
 }
 
-// Excuse records the failure of a batch that failed on another worker before. The batch then counts
-// against neither worker.
+// Excuse records that a worker has failed a batch that had already failed on another worker. The batch is probably
+// at fault, so it no longer counts toward the quarantine of either worker.
 func (f *Fleet) Excuse(w *Worker, batch any) {
 	w.Failed++
 	for o := range f.failing {
@@ -337,7 +340,7 @@ func (w *Worker) QuarantineReason(at plan.Time) string {
 	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.health.streak)
 }
 
-// doubted reports whether gossip has an opinion of the worker, other than that it is alive.
+// doubted reports whether gossip says that the worker is suspect, is dead, or has left.
 func (w *Worker) doubted() bool {
 	return w.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// A worker behind NAT joins gossip, but never answers a probe.
+// A worker behind NAT joins gossip, but never answers a probe. It must still get leases if its session stays
+// active.
 func TestAnActiveSessionOverrulesGossip(t *testing.T) {
 	const alive, dead = pb.GossipOpinion_GOSSIP_OPINION_ALIVE, pb.GossipOpinion_GOSSIP_OPINION_DEAD
 	f := New(Config{Lease: 10 * time.Second, Heartbeat: time.Second, MaxWorkers: 1, MaxSlots: 1})
@@ -22,7 +23,7 @@ func TestAnActiveSessionOverrulesGossip(t *testing.T) {
 		}
 	}
 	step(1, dead, false)
-	step(5, alive, true) // a short doubt is forgotten
+	step(5, alive, true) // gossip changes its mind, so the first suspicion is forgotten
 	step(12, dead, false)
 	step(21, dead, false)
 	step(22, dead, true)

@@ -11,18 +11,19 @@ import (
 // how machines decide.
 type checker struct {
 	w        *world
-	entries  [][]byte     // the history: the first entry created under each number
+	entries  [][]byte     // the true history: for each number, the first entry that was created
 	facts    []uint64     // the facts of all entries
 	ends     []int        // how many facts there are up to each entry
 	fact     uint64       // the last fact that was generated
-	promised Number       // the highest mark of a kept promise
+	promised Number       // the highest mark of any delivered promise
 	term     Term         // the highest term that had a leader
 	leaders  map[Term]int // the ID of each term's leader
 	seen     counts
 	fault    string
 }
 
-// counts tallies the events that must each occur for at least one seed. Otherwise the simulation proves little.
+// counts tallies interesting events. Each kind of event must occur with at least one seed, or else the simulation
+// proves little.
 type counts struct{ leaders, deposed, staleEntries, deleted, restored, damaged int }
 
 func (c *checker) fail(format string, args ...any) {
@@ -56,7 +57,8 @@ func (c *checker) created(n Number, data []byte) {
 	}
 }
 
-// leads checks that a term has one leader, because fences rely on that.
+// leads is called when a process becomes the leader. It checks that no other process has led the same term,
+// because fences rely on that.
 func (c *checker) leads(p *proc, t Term) {
 	if other, ok := c.leaders[t]; ok {
 		c.fail("p%d leads in term %d, which p%d already led", p.id, t, other)
@@ -73,7 +75,7 @@ func (c *checker) follows(p *proc) {
 	}
 }
 
-// durable checks that only a leader keeps promises, and that their facts are in the history.
+// durable checks that only a leader delivers promises, and that the promised facts are in the log's history.
 func (c *checker) durable(p *proc, mark Number) {
 	if !p.leads {
 		c.fail("p%d promises up to entry %d, but doesn't lead", p.id, mark)

@@ -15,9 +15,9 @@ type (
 	Term uint64
 	// Name is a log's random name. A restored backup has a new one.
 	Name [16]byte
-	// Nonce is a random ID of one run of a writer.
+	// Nonce is a random ID that identifies one process of a coordinator, from its start to its exit.
 	Nonce [16]byte
-	// Sum is a checksum of one object, or of all entries up to a number.
+	// Sum is a checksum. It covers either one object, or all entries up to a given entry.
 	Sum [16]byte
 )
 
@@ -38,20 +38,22 @@ const (
 type Kind byte
 
 const (
-	FactsAdded Kind = iota // zero or more facts of the leader
-	StateKept              // like FactsAdded, and a snapshot may exist at this entry
-	TermBegan              // its writer is the new leader; its only fact is the log's name
+	FactsAdded Kind = iota // the entry holds zero or more facts from the leader
+	StateKept              // like FactsAdded, but there may also be a snapshot at this entry
+	TermBegan              // the writer is the new leader; the entry's only fact is the log's name
 )
 
 // Entry is one object of the log.
 type Entry struct {
 	Kind   Kind
-	Log    Name // the zero name in the first entry
+	Log    Name // the log's name; zero in the first entry
 	Number Number
 	Term   Term
 	Writer string
 	Nonce  Nonce
-	Before Sum // checksum of all earlier entries; zero in TermBegan, whose writer may not know it
+	// Before is the checksum of all earlier entries. It is zero in a TermBegan entry, because a new leader may not
+	// know that checksum yet.
+	Before Sum
 	Facts  [][]byte
 
 	digest Sum
@@ -111,13 +113,14 @@ func DecodeEntry(data []byte) (*Entry, error) {
 
 func (e *Entry) named() bool { return len(e.Facts) == 1 && len(e.Facts[0]) == len(Name{}) }
 
-// draft is an entry that still collects facts. Its data starts with room for the header.
+// draft is an entry that has not been written yet, and may still collect facts. The start of its data is reserved
+// for the header.
 type draft struct {
 	number Number
 	data   []byte
 	digest Sum
 	closed bool          // it takes no more facts
-	state  func() []byte // encodes the snapshot that follows the entry
+	state  func() []byte // if set, encodes the snapshot to save after this entry
 }
 
 func newDraft(n Number, writer string) *draft {
@@ -130,7 +133,7 @@ func (d *draft) add(fact []byte) {
 	d.data = append(d.data, fact...)
 }
 
-// room returns the most bytes that a fact needs in a draft.
+// room returns the maximum number of bytes that a fact takes in a draft.
 func room(fact []byte) int { return len(fact) + binary.MaxVarintLen32 }
 
 func (d *draft) fits(room int) bool { return !d.closed && len(d.data)+room <= maxDraft }
@@ -150,14 +153,15 @@ func digest(parts ...[]byte) (s Sum) {
 	return Sum(h.Sum(nil)[:len(s)])
 }
 
-// then extends the checksum of all earlier entries by one entry.
+// then returns the running checksum s, extended by the checksum of one more entry.
 func (s Sum) then(entry Sum) Sum { return digest(s[:], entry[:]) }
 
 func appendString(b []byte, s string) []byte {
 	return append(append(b, byte(len(s))), s...)
 }
 
-// reader decodes the fields of an object. At the end of the data it sets short and returns zeros.
+// reader decodes the fields of an object. If the data ends too early, the reader sets its field short, and returns
+// zeros.
 type reader struct {
 	rest  []byte
 	short bool
@@ -180,7 +184,7 @@ func open(data []byte, magic string) (*reader, error) {
 func (r *reader) take(n int) []byte {
 	if n < 0 || n > len(r.rest) {
 		r.short, r.rest = true, nil
-		return make([]byte, min(max(n, 0), 16)) // the largest fixed field has 16 bytes
+		return make([]byte, min(max(n, 0), 16)) // enough zeros for any fixed-size field
 	}
 	field := r.rest[:n:n]
 	r.rest = r.rest[n:]

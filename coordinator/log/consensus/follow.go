@@ -7,26 +7,28 @@ import (
 )
 
 const (
-	looksEvery = 12 // polls for a missing entry between two listings
+	looksEvery = 12 // a follower lists the store after this many polls without a new entry
 	keptMarks  = 8
 )
 
 // reading is a machine's state while it follows the log.
 type reading struct {
-	window int    // entries to read at once
-	whole  bool   // the log's end was confirmed since the last restart
-	missed int    // how often the next entry was missing
-	load   Ref    // the snapshot that is being read
-	marks  []Ref  // this replica's checksums at the entries that may have snapshots
-	term   Number // the entry that began this machine's term; it leads once it has read that
-	damage        // kept across restarts
+	window int   // how many entries to read at once
+	whole  bool  // a listing has confirmed the log's end since the last restart
+	missed int   // how often the next entry was missing
+	load   Ref   // the snapshot that is being read
+	marks  []Ref // this replica's checksums at recent entries that may have a snapshot
+	// term is the number of the entry that began this machine's own term. The machine starts to lead once it has
+	// read up to that entry.
+	term   Number
+	damage // unlike the other fields, this survives a restart
 }
 
 // damage is what a machine knows about objects that it could not use.
 type damage struct {
 	doubted Number // the entry that caused the last restart
 	blocked Number // the entry at which Damaged was reported; 0 if there is none
-	suspect Ref    // the last damaged snapshot that was given a second read
+	suspect Ref    // the last snapshot that seemed damaged, and is read a second time
 	corrupt []Ref  // snapshots that were damaged in both reads
 }
 
@@ -85,7 +87,7 @@ func (a Looked) lastSnapshot() Ref {
 
 func (m *Machine) loaded(a Loaded) {
 	if a.Err != nil {
-		m.phase = restarting // it may have been deleted
+		m.phase = restarting // the snapshot may have been deleted, so list the snapshots again
 		m.rest(a.Err)
 		return
 	}
@@ -97,7 +99,7 @@ func (m *Machine) loaded(a Loaded) {
 	switch r := &m.reading; {
 	case err == nil:
 		m.restore(s)
-	case r.suspect != r.load: // it may have changed in transit
+	case r.suspect != r.load: // read the snapshot once more, in case it was corrupted in transit
 		r.suspect = r.load
 	default:
 		m.emit(Skipped{fmt.Errorf("%s: %w", r.load.Object(), err)})
@@ -148,7 +150,7 @@ func (m *Machine) read(a Fetched) {
 	}
 }
 
-// follow applies one entry, or returns why it can't be the next.
+// follow applies one entry. It returns an error if the entry is not a valid successor of the last entry.
 func (m *Machine) follow(data []byte) error {
 	e, err := DecodeEntry(data)
 	if err != nil {
@@ -172,8 +174,8 @@ func (m *Machine) follow(data []byte) error {
 	return nil
 }
 
-// mark records the checksum at an entry that may have a snapshot. Comparing it with the snapshot's name later
-// shows whether this replica has diverged.
+// mark records this replica's checksum at an entry that may have a snapshot. A snapshot's name contains a checksum
+// too, so a later comparison shows whether this replica has diverged.
 func (m *Machine) mark() {
 	r := &m.reading
 	r.marks = append(r.marks, m.place.Ref())
@@ -181,9 +183,10 @@ func (m *Machine) mark() {
 	m.keeping.grown, m.keeping.entries = 0, 0
 }
 
-// doubt handles an entry that doesn't follow from the previous one. The first time, the replica restarts: it may
-// have been paused, and then have read a stale leader's entry in place of a deleted entry. If the same entry fails
-// again after the restart, it is damaged.
+// doubt handles an entry that is not a valid successor of the previous entry. The first time, doubt restarts the
+// replica, because the replica itself may be wrong: after a long pause, it may have read an entry that a stale
+// leader wrote in place of a deleted entry. If the same entry fails again after the restart, doubt reports it as
+// damaged.
 func (m *Machine) doubt(err error) {
 	n := m.place.Number + 1
 	if m.reading.doubted != n {
@@ -205,7 +208,7 @@ func (m *Machine) block(object string, err error) {
 	m.rest(err)
 }
 
-// unblock reports that the machine has passed the entry that blocked it.
+// unblock emits Resumed once the machine has got past the damaged entry that blocked it.
 func (m *Machine) unblock() {
 	if r := &m.reading; r.blocked != 0 && m.place.Number >= r.blocked {
 		r.blocked = 0
@@ -213,12 +216,14 @@ func (m *Machine) unblock() {
 	}
 }
 
-// end handles a missing next entry. The entry is either not written yet, was deleted after a snapshot, or is lost.
+// end handles the case that the next entry is missing. Either the entry is not written yet, or it was deleted
+// after a snapshot, or it is lost.
 func (m *Machine) end() {
 	r := &m.reading
 	r.window = 1
 	r.missed++
-	if r.term != 0 { // entries before this machine's term were deleted
+	// This machine has begun a term, but the entries before that term were deleted. So it can't lead.
+	if r.term != 0 {
 		m.giveUp()
 	}
 	if !r.whole || r.missed%looksEvery == 0 {
@@ -243,13 +248,13 @@ func (m *Machine) confirm(a Looked) {
 		m.stay()
 	case a.Next > n:
 		m.block(n.Object(), errMissing)
-	default: // it was written meanwhile
+	default: // the entry was written in the meantime, so read it after a short pause
 		m.rest(nil)
 	}
 }
 
-// stay runs at the end of the log. It starts the wanted term if that is still free, or else waits
-// for the next entry.
+// stay is called when the machine has read to the end of the log. If the machine wants to lead and the wanted term
+// has not begun yet, stay starts a campaign. Otherwise the machine waits for the next entry.
 func (m *Machine) stay() {
 	if m.wantsLead && m.wantedTerm != 0 && m.place.Term >= m.wantedTerm {
 		m.giveUp()

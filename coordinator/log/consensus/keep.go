@@ -6,30 +6,32 @@ import (
 )
 
 const (
-	// worthSnapshot is a threshold: a snapshot is due once writing the new entries has taken this long in total. A
-	// new leader reads that many entries in a few seconds.
+	// worthSnapshot limits how long a new leader needs to catch up. A snapshot is due once the entries since the
+	// last snapshot have taken this long to write, in total. A new leader can read that many entries in a few
+	// seconds.
 	worthSnapshot = time.Minute
-	// growth is a threshold: a snapshot is due once the new entries are this many times as large as the last
-	// snapshot. It is above 1 because a byte of a snapshot costs more CPU time than a byte of an entry.
+	// growth limits the size of the log. A snapshot is due once the entries since the last snapshot are this many
+	// times as large as that snapshot. The factor is above 1 because a snapshot costs more CPU time per byte than
+	// an entry does.
 	growth = 4
 	// snapshotPause is the pause after a snapshot has failed.
 	snapshotPause = time.Minute
 )
 
-// On a store that is nearly full, snapshots are more frequent. Every call writes a log entry, and only a snapshot
-// frees the space of those entries and of removed jobs.
+// These constants make snapshots more frequent when the store is nearly full. Every API call writes a log entry,
+// and only a snapshot frees the space that entries and removed jobs take.
 const (
 	blockBytes     = 4 << 10         // disk space of the smallest entry
 	reclaimEntries = 16              // the number of entries that justifies a snapshot
 	reclaimPause   = 2 * time.Second // the pause between snapshots of a small state
-	reclaimRate    = 4 << 20         // bytes of state that add a second to that pause
-	keptSnapshots  = 2               // a removed job takes space until this many snapshots are written
+	reclaimRate    = 4 << 20         // the pause grows by one second for this many bytes of state
+	keptSnapshots  = 2               // a removed job's space is freed after this many snapshots
 )
 
-// keeping is a machine's state for snapshots and sweeps.
+// keeping is the part of a machine's state that controls when to write snapshots and delete old entries.
 type keeping struct {
 	last    Ref // the newest snapshot that is known to exist
-	size    int // the size of its state, in bytes
+	size    int // the size of the state in the last snapshot, in bytes
 	busy    bool
 	saving  Ref
 	after   Time // the earliest time for the next snapshot
@@ -40,10 +42,11 @@ type keeping struct {
 
 	lowSpace bool // the store was nearly full at the last entry
 	tried    Time // when the last snapshot was written, or failed
-	repeats  int  // snapshots since the last fact
+	repeats  int  // the number of snapshots since the last fact was appended
 }
 
-// reclaimAt returns when a snapshot is due to free space, and false if none is needed.
+// reclaimAt returns when the next snapshot should be written to free space in a nearly full store. It returns
+// false if no such snapshot is needed.
 func (k *keeping) reclaimAt() (Time, bool) {
 	return k.tried + reclaimPause + Time(k.size/reclaimRate)*time.Second, k.lowSpace && k.repeats < keptSnapshots
 }
@@ -73,7 +76,7 @@ func (m *Machine) WantsSnapshot() bool {
 	return k.grown >= max(m.config.SnapshotBytes, growth*k.size) || time.Duration(k.entries)*k.create >= worthSnapshot
 }
 
-// save orders a snapshot at the current place.
+// save issues the order to write a snapshot at the current entry.
 func (m *Machine) save(state func() []byte) {
 	k := &m.keeping
 	k.saving = m.place.Ref()
@@ -81,13 +84,13 @@ func (m *Machine) save(state func() []byte) {
 	m.orders = append(m.orders, Save{m.place, state})
 }
 
-// saved handles a finished snapshot, and orders a sweep up to the previous snapshot. The previous snapshot and the
-// entries after it are kept, because replicas may be reading them, and because the newest snapshot may turn out to
-// be damaged.
+// saved handles a finished snapshot. It orders the deletion of everything before the previous snapshot. The
+// previous snapshot and the entries after it are kept, because replicas may be reading them, and because the
+// newest snapshot may turn out to be damaged.
 func (m *Machine) saved(a Saved) {
 	k := &m.keeping
 	if a.Snapshot != k.saving {
-		return // it belongs to an earlier term
+		return // ignore a snapshot that was ordered in an earlier term
 	}
 	k.busy, k.saving, k.tried, k.after, k.size = false, Ref{}, m.now, 0, a.Bytes
 	if a.Err != nil {

@@ -7,20 +7,20 @@ import (
 	"slices"
 )
 
-// maxDraft is the size limit of a draft. The longest fact and a header fit.
+// maxDraft is the size limit of a draft entry. It leaves room for a header and the longest fact.
 const maxDraft = MaxFact + 1<<10
 
 // writing is a machine's state while it leads or campaigns.
 type writing struct {
-	sent    *draft // being written; later drafts wait until its result is known
+	sent    *draft // the entry being written; later drafts wait for its result
 	since   Time
 	unsure  bool     // the write's result is unknown, so the entry must be read back
-	drafts  []*draft // queued after sent; the last one collects new facts
-	drafted Number   // the number of the last draft
+	drafts  []*draft // the entries that wait to be written; the last one collects new facts
+	drafted Number   // the entry number of the last draft
 }
 
-// Lead asks to become the leader in the given term, or in the next term if term is 0. The answer is Leading, or
-// Deposed if another coordinator was faster.
+// Lead asks to become the leader in the given term, or in the next term if term is 0. A later Step returns Leading
+// on success, or Deposed if another coordinator was faster.
 func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
 		m.wantsLead, m.wantedTerm = true, term
@@ -28,8 +28,8 @@ func (m *Machine) Lead(term Term) {
 	}
 }
 
-// Append adds facts to the next entry. They stay in one entry if they fit. A machine that doesn't
-// lead drops them.
+// Append adds facts to the next entry. It keeps the facts together in one entry if they fit. If the machine is not
+// the leader, Append drops the facts.
 func (m *Machine) Append(facts ...[]byte) {
 	if m.phase != leading || len(facts) == 0 {
 		return
@@ -51,8 +51,8 @@ func (m *Machine) Append(facts ...[]byte) {
 	}
 }
 
-// Promise returns a mark. Once Durable reports the mark, all facts appended before the call are in the log, and
-// this machine is known to have still been the leader after the call.
+// Promise returns a mark, which is an entry number to wait for. A Durable event for that mark proves two things:
+// all facts appended before the call are in the log, and this machine was still the leader after the call.
 func (m *Machine) Promise() Number {
 	if m.phase != leading {
 		return math.MaxUint64 // a mark that is never reached
@@ -60,8 +60,9 @@ func (m *Machine) Promise() Number {
 	return m.draft(0).number
 }
 
-// Snapshot takes a function that encodes the state after all appended facts. The snapshot is saved when those
-// facts are durable. The request is ignored while another snapshot is being saved.
+// Snapshot requests a snapshot. The argument must encode the state that results from all facts appended so far.
+// The snapshot is saved once these facts are durable. The request is ignored while another snapshot is being
+// saved.
 func (m *Machine) Snapshot(state func() []byte) {
 	if m.phase != leading || m.keeping.busy {
 		return
@@ -72,7 +73,8 @@ func (m *Machine) Snapshot(state func() []byte) {
 	m.keeping.repeats++
 }
 
-// draft returns a queued draft with enough room.
+// draft returns the last queued draft if it has the given number of bytes free. Otherwise it queues a new draft,
+// and returns that.
 func (m *Machine) draft(room int) *draft {
 	w := &m.writing
 	if n := len(w.drafts); n > 0 && w.drafts[n-1].fits(room) {
@@ -83,8 +85,8 @@ func (m *Machine) draft(room int) *draft {
 	return w.drafts[len(w.drafts)-1]
 }
 
-// campaign prepares the entry that begins a term. The machine knows the entry's number, but may
-// have missed history before it.
+// campaign prepares the entry that begins this machine's term. At this point, the machine knows which number the
+// entry must have, but its replica may lack some of the earlier history.
 func (m *Machine) campaign() {
 	name := m.place.Log
 	if m.config.Rename || m.place.Number == 0 {
@@ -101,7 +103,8 @@ func (m *Machine) header(d *draft, k Kind, t Term) *Entry {
 	return &Entry{Kind: k, Log: m.place.Log, Number: d.number, Term: t, Writer: m.config.Writer, Nonce: m.config.Nonce}
 }
 
-// write orders the next step for the current draft: create it, or read it back.
+// write issues the next order for the current draft. The order creates the entry, or reads it back if the result
+// of the last write is unknown.
 func (m *Machine) write() {
 	w := &m.writing
 	if w.sent == nil && len(w.drafts) > 0 {
@@ -137,12 +140,13 @@ func (m *Machine) created(a Created) {
 	m.err, m.writing.unsure = a.Err, true
 }
 
-// settle compares an entry's bytes to find out who wrote it.
+// settle handles an entry that was read back after a write with an unknown result. It compares the bytes to find
+// out whether this machine or another coordinator wrote the entry.
 func (m *Machine) settle(a Fetched) {
 	m.writing.unsure = false
 	switch {
 	case a.Err != nil || len(a.Entries) == 0:
-		m.rest(cmp.Or(a.Err, m.err)) // then retry with the same bytes
+		m.rest(cmp.Or(a.Err, m.err)) // pause, and then write the same bytes again
 	case bytes.Equal(a.Entries[0], m.writing.sent.data):
 		m.made()
 	default:
@@ -150,7 +154,7 @@ func (m *Machine) settle(a Fetched) {
 	}
 }
 
-// made handles an entry of this machine that is now in the log.
+// made is called when this machine's entry is known to be in the log.
 func (m *Machine) made() {
 	m.served()
 	m.pause = 0
@@ -169,13 +173,13 @@ func (m *Machine) made() {
 	}
 }
 
-// lost handles an entry that another coordinator wrote first.
+// lost is called when another coordinator has written an entry under the number that this machine tried to use.
 func (m *Machine) lost() {
 	m.served()
 	wasCandidate := m.phase == campaigning
 	m.giveUp()
 	if wasCandidate {
-		m.phase = following // it applied no facts of its own, so its replica is valid
+		m.phase = following // a candidate has applied no facts of its own, so it needs no restart
 		return
 	}
 	m.restart()
@@ -190,9 +194,10 @@ func (m *Machine) giveUp() {
 	m.keeping.busy = false
 }
 
-// verify checks that the entry that began this term is part of the log's history. A paused machine may have
-// written that entry in place of a deleted entry, in which case a later snapshot exists. If the replica has
-// diverged, the machine restores the newest snapshot and leads from there.
+// verify checks that the entry that began this machine's term is part of the log's real history. A machine that
+// was paused may have written that entry in place of a deleted entry. A later snapshot reveals this, and the
+// machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest
+// snapshot and leads from there.
 func (m *Machine) verify(a Looked) {
 	own, newest := m.writing.sent, a.lastSnapshot()
 	switch {
@@ -212,7 +217,8 @@ func (m *Machine) verify(a Looked) {
 	}
 }
 
-// lead starts leading, after all entries up to the term's first are read.
+// lead makes this machine the leader. It is called once the machine has read all entries up to the first entry of
+// its own term.
 func (m *Machine) lead() {
 	m.phase, m.wantsLead, m.reading.term = leading, false, 0
 	m.writing = writing{drafted: m.place.Number}

@@ -1,22 +1,24 @@
-// Package consensus decides which coordinator writes the log, which objects are read, and which may
-// be deleted. It is pure: time and random names are arguments, and store operations are orders for
-// its caller. It doesn't know what facts mean, or how a store works.
+// Package consensus decides which coordinator writes the log, which objects are read, and which may be deleted. It
+// is
+// pure: time and random names are arguments, and it returns store operations as orders for its caller to carry
+// out.
+// It doesn't know what facts mean, or how a store works.
 //
-// Entries have numbers, and the store creates each number only once. The rest follows from that:
-//   - A leader starts with an entry that begins a term. The old leader finds that entry under
-//     the next number that it wants to write, and is deposed.
-//   - A machine writes nothing more until it knows who wrote its last entry. After a lost
-//     answer or "it exists", it reads the entry and compares the bytes.
-//   - Entries that a snapshot covers are deleted, but each term's first entry stays. A leader
-//     that was paused for long must find the entry that deposed it.
-//   - A paused candidate may begin its term in the place of a deleted entry. So it then looks
-//     for the newest snapshot. If that is past its entry, it follows. If that has another
-//     history than its replica, it leads from the snapshot.
-//   - Such a stale entry misleads only other paused replicas. Each entry with facts has a
-//     checksum of all earlier entries, so they notice that they diverged.
+// Entries are numbered, and the store lets each number be created only once. The protocol builds on that:
+//   - A new leader first writes an entry that begins its term. When the old leader tries to write its next
+//     entry, it finds that the number is taken, and is deposed.
+//   - A machine writes nothing more until it knows the result of its last write. If the store's answer is lost
+//     or is "already exists", the machine reads the entry back and compares the bytes.
+//   - Entries are deleted once a snapshot covers them, except for the first entry of each term. That entry
+//     stays, so that an old leader still finds it after a long pause, and is deposed.
+//   - After a long pause, a candidate may write its first entry under the number of a deleted entry. So every
+//     candidate checks the newest snapshot after it has written that entry. If the snapshot is newer than
+//     the entry, the candidate becomes a follower. If the snapshot's history differs from the candidate's
+//     replica, the candidate restores the snapshot before it leads.
+//   - Such a stale entry can mislead only other replicas that were paused. They notice that they have diverged,
+//     because each entry with facts has a checksum of all earlier entries.
 //
-// The store must list every object that existed when the listing began, and must return whole
-// objects only.
+// The store must list every object that existed when the listing began, and must return whole objects only.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package consensus
@@ -34,17 +36,17 @@ const (
 	// StallsAfter is how long the store may fail before Stalled is reported.
 	StallsAfter = 5 * time.Second
 
-	firstPause = 20 * time.Millisecond // before a retry; doubles up to lastPause
+	firstPause = 20 * time.Millisecond // the first pause before a retry; it doubles up to lastPause
 	lastPause  = 2 * time.Second
-	maxWindow  = 16 // entries that are read at once
+	maxWindow  = 16 // the maximum number of entries that are read at once
 )
 
 // Config holds a machine's settings.
 type Config struct {
 	Writer        string // this coordinator's address; at most MaxWriter bytes
-	Nonce         Nonce  // random
-	Fresh         Name   // random; the name for a new log
-	Rename        bool   // give an existing log the fresh name, too
+	Nonce         Nonce  // a random ID for this process
+	Fresh         Name   // a random name, used if the machine creates a new log
+	Rename        bool   // use the name Fresh even if the log already exists
 	SnapshotBytes int    // the minimum bytes of entries between two snapshots
 }
 
@@ -57,29 +59,31 @@ const (
 	following                // reads entries
 	confirming               // checks that the log ends at a missing entry
 	campaigning              // writes the entry that begins its term
-	elected                  // checks that this entry is part of the history
+	elected                  // checks that the entry that began its term is not stale
 	leading                  // writes all entries
 )
 
-// Machine is one coordinator's part in the log.
+// Machine is the state machine that one coordinator runs to read and write the shared log.
 type Machine struct {
 	config Config
 	now    Time
 	phase  phase
 	place  Place // the last entry that was read or written
 
-	asked bool          // the phase waits for the answer to an order
+	asked bool          // an order is outstanding, and the machine waits for its answer
 	until Time          // the earliest time for the next order
-	pause time.Duration // the last pause
+	pause time.Duration // the length of the last backoff pause
 
-	awaiting bool // a result from the store has been outstanding from the time since
+	// awaiting means that the machine is waiting for a successful result from the store. The field since is when
+	// that wait began.
+	awaiting bool
 	since    Time
 	stalled  bool
 	err      error // the store's last error
 
 	reading    reading
 	wantsLead  bool
-	wantedTerm Term // 0 for any
+	wantedTerm Term // the term that Lead asked for; 0 means the next term
 	writing    writing
 	keeping    keeping
 
@@ -90,8 +94,8 @@ type Machine struct {
 // New returns a machine that begins to read the log.
 func New(c Config) *Machine { return &Machine{config: c} }
 
-// Step takes an answer, or nil if only time has passed. It returns orders for the store, and news.
-// Both are valid until the next step.
+// Step advances the machine. The argument a is the store's answer to an order, or nil if only time has passed.
+// Step returns new orders for the store, and events for the caller. Both slices are valid until the next step.
 func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
 	m.now = max(m.now, at)
 	m.orders, m.news = m.orders[:0], m.news[:0]
@@ -170,13 +174,14 @@ func (m *Machine) served() {
 	m.awaiting, m.err = false, nil
 	if m.stalled {
 		m.stalled = false
-		// Resumed also clears a report of damage, so the damage must be reported again.
+		// The Resumed event below also cancels any earlier Damaged event. Reset blocked, so that remaining damage
+		// is reported again.
 		m.reading.blocked = 0
 		m.emit(Resumed{})
 	}
 }
 
-// rest pauses before the next order, twice as long as the last time.
+// rest delays the next order. Each pause is twice as long as the previous pause, up to lastPause.
 func (m *Machine) rest(err error) {
 	m.err = err
 	m.pause = min(max(2*m.pause, firstPause), lastPause)

@@ -1,7 +1,7 @@
 package consensus
 
-// Order is an operation in the store. Each order gets one answer, whose type is named in the order's comment. At
-// most one order is outstanding at a time, plus one Save or Sweep.
+// Order is an operation that the caller must carry out in the store. Each order's comment names the type of its
+// answer. Only one order is outstanding at a time, except that a Save or a Sweep may run beside it.
 type Order any
 
 type (
@@ -15,8 +15,9 @@ type (
 		From  Number
 		Count int
 	}
-	// Look lists the first entry after the number After, and then all snapshots. The answer is Looked. The entries
-	// must be listed first, because an entry is deleted only after its snapshot is written.
+	// Look finds the first entry whose number is greater than After, and then lists all snapshots. The answer is
+	// Looked. The order of these two steps matters: an entry is deleted only after its snapshot is written, so the
+	// listing then has the snapshot for any deleted entry.
 	Look struct{ After Number }
 	// Load reads a snapshot. The answer is Loaded.
 	Load struct{ Snapshot Ref }
@@ -25,8 +26,8 @@ type (
 		Place  Place
 		Encode func() []byte
 	}
-	// Sweep deletes the entries up to Through, except those in Keep, and the snapshots before Through. It has no
-	// answer, and may stop halfway.
+	// Sweep deletes the entries up to number Through, except for the entries in Keep. It also deletes the
+	// snapshots before Through. It has no answer, and may stop halfway.
 	Sweep struct {
 		Through Number
 		Keep    []Number // in ascending order
@@ -37,8 +38,8 @@ type (
 type Answer any
 
 type (
-	// Created without an error means that this order wrote the entry. After any error, even "already exists", the
-	// order may or may not have written it.
+	// Created is the answer to Create. If Err is nil, this order wrote the entry. After any error, even "already
+	// exists", the order may or may not have written it.
 	Created struct {
 		Err      error
 		LowSpace bool // the store is nearly full
@@ -48,14 +49,14 @@ type (
 		Entries [][]byte
 		Err     error
 	}
-	// Looked has the first entry after the number, or 0, and the snapshots in
-	// ascending order.
+	// Looked is the answer to Look. Next is the first entry after Look.After, or 0 if there is none. Snapshots
+	// lists the snapshots in ascending order.
 	Looked struct {
 		Next      Number
 		Snapshots []Ref
 		Err       error
 	}
-	// Loaded has a snapshot as it is stored.
+	// Loaded is the answer to Load. It has the snapshot's encoded bytes.
 	Loaded struct {
 		Data []byte
 		Err  error
@@ -68,15 +69,16 @@ type (
 	}
 )
 
-// News is an event for the ledger's owner.
+// News is an event that the machine reports to the goroutine that owns the ledger.
 type News any
 
 type (
-	// Restored replaces the ledger's state by State. Nil means a new state.
+	// Restored means that the ledger's state must be replaced by State. A nil State stands for an empty ledger.
 	Restored struct{ State []byte }
-	// Facts come from another leader, and must be applied. They are not copied.
+	// Facts holds facts that another leader has written, and that the ledger must apply. The slices point into the
+	// fetched entry.
 	Facts [][]byte
-	// Led names the coordinator that began a term. It may be dead by now.
+	// Led names the coordinator that began a term. That coordinator may have died since.
 	Led struct {
 		Term   Term
 		Leader string
@@ -86,7 +88,8 @@ type (
 		Log  Name
 		Term Term
 	}
-	// Durable means that the facts up to a mark are durable, so the promises that wait for it may be delivered.
+	// Durable means that all facts up to the entry Mark are durable. The promises that wait for this mark may now
+	// be delivered.
 	Durable struct{ Mark Number }
 	// Deposed means that another coordinator writes the log, which ends this coordinator's term or campaign.
 	// Waiting promises must be dropped. If appended facts may have been lost, Restored follows.
@@ -98,7 +101,7 @@ type (
 	Resumed struct{}
 	// Skipped names a damaged snapshot. The machine goes on with an older one, or with the entries.
 	Skipped struct{ Err error }
-	// Damaged names a damaged or missing object. The machine neither reads past it nor leads, until
-	// the object is repaired or a snapshot covers it.
+	// Damaged names a damaged or missing object. The machine can't read further, and can't lead, until the object
+	// is repaired or a newer snapshot covers it.
 	Damaged struct{ Err error }
 )

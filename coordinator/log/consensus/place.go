@@ -6,17 +6,18 @@ import (
 	"strings"
 )
 
-// Place is a position in the log, with the term and the checksum there.
+// Place is a position in the log, together with the term and the checksum at that position.
 type Place struct {
 	Log    Name
-	Number Number // of the last entry that was read
+	Number Number // the number of the last entry that was read
 	Sum    Sum    // the checksum of all entries up to Number
 	Term   Term
 	Leader string   // the coordinator that began the term
-	Terms  []Number // the entries that began terms
+	Terms  []Number // the number of the first entry of each term
 }
 
-// Follow advances by one entry, or returns why the entry can't be the next.
+// Follow advances the place by one entry. It returns an error if the entry is not a valid successor of the last
+// entry.
 func (p *Place) Follow(e *Entry) error {
 	begins := e.Kind == TermBegan
 	switch {
@@ -40,7 +41,7 @@ func (p *Place) Follow(e *Entry) error {
 	return nil
 }
 
-// pass advances by an entry without checking it.
+// pass advances the place by one entry, without checking that entry.
 func (p *Place) pass(n Number, entry Sum) {
 	p.Number, p.Sum = n, p.Sum.then(entry)
 }
@@ -48,9 +49,10 @@ func (p *Place) pass(n Number, entry Sum) {
 const (
 	// Prefix starts the name of every object of the log.
 	Prefix = "log/"
-	// SnapshotPrefix starts the names of snapshots, which sort after all entries. Snapshots and entries share a
-	// folder because a network file system may show a stale listing of a folder until this client creates a file
-	// in it. A leader lists snapshots just after it has created an entry, so its listing is fresh.
+	// SnapshotPrefix starts the name of every snapshot. These names sort after all entries. Snapshots are in the
+	// same folder as the entries for the sake of network file systems, which may show a client a stale listing of
+	// a folder until that client creates a file there. A leader lists the snapshots just after it has created an
+	// entry, so its listing is fresh.
 	SnapshotPrefix = Prefix + "snapshot-"
 )
 

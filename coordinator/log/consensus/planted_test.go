@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// planted are edits that break this package. They are compiled together, and MILLRACE_BUG selects
-// one by its index. Edits whose name starts with "nothing" are harmless.
+// planted lists deliberate bugs, each as an edit to this package's source. All edits are compiled into one binary,
+// and MILLRACE_BUG selects one of them by its index. Edits whose name starts with "nothing" are harmless.
 var planted = []struct{ name, file, old, new string }{
 	{"nothing", "place.go", "", ""},
 	{"the entries that begin terms are deleted, too", "keep.go",

@@ -14,7 +14,7 @@ var (
 	seed  = flag.Uint64("seed", 0, "the first seed")
 )
 
-// TestSeeds runs and checks one world for each seed. With -seeds=1 it logs the world's trace.
+// TestSeeds runs and checks one simulation for each seed. With -seeds=1, it logs the simulation's trace.
 func TestSeeds(t *testing.T) {
 	if *seeds == 1 {
 		w := newWorld(*seed, func(line string) { t.Log(line) })

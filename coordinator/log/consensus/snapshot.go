@@ -9,20 +9,21 @@ import (
 	"strings"
 )
 
-// Snapshot is the state after all entries up to a place.
+// Snapshot is the ledger's state after all entries up to a given place in the log.
 type Snapshot struct {
 	Place
 	State []byte
 }
 
-// Ref names a snapshot by its last entry and the checksum up to it. So a listing is enough to
-// compare a replica's history with a snapshot's.
+// Ref identifies a snapshot by the number of its last entry, and by the checksum of all entries up to that number.
+// Both are part of the snapshot's object name, so a replica can compare its history with a snapshot without
+// reading the snapshot.
 type Ref struct {
 	Number Number
 	Sum    Sum
 }
 
-// Ref returns the name of a snapshot at this place.
+// Ref returns the Ref that a snapshot taken at this place would have.
 func (p *Place) Ref() Ref { return Ref{p.Number, p.Sum} }
 
 // Snapshot encodes the snapshot that is to be saved.

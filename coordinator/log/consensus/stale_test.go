@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// The paused coordinator c begins a term in place of a deleted entry, notices its mistake, and becomes a follower.
-// The paused coordinator b reads this stale entry. Its replica then lacks a fact, so it restores the snapshot
-// before it leads.
+// Coordinators b and c are both paused while entries are deleted. Coordinator c then writes the first entry of a
+// new term under the number of a deleted entry, notices its mistake, and becomes a follower. Coordinator b reads
+// this stale entry, so its replica lacks a fact. It must restore the snapshot before it leads.
 func TestStaleTermEntry(t *testing.T) {
 	w := emptyWorld(1, func(line string) { t.Log(line) })
 	a, b, c := w.join(), w.join(), w.join()

@@ -62,7 +62,7 @@ func (w *world) create(o Create, answer func(error)) {
 	switch {
 	case w.fails(20): // the request is lost
 		w.later(func() { answer(errFault) })
-	case w.fails(20): // the request fails, but arrives anyway
+	case w.fails(20): // the caller gets an error, but the request still arrives
 		w.later(func() { write() })
 		w.later(func() { answer(errFault) })
 	case w.fails(20): // the store's client retries
@@ -72,7 +72,7 @@ func (w *world) create(o Create, answer func(error)) {
 	}
 }
 
-// fetch reads each entry at a different time.
+// fetch reads the requested entries. Each entry is read at a different simulated time.
 func (w *world) fetch(o Fetch, answer func(Fetched)) {
 	entries, left := make([][]byte, o.Count), o.Count
 	for i := range entries {
@@ -149,8 +149,8 @@ func (w *world) sweep(o Sweep) {
 	}
 }
 
-// corrupt flips a bit of an object, truncates it, or deletes it. It never deletes the newest entry
-// or one that begins a term, because that loss can't be detected.
+// corrupt damages an object: it flips a bit, truncates the object, or deletes it. It never deletes the newest
+// entry or the first entry of a term, because such a loss can't be detected.
 func (w *world) corrupt() {
 	w.after(w.upTo(time.Minute), w.corrupt)
 	names := w.names("")

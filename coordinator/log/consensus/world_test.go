@@ -18,15 +18,15 @@ type world struct {
 	queue         eventQueue
 	order         int  // breaks ties between events at the same time
 	calm          bool // no faults are injected
-	damage        bool // objects are damaged, too
-	pauseEvery    int  // one step in this many is followed by a pause
-	writeEvery    int  // a leader writes on one tick in this many
-	leadEvery     int  // a follower tries to lead on one tick in this many
+	damage        bool // the faults include damage to stored objects
+	pauseEvery    int  // a pause follows a step with probability 1/pauseEvery
+	writeEvery    int  // on each tick, a leader writes with probability 1/writeEvery
+	leadEvery     int  // on each tick, a follower tries to lead with probability 1/leadEvery
 	snapshotBytes int
 	store         map[string][]byte
 	procs         []*proc
 	checker       checker
-	hash          uint64 // of the trace
+	hash          uint64 // a hash of the trace
 	trace         func(string)
 }
 
@@ -50,7 +50,7 @@ func (a *eventQueue) Pop() any {
 	return last
 }
 
-// newWorld returns the world of a seed.
+// newWorld returns the simulated world for a seed.
 func newWorld(seed uint64, trace func(string)) *world {
 	w := emptyWorld(seed, trace)
 	w.calm = false
@@ -83,7 +83,7 @@ func (w *world) join() *proc {
 	return p
 }
 
-// run simulates a period with faults, and then one without.
+// run simulates a period with faults, followed by a period without faults.
 func (w *world) run() {
 	w.until(time.Duration(20+w.IntN(200))*time.Second, func() bool { return false })
 	w.calm = true
@@ -133,7 +133,8 @@ func (w *world) after(d time.Duration, do func()) {
 
 func (w *world) upTo(d time.Duration) time.Duration { return 1 + time.Duration(w.Int64N(int64(d))) }
 
-// fails injects a fault with a probability of 1/n.
+// fails reports whether to inject a fault. It returns true with a probability of 1/n, unless faults are turned
+// off.
 func (w *world) fails(n int) bool { return !w.calm && w.IntN(n) == 0 }
 
 func (w *world) logf(format string, args ...any) {
@@ -146,8 +147,7 @@ func (w *world) logf(format string, args ...any) {
 	}
 }
 
-// proc is one coordinator: the machine, and an owner whose ledger is a list of
-// facts.
+// proc is one simulated coordinator. It has a Machine, and a plain list of facts in place of a ledger.
 type proc struct {
 	w           *world
 	id          int
@@ -166,7 +166,7 @@ type proc struct {
 type promise struct {
 	mark     Number
 	facts    int    // the number of facts applied before the promise
-	promised Number // the highest mark of a kept promise at that time
+	promised Number // the highest mark already delivered when this promise was made
 }
 
 func (p *proc) begin() {
@@ -220,7 +220,7 @@ func (p *proc) resume() {
 	p.w.logf("p%d resumes", p.id)
 	p.paused = false
 	if p.leads && p.w.IntN(2) == 0 {
-		p.promise() // a client's request is handled before the missed calls
+		p.promise() // simulate a client's request that overtakes the calls missed during the pause
 	}
 	missed := p.missed
 	p.missed = nil
@@ -229,7 +229,8 @@ func (p *proc) resume() {
 	}
 }
 
-// whenRunning calls do once the process is not paused, unless it has crashed since.
+// whenRunning calls do now, or as soon as the paused process resumes. It drops the call if the process has crashed
+// since the given incarnation.
 func (p *proc) whenRunning(incarnation int, do func()) {
 	switch {
 	case p.incarnation != incarnation:

@@ -20,9 +20,10 @@ type Input struct {
 	Format string `json:"format"`
 	// Version is the version of a Delta table, or the snapshot ID of an Iceberg table. It is nil for other formats.
 	Version *int64 `json:"version,omitempty,string"`
-	// Compression lists the compressions of the first files. It is empty if they aren't compressed.
+	// Compression lists the compression formats of the input's first few files. It is empty if these files aren't
+	// compressed.
 	Compression []string `json:"compression"`
-	// CSV is nil for other formats.
+	// CSV is the dialect of a CSV input. It is nil for other formats.
 	CSV *Dialect `json:"csv,omitempty"`
 	// Notes are the planner's remarks, such as warnings about doubtful guesses.
 	Notes   []string `json:"notes"`
@@ -50,7 +51,8 @@ type Dialect struct {
 type Column struct {
 	Name string `json:"name"`
 	Type string `json:"type"`
-	// TimeFormat is the strftime format of dates or times in text, unless that is ISO 8601.
+	// TimeFormat is the strftime format in which a text file writes the column's dates or times. It is empty for
+	// ISO 8601.
 	TimeFormat string `json:"time_format,omitempty"`
 	// Summary is nil until the data has been read. Only the first maxSummarized columns get a summary.
 	*Summary
@@ -68,11 +70,11 @@ type Summary struct {
 	Stddev *float64 `json:"stddev"`
 }
 
-// postgres is the Format of a table in PostgreSQL, which has no files.
+// postgres is the value of Input.Format for a PostgreSQL table. Such an input has no files.
 const postgres = "postgres"
 
-// New describes an input, given the plan of the query `FROM input`. The parameter bytes is the total size of all
-// files, because the plan lists only the first files.
+// New describes an input, given the plan of the query `FROM input`. The caller passes the total size of all files
+// separately, because the plan lists only the first few files.
 func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	plan := explained.GetPlan()
 	in := &Input{
@@ -96,8 +98,8 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectOf(plan.GetCsv())
 	}
-	// The result has the same columns as SELECT *, but some have a substitute type, such as VARCHAR for TIMETZ. So
-	// prefer the types of the input's columns.
+	// The query's result has the same columns as the input, but may use a substitute for some types, such as
+	// VARCHAR for TIMETZ. So take each column's type from the input if possible.
 	read := map[string]*workpb.Column{}
 	for _, c := range plan.GetColumns() {
 		read[c.GetName()] = c

@@ -11,14 +11,14 @@ import (
 )
 
 const (
-	// maxSummarized is the maximum number of columns that get a summary. Each of them needs a sketch in every
-	// batch.
+	// maxSummarized is the maximum number of columns that get a summary. The limit exists because every batch
+	// keeps a sketch of the distinct values for each of these columns.
 	maxSummarized = 1000
 	// maxExactBytes is the size of the largest input whose distinct values are counted exactly. An exact count
 	// needs a hash table, and keeps the job from being split.
 	maxExactBytes = 4 << 20
-	// maxUnstacked is the maximum number of columns that get their own aggregates. The limit exists because
-	// aggregates are slow to plan.
+	// maxUnstacked is the maximum number of columns for which the query has separate aggregates per column. With
+	// more columns, they share aggregates (see stack), because DuckDB is slow to plan many aggregates.
 	maxUnstacked = 24
 )
 
@@ -30,10 +30,11 @@ var (
 
 func (in *Input) summarized() []Column { return in.Columns[:min(len(in.Columns), maxSummarized)] }
 
-// stack is a group of columns of one type that share their aggregates. The query unnests each record into several
-// rows, and groups the rows by level. Level 1 holds the first column of each stack, level 2 the second, and so on.
+// stack is a group of columns of one type that share a single set of aggregates, which keeps the query small. The
+// query unnests each record into several rows, one for each "level", and groups by level. The row of level 1 holds
+// the first column of each stack, the row of level 2 the second column, and so on.
 type stack struct {
-	typ     string // empty for the unordered types, whose values are read as text
+	typ     string // the columns' type; empty if it matches unorderedType, and is then read as text
 	columns []*Column
 }
 
@@ -55,16 +56,18 @@ func (in *Input) stacks() (all []*stack, height int) {
 	return all, height
 }
 
-// values returns the SQL for the values of a stack's columns, and for their types. The job reports the
-// types, because it restarts with a wider type if a late value doesn't fit a guessed one.
+// values returns two SQL expressions: one for the values of a stack's columns, and one for their types. The query
+// must report the types, because they can differ from the plan. If a value doesn't fit a guessed type, the job
+// restarts with a wider type.
 func (s *stack) values(height int) (values, types string) {
 	var valueList, typeList []string
 	for _, c := range s.columns {
 		value := "input." + duckdb.QuoteName(c.Name)
 		typeList = append(typeList, "typeof("+value+")")
-		// Cast to text in two cases. Nested values hash better as text, because DuckDB gives [] the same hash as
-		// NULL. And a column that was empty in the sample may get another type after a restart, but must still fit
-		// into a list with text columns.
+		// Cast to text in two cases. First, nested values hash better as text, because DuckDB gives [] the same
+		// hash as NULL. Second, a column that was empty in the sample is guessed to be VARCHAR, and may get
+		// another type when the job restarts. It must then still fit into one list with the stack's other text
+		// columns.
 		if s.typ == "" || s.typ == "VARCHAR" && height > 1 {
 			value += "::VARCHAR"
 		}
@@ -95,7 +98,8 @@ func (in *Input) Query() string {
 		strings.Join(summaries, ", "), strings.Join(inner, ", "), grouping)
 }
 
-// summaryOf returns the SQL for a stack's aggregates, given the columns with its values and its types.
+// summaryOf returns the SQL for a stack's aggregates. The last two arguments name the SQL columns that hold the
+// stack's values and their types.
 func (in *Input) summaryOf(s *stack, value, typ string) string {
 	distinct := "count(DISTINCT " + value + ")"
 	if !in.DistinctIsExact {
@@ -115,21 +119,21 @@ func (in *Input) summaryOf(s *stack, value, typ string) string {
 
 func (in *Input) sketch() sketch { return newSketch(len(in.summarized())) }
 
-// BatchBytes returns the batch size for Query, given the number of slots. Every batch must initialize and write
-// all sketches, so the small batches that a job usually starts with would spend most of their time on that.
+// BatchBytes returns the batch size for Query, given the number of slots. A job usually starts with small batches.
+// These would be slow here, because each batch must initialize and write the sketches of all columns.
 func (in *Input) BatchBytes(slots int) int64 {
 	const least, most = 2 * maxExactBytes, 128 << 20
 	return min(max(in.Bytes/int64(2*slots)+1, least), most)
 }
 
-// level is a row of the result of Query. It has the summary of one column of each stack.
+// level is a row of the result of Query. Row N has the summary of the Nth column of each stack.
 type level struct {
 	Position int
 	Records  int64
 	Stacks   []struct {
 		Summary
 		Type string
-		// Values counts the values other than NULL, and Numbers counts the values in the mean.
+		// Values counts the values other than NULL. Numbers counts the values that went into the mean.
 		Values, Numbers int64
 	}
 }

@@ -21,7 +21,8 @@ const (
 	labelWidth = 9
 )
 
-// WriteHead writes what is known before the data is read: the files, their format and their columns.
+// WriteHead writes the first part of the description: the files, their format and their columns. This part is
+// known before the data is read.
 func (in *Input) WriteHead(to io.Writer) error {
 	var b strings.Builder
 	if in.Format != postgres {
@@ -49,7 +50,8 @@ func (in *Input) WriteHead(to io.Writer) error {
 	return err
 }
 
-// options lists the dialect. It leaves out the rare options that have their usual values.
+// options returns the CSV options as texts, such as "delimiter ','". A rarely used option is left out if it has
+// its default value.
 func (d *Dialect) options() []string {
 	header := "no header"
 	if d.Header {
@@ -96,7 +98,8 @@ func wrapped(items []string) (lines []string) {
 	return lines
 }
 
-// writeLabelled writes lines with a label beside the first. Without lines, it writes nothing.
+// writeLabelled writes the given lines, and puts the label to the left of the first line. If there are no lines,
+// it writes nothing.
 func writeLabelled(b *strings.Builder, label string, lines ...string) {
 	for _, line := range lines {
 		fmt.Fprintf(b, "%-*s%s\n", labelWidth, label, view.Plain(line))
@@ -129,7 +132,7 @@ func (in *Input) WriteSummary(to io.Writer, width int) error {
 	return err
 }
 
-// text formats a value for the table. The empty text gets quotes, so that it differs from no value.
+// text formats a value for the table. It shows an empty string in quotes, to distinguish it from a missing value.
 func text(value *string) string {
 	if value == nil {
 		return ""
@@ -137,7 +140,8 @@ func text(value *string) string {
 	return cmp.Or(view.Clip(*value, valueWidth), "''")
 }
 
-// number formats a statistic with six significant digits, or with all digits before the point.
+// number formats a statistic with six significant digits. A number from 1e5 to 1e15 is rounded to a whole number
+// instead, which avoids an exponent.
 func number(value *float64) string {
 	switch {
 	case value == nil:

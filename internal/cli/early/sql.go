@@ -13,7 +13,7 @@ import (
 func init() {
 	if mayRunQuery(os.Args[1:]) {
 		startup.OpenAhead()
-		DelayCollection() // garbage collection would compete for CPU with the goroutine that opens DuckDB
+		DelayCollection() // a collection would take CPU time from the goroutine that opens DuckDB
 	} else if len(os.Args) > 1 && os.Args[1] == "submit" {
 		DelayCollection()
 	}

@@ -29,7 +29,8 @@ func (f *Flags) batch() {
 		if spec.Batch == nil {
 			spec.Batch = &pb.Batching{}
 		}
-		if hasSize(given) { // the flag replaces the job file's size, even one in another unit
+		// Replace all three size fields, because the job file may give the size in a different unit than the flag.
+		if hasSize(given) {
 			spec.Batch.Batches, spec.Batch.Records, spec.Batch.Bytes = given.Batches, given.Records, given.Bytes
 		}
 		if given.Files > 0 {

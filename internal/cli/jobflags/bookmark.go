@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// IfChanged is the name of the flag that says what to do about changes since an earlier run.
+// IfChanged is the name of the flag --if-changed, which tells a job how to handle changes since an earlier run.
 const IfChanged = "if-changed"
 
 func (f *Flags) bookmark() {
@@ -38,10 +38,11 @@ func (f *Flags) bookmark() {
 	_ = f.cmd.RegisterFlagCompletionFunc(IfChanged, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// repeats reports whether a job is of a kind that can have a bookmark.
+// repeats reports whether a job is incremental or a stream. Only such jobs can have a bookmark.
 func repeats(spec *pb.JobSpec) bool { return spec.GetIncremental() || spec.GetFollow() != nil }
 
-// takeIfChanged sets Job.IfChanged.
+// takeIfChanged sets job.IfChanged to "restart" or "keep" if --if-changed is meant for a local run that continues
+// an unfinished job. It then removes "keep" from the job's spec.
 func (f *Flags) takeIfChanged(job *Job) {
 	onlyKeeps := slices.Equal(job.Spec.GetIfChanged(), []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP})
 	if f.restarts {
@@ -51,8 +52,9 @@ func (f *Flags) takeIfChanged(job *Job) {
 	}
 }
 
-// TakeKey uses --key as the name of the job's bookmark, if the job can have a bookmark. It then returns "". For
-// any other job, it returns the key unchanged. A temporary key is never used as a bookmark's name.
+// TakeKey handles the value of --key. If the job can have a bookmark, TakeKey uses the key as the bookmark's name,
+// and returns "". For any other job, it returns the key unchanged. A temporary key is never used as a bookmark's
+// name.
 func (j *Job) TakeKey(key string, isTemporary bool) string {
 	if !repeats(j.Spec) {
 		return key

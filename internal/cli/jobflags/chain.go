@@ -10,27 +10,28 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Flags such as --sql and --command each add a step, and several steps form a chain. In a chain, a flag that sets
-// a field of a stage applies to the step before it. If such a flag comes before the first step, it applies to
-// every step that supports it.
+// Flags such as --sql and --command each add a step, and several steps form a chain. Other flags, such as --shell,
+// configure a step. In a chain, such a flag applies to the step that precedes it on the command line. If it comes
+// before the first step, it applies to every step that supports it.
 
 // step is one occurrence of a flag that adds a step, such as --command.
 type step struct{ flag, text string }
 
 // use is one occurrence of a job flag on the command line.
 type use struct {
-	// step is the number of steps before the flag.
+	// step is the number of steps that precede the flag on the command line.
 	step   int
 	parsed any
 }
 
-// stepFlag adds a flag that adds a step. The flag has the name of the stage's field.
+// stepFlag defines a flag, such as --sql, that adds a step to the job each time it is used. The flag has the same
+// name as the field that it sets in the step's stage.
 func (f *Flags) stepFlag(name, placeholder, usage string) {
 	added := repeatable(f, name, "stages[]."+name, placeholder, usage, func(text string) (string, error) {
 		f.steps = append(f.steps, step{name, text})
 		return text, nil
 	})
-	added.apply = func(*pb.JobSpec, any) {} // see addStages
+	added.apply = func(*pb.JobSpec, any) {} // do nothing here, because addStages creates the stages
 	settings.BeginsStep(f.cmd.Flags().Lookup(name).Value)
 }
 
@@ -45,8 +46,9 @@ func (f *Flags) addStages(spec *pb.JobSpec) {
 
 func (f *Flags) isChain() bool { return len(f.steps) > 1 }
 
-// stageField maps the path of a flag's usual field to the path of the field that the flag sets when it follows a
-// step in a chain. It returns "" if the flag always applies to the whole job.
+// stageField returns the path of the stage's field that a flag sets when it follows a step in a chain. The
+// argument is the path of the field that the flag sets otherwise. It returns "" if the flag always applies to the
+// whole job.
 func stageField(path string) string {
 	if strings.HasPrefix(path, "stages[].") {
 		return path
@@ -60,11 +62,14 @@ func stageField(path string) string {
 // applyUse updates spec with one use of a flag.
 func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	switch own := stageField(flag.field); {
-	// The flag --each-line describes the job's input, so skip the steps that read the files of an {out}.
+	// Before the first step, --each-line describes the job's input. So don't apply it to a step that reads the
+	// files that the previous step wrote to {out}.
 	case f.isChain() && u.step == 0 && flag.name == "each-line":
 		getsFiles := func(s *pb.Stage) bool { return jobspec.FollowsOut(spec, s) }
 		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, u.parsed)
-	case f.isChain() && u.step == 0 && flag.name == "tag": // skip steps that feed a program, which would read the tags as data
+	// Don't apply --tag to a step whose output goes to a program, because that program would read the tags as
+	// data.
+	case f.isChain() && u.step == 0 && flag.name == "tag":
 		feedsProgram := func(s *pb.Stage) bool {
 			next := slices.Index(spec.Stages, s) + 1
 			return next < len(spec.Stages) && spec.Stages[next].GetCommand() != ""
@@ -93,7 +98,8 @@ func (f *Flags) ownLimitWarning(spec *pb.JobSpec) string {
 	return ""
 }
 
-// stepAt returns the number of the chain's step that a field path such as stages[0].sql belongs to, or 0.
+// stepAt returns the step that a field path belongs to, counted from 1. For example, it returns 1 for
+// stages[0].sql. It returns 0 if the job is not a chain, or the path is not in a stage.
 func (f *Flags) stepAt(path string) int {
 	var index int
 	if _, err := fmt.Sscanf(path, "stages[%d]", &index); err != nil || !f.isChain() {
@@ -109,8 +115,8 @@ func (f *Flags) givenAfter(name string, steps int) bool {
 	})
 }
 
-// setsOwn reports whether any flag that follows the given step sets a field, such as stages.command_options, or
-// one of its subfields.
+// setsOwn reports whether a flag of the given step sets a certain field or one of its subfields. The field is a
+// path such as stages.command_options.
 func (f *Flags) setsOwn(step int, field string) bool {
 	return slices.ContainsFunc(f.all, func(flag *jobFlag) bool {
 		_, sets := cutPath(strings.ReplaceAll(stageField(flag.field), "[]", ""), field)
@@ -118,7 +124,8 @@ func (f *Flags) setsOwn(step int, field string) bool {
 	})
 }
 
-// withStep adds the name of the step to a translated fault, if the fault's field belongs to a step of a chain.
+// withStep prefixes a fault with the step that it is about, as in "step 2 (--sql): ". It returns the fault
+// unchanged if the field at path doesn't belong to a step of a chain.
 func (f *Flags) withStep(fault jobspec.Fault, path string) jobspec.Fault {
 	n := f.stepAt(path)
 	if n == 0 {

@@ -50,7 +50,8 @@ func localFaults(spec *pb.JobSpec) jobspec.Faults {
 	return slices.Concat(faults, checkModules("stages", spec.GetStages()), jobspec.CheckOperators("stages", spec.GetStages()), checkQueries(spec))
 }
 
-// checkQueries returns the faults of a job's queries, and of a COPY around the last one.
+// checkQueries returns the faults in a job's queries. If the last query is wrapped in a COPY statement, it checks
+// that statement too.
 func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
 	if faults = sqlsecret.Check(spec); len(faults) > 0 {
 		return faults
@@ -59,7 +60,8 @@ func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
 	if err := takeCopy(job); err != nil {
 		last := len(spec.GetStages()) - 1
 		faults = jobspec.Faults{{Path: fmt.Sprintf("stages[%d].sql", last), Problem: "is wrong", Meant: err.Error()}}
-		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() { // the query inside the COPY is unknown, so it can't be checked
+		// The query could not be extracted from the COPY statement, so skip the remaining checks.
+		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() {
 			return faults
 		}
 	}
@@ -73,8 +75,8 @@ func checkEncoding(at string, s *pb.Source) jobspec.Faults {
 	return jobspec.Faults{{Path: at + ".encoding", Problem: "is " + strconv.Quote(s.GetEncoding()), Meant: "a known encoding, such as latin-1 or utf-16"}}
 }
 
-// checkModules returns a fault for each Python stage whose file can't be read or lacks the function. The
-// parameter list is the path of the stages in the job.
+// checkModules returns a fault for each Python stage whose file can't be read or lacks the function. The first
+// argument is the path of the JobSpec field that holds these stages.
 func checkModules(list string, stages []*pb.Stage) (faults jobspec.Faults) {
 	for i, stage := range stages {
 		at := fmt.Sprintf("%s[%d]", list, i)

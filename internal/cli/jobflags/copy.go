@@ -33,8 +33,8 @@ func takeCopy(job *Job) error {
 	}
 	sink := job.Spec.GetSink()
 	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
-		// Accept flags such as --append together with COPY, because the error for a non-empty folder recommends
-		// them.
+		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
+		// error for a non-empty output folder recommends such flags.
 		c.Options = append(c.Options, script.Value{Name: jobspec.ShortName(choice), Text: "true"})
 	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
@@ -72,10 +72,11 @@ var copyOptions = strings.Fields("format header delimiter compression row_group_
 // fixedCopyOptions maps the options that have only one supported value to that value.
 var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
 
-// copies reports whether COPY can write a format.
+// copies reports whether a COPY statement can write the given format.
 func copies(r *formats.Row) bool { return formats.WritesColumns(r) || formats.Lake(r) }
 
-// set applies an option. The text of its error is meant to follow the words "the option NAME".
+// set applies one option of the COPY statement. The caller puts the words "the option NAME" before the text of the
+// error.
 func (c *copyTarget) set(v script.Value) (err error) {
 	var yes bool
 	switch v.Name {
@@ -149,7 +150,8 @@ func (c *copyTarget) apply(job *Job) error {
 		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
 		empties := c.overwrite != nil && *c.overwrite
-		if empties && !c.asksForFolder() { // refuse, because in DuckDB this statement would delete no file
+		// Refuse to empty the folder, because the same statement would delete no files in DuckDB.
+		if empties && !c.asksForFolder() {
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
 		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.ofParts}
@@ -175,7 +177,8 @@ func (c *copyTarget) apply(job *Job) error {
 	return nil
 }
 
-// asksForFolder reports whether an option makes the path a folder.
+// asksForFolder reports whether the COPY statement has an option, such as PARTITION_BY, that makes it write a
+// folder instead of a single file.
 func (c *copyTarget) asksForFolder() bool {
 	return c.perThread || len(c.partitionBy) > 0 || formats.Lake(formats.Of(c.format))
 }

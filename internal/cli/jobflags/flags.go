@@ -27,9 +27,9 @@ type Flags struct {
 
 	cmd *cobra.Command
 	all []*jobFlag
-	// steps are the uses of --sql, --command, --python and --function, in order.
+	// steps has an entry for each --sql, --command, --python and --function on the command line, in order.
 	steps []step
-	// restarts is true after --if-changed restart.
+	// restarts is true if the user gave --if-changed restart.
 	restarts bool
 	// fromFile is true if the job comes from a job file.
 	fromFile bool
@@ -44,8 +44,8 @@ type jobFlag struct {
 	// field is the path of the JobSpec field that the flag sets, such as stages[].sql. It is empty if
 	// the flag sets several fields.
 	field string
-	// others are additional fields that the flag can set. Error messages and the reference show the flag's name
-	// for these fields too.
+	// others are the paths of additional fields that the flag can set. Error messages and the reference
+	// documentation show the flag's name for these fields too.
 	others []string
 	uses   []use
 	apply  func(spec *pb.JobSpec, parsed any)
@@ -71,7 +71,9 @@ func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(str
 	value := settings.Func(placeholder, func(s string) error {
 		parsed, err := parse(s)
 		if stageField(path) == "" {
-			added.uses = nil // keep only the last use, whose value includes the earlier ones
+			// Keep only the last use of the flag. If the flag is repeatable, its parser has already collected the
+			// earlier values.
+			added.uses = nil
 		}
 		added.uses = append(added.uses, use{len(f.steps), parsed})
 		return err
@@ -83,7 +85,8 @@ func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(str
 	return added
 }
 
-// repeatable is like flag, for a flag that may be given many times. Its parser collects the values.
+// repeatable defines a flag that may be given many times. It is otherwise like the function flag. Its parse
+// function must collect the values of all uses.
 func repeatable[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
 	added := flag(f, name, path, placeholder, usage, parse)
 	settings.Repeatable(f.cmd.Flags().Lookup(name).Value)
@@ -220,7 +223,8 @@ func (f *Flags) enum(name, path, usage string) *jobFlag {
 func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	all, steps := map[string]string{}, 0
 	return repeatable(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
-		if stageField(path) != "" && steps < len(f.steps) { // each step has its own entries
+		// If a new step has begun, start a new map, because each step has its own entries.
+		if stageField(path) != "" && steps < len(f.steps) {
 			all, steps = map[string]string{}, len(f.steps)
 		}
 		key, v, ok := strings.Cut(s, "=")
@@ -330,7 +334,8 @@ func parseList(s string) (all []any, _ error) {
 	return all, nil
 }
 
-// parseValue parses a message that is written as one value, such as a rate. The empty text gives nil.
+// parseValue parses text into a message of type M, such as a rate, that users write as a single value. It returns
+// nil for empty text.
 func parseValue[M proto.Message](s string) (any, error) {
 	m, err := jobspec.ParseValue[M](s)
 	if err != nil || s == "" {

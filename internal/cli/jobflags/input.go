@@ -15,8 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/runner"
 )
 
-// checkQueryInputs handles the query inputs that the client must deal with: a missing input, the result of another
-// job, and pipes. It parses the queries only if they mention one of these.
+// checkQueryInputs checks the tables that a job's queries read. It returns an error if a query reads `input` but
+// the job has none, or if a query names another job's result. If a query reads a pipe, it adds the pipe to
+// spec.Tables. The queries are parsed only if their text mentions such a table.
 func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	if catalog.Mentions(spec, jobspec.IsInputName) && catalog.LacksInput(ctx, spec) {
 		return catalog.ErrNoInput
@@ -31,7 +32,8 @@ func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 				return fmt.Errorf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
 					"or add --table NAME=%[1]s and write FROM NAME", path)
 			}
-			if isPipe(path) { // as a named table, a pipe is copied to a file
+			// Declare the pipe as a table of the job, so that its content is copied to a file first.
+			if isPipe(path) {
 				if spec.Tables == nil {
 					spec.Tables = map[string]string{}
 				}

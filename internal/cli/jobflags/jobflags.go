@@ -33,7 +33,8 @@ type Job struct {
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
-	// IfChanged is "keep" or "restart" if --if-changed applies to an unfinished job that a local run continues.
+	// IfChanged is the value of --if-changed, "keep" or "restart", if that flag tells a local run how to continue
+	// an unfinished job. Otherwise it is empty.
 	IfChanged string
 	// Format and CSV are the output's format and dialect, if a COPY statement names the output.
 	Format string
@@ -44,10 +45,10 @@ type Job struct {
 	Warning string
 }
 
-// Parse builds the job from the parsed flags and the command's arguments. Unless a flag such as --sql
-// or --command says what to do, the first argument is a query, a query file or a job file. The other
-// arguments are the input paths. Any error means that the user's command is wrong. If the job fails
-// validation, the error is an jobspec.Faults.
+// Parse builds the job from the parsed flags and the command's arguments. Unless a flag such as --sql or --command
+// says what to do, the first argument is a query, a query file or a job file. The other arguments are the input
+// paths. Any error means that the user's command is wrong. If the job fails validation, the error is a
+// jobspec.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
 	if len(f.steps) > 0 && f.anyGiven("mapper", "reducer") {
 		return nil, errors.New("--mapper and --reducer can't be chained with --sql, --command, --python or --function: write a job file, with exchange: sort for the reducer")
@@ -90,7 +91,8 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 	return f.finish(&Job{Spec: queryOver(withRanges(paths), "FROM input")})
 }
 
-// finish applies the flags to a job, fills in what workers can't know, and validates the job.
+// finish applies the flags to a job, and validates the job. It also fills in information that only the client has,
+// such as the local time zone and the source code of Python functions.
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
 	if err := f.checkIfExists(); err != nil {
@@ -113,7 +115,8 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := f.resolveOutput(job); err != nil {
 		return nil, err
 	}
-	if f.OutputFormat != nil && *f.OutputFormat == "files" { // the checks of --output-name depend on it
+	// Set this format now, because the validation of --output-name depends on it.
+	if f.OutputFormat != nil && *f.OutputFormat == "files" {
 		output.SetJobFormat(spec, pb.Format_FORMAT_FILES)
 	}
 	f.takeIfChanged(job)
@@ -204,7 +207,7 @@ func IsJobFile(path string) bool {
 	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(location.Ext(path)))
 }
 
-// readJob reads and checks a job file, as jobspec.ParseJob does. The path "-" means standard input.
+// readJob reads a job file, and parses and validates it with jobspec.ParseJob. The path "-" means standard input.
 func readJob(path string, more ...func(*pb.JobSpec) jobspec.Faults) (*pb.JobSpec, error) {
 	data, err := readFile(path, jobspec.MaxJobFileBytes)
 	if err != nil {

@@ -23,7 +23,7 @@ func parse(args ...string) (*Job, error) {
 	return flags.Parse(cmd.Flags().Args())
 }
 
-// jobFile writes a job file for flags to override, and returns its path.
+// jobFile writes a job file whose fields the tests override with flags. It returns the file's path.
 func jobFile(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "job.yaml")
@@ -60,7 +60,8 @@ retries: %retries
 `
 )
 
-// file returns the job of jobFile as YAML, with the given placeholders of fullJob replaced.
+// file returns the YAML text of the job that jobFile writes. The arguments are pairs of a placeholder in fullJob
+// and the text to put in its place.
 func file(replace ...string) string {
 	text := strings.NewReplacer(replace...).Replace(fullJob)
 	return strings.NewReplacer("%source", "", "%name", "from the file", "%env", "", "%options", "", "%last", "",

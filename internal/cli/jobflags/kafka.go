@@ -19,7 +19,7 @@ const kafkaScheme = "kafka://"
 
 func isKafka(path string) bool { return strings.HasPrefix(path, kafkaScheme) }
 
-// takeTopics moves a Kafka URL from a job's input files to source.kafka.
+// takeTopics handles a Kafka URL that is given as a job's input file. It moves the URL's settings to source.kafka.
 func takeTopics(spec *pb.JobSpec) (err error) {
 	s := spec.GetSource()
 	at := slices.IndexFunc(s.GetFiles(), isKafka)
@@ -34,10 +34,12 @@ func takeTopics(spec *pb.JobSpec) (err error) {
 	return err
 }
 
-// resolveTopic moves a Kafka URL from a sink's folder to sink.kafka.
+// resolveTopic handles a Kafka URL that is given as a sink's output folder. It moves the URL's settings to
+// sink.kafka.
 func resolveTopic(sink *pb.Sink) (err error) {
 	address := sink.GetFiles().GetFolder()
-	if sink.Files.IfExists == pb.IfExists_IF_EXISTS_APPEND { // a topic always appends
+	// Accept --append and ignore it, because writing to a topic always appends.
+	if sink.Files.IfExists == pb.IfExists_IF_EXISTS_APPEND {
 		sink.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	}
 	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
@@ -48,8 +50,9 @@ func resolveTopic(sink *pb.Sink) (err error) {
 	return err
 }
 
-// parseKafka parses kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. It accepts connectionParameters, and the given
-// additional parameters. Its errors don't quote the URL, which may hold a password.
+// parseKafka parses kafka://[USER@]BROKERS/TOPICS[?PARAMETERS]. The URL may have the parameters in
+// connectionParameters, and any others that the caller names. Errors don't quote the URL, which may hold a
+// password.
 func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	k, rest := &pb.Kafka{}, strings.TrimPrefix(address, kafkaScheme)
 	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
@@ -70,18 +73,19 @@ func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	return k, setKafkaParameters(k, values, append(parameters, connectionParameters...))
 }
 
-// beforeValues returns the part of a URL before its first parameter value. A value may itself be a URL that
-// contains a user name.
+// beforeValues cuts off a URL at the "=" of its first parameter. The caller searches the result for the "@" after
+// a user name. It must not search the values, because a value may itself be a URL with a user name.
 func beforeValues(address string) string {
 	path, query, _ := strings.Cut(address, "?")
 	name, _, _ := strings.Cut(query, "=")
 	return path + "?" + name
 }
 
-// connectionParameters are valid for a source and for a sink.
+// connectionParameters are the parameters of a Kafka URL that are valid both for a source and for a sink.
 var connectionParameters = []string{"tls", "user", "mechanism", "token_url", "scope", "extensions"}
 
-// kafkaSpellings maps the settings of Kafka's own clients to our URL parameters.
+// kafkaSpellings maps the setting names of Kafka's official clients to the equivalent parameters of a kafka://
+// URL.
 var kafkaSpellings = map[string]string{
 	"group.id":                            "group",
 	"schema.registry.url":                 "registry",
@@ -95,7 +99,8 @@ var kafkaSpellings = map[string]string{
 	"sasl.oauthbearer.extensions":         "extensions",
 }
 
-// kafkaVariables maps each setting that doesn't belong in a job to the environment variable to use instead.
+// kafkaVariables lists the Kafka settings that must not be stored in a job. It maps each setting to the
+// environment variable to use instead.
 var kafkaVariables = map[string]string{
 	"password":                       "MILLRACE_KAFKA_PASSWORD",
 	"sasl.password":                  "MILLRACE_KAFKA_PASSWORD",

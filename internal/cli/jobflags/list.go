@@ -43,8 +43,9 @@ func AddInput(cmd *cobra.Command) *Flags {
 // processorFlags lists the flags that create the job's stages.
 var processorFlags = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
-// apply updates spec with the flags that the user gave. It applies them in order of definition. Flags
-// such as --mapper come first, because they create the stages that other flags configure.
+// apply updates spec with the flags that the user gave. It applies them in the order in which they were defined,
+// not in command-line order. Flags such as --mapper come first, because they create the stages that other flags
+// configure.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	f.addStages(spec)
 	for _, flag := range f.all {
@@ -105,7 +106,7 @@ func (f *Flags) csv() {
 	f.field("csv-strict", "source.csv.strict", "treat malformed CSV as bad records; =false reads it leniently")
 }
 
-// timeOfDay matches the parts of a strftime format that only a timestamp has.
+// timeOfDay matches the strftime directives for a time of day, such as %H.
 var timeOfDay = regexp.MustCompile(`%-?[HIMSTXc]`)
 
 // dateFormats adds --csv-date-format. A format with a time of day applies to timestamps. Any other format applies
@@ -143,7 +144,8 @@ func (f *Flags) stream() {
 	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
 	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s; if the records are over a minute old, their age)")
 	flag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
-	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {} // see settleFollow
+	// The flag --until sets no field here. The method settleFollow applies it later.
+	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
 	f.field("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
 	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
@@ -165,7 +167,7 @@ func (f *Flags) sink() {
 	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
 }
 
-// keepOrder applies GNU parallel's -k, which wins over --unordered.
+// keepOrder applies --keep-order (-k, as in GNU parallel), which overrides --unordered.
 func keepOrder(spec *pb.JobSpec, keep any) {
 	if keep.(bool) && spec.GetSink().GetUnordered() {
 		spec.Sink.Unordered = false
@@ -192,7 +194,7 @@ func (f *Flags) maxBad() {
 	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs go on after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
 }
 
-// AddSharing adds the flags for sharing a cluster with other jobs.
+// AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.
 func (f *Flags) AddSharing() {
 	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
 	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
@@ -227,7 +229,7 @@ func (f *Flags) needs() {
 	f.field("gpus", "stages[].gpus", "give each process this many GPUs, or a share of one such as 0.5").inStages(processStages)
 }
 
-// setEnv adds environment variables to all programs and Python functions.
+// setEnv adds environment variables to every stage that runs a program or a Python function.
 func setEnv(spec *pb.JobSpec, env any) {
 	for _, stage := range processStages(spec) {
 		field := "command_options.env"
@@ -256,8 +258,9 @@ func batchStages(spec *pb.JobSpec) []*pb.Stage {
 	return stagesOf(&pb.JobSpec{Stages: pythonStages(spec)}, func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() })
 }
 
-// columnStages returns the stages that run a program or a Python function. In a chain it returns all of them. For
-// a job file, or for a mapper and a reducer, it returns only the last one.
+// columnStages returns the stages that --columns applies to. In a chain of steps, these are all stages that run a
+// program or a Python function. For a job file, or for a mapper and a reducer, it returns only the last such
+// stage.
 func (f *Flags) columnStages(spec *pb.JobSpec) []*pb.Stage {
 	stages := processStages(spec)
 	if f.isChain() {

@@ -28,7 +28,7 @@ func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 	}
 	cmd, _, err := root.Find(args[:first])
 	if err != nil {
-		return args, nil // running the command gives the same error
+		return args, nil // ignore the error here, because cobra reports it when it runs the command
 	}
 	if before := flagNamed(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
 		return args, nil // the ::: is the value of the preceding flag
@@ -90,8 +90,8 @@ func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
 	return nil
 }
 
-// listToLines converts a job's ::: list into lines of text, one for each value. It applies to a job that has a
-// single list, and whose first stage is a function.
+// listToLines converts a job's ::: list into lines of text, one for each value. It does so only if the job has a
+// single list, and the first stage is a Python or Go function.
 func listToLines(spec *pb.JobSpec) error {
 	s, stages := spec.GetSource(), spec.GetStages()
 	if len(s.GetLists()) != 1 || len(stages) == 0 {
@@ -109,8 +109,8 @@ func listToLines(spec *pb.JobSpec) error {
 	return nil
 }
 
-// notAnOption prefixes a value with ./ if the value starts with a dash and names a file. `::: *` can produce such
-// values.
+// notAnOption prefixes a value with ./ if the value starts with a dash and names a file. A program would otherwise
+// take the name for an option. Such values can come from `::: *`.
 func notAnOption(value string) string {
 	if !strings.HasPrefix(value, "-") {
 		return value
@@ -121,7 +121,8 @@ func notAnOption(value string) string {
 	return "./" + value
 }
 
-// takeLists splits a command's arguments into the lists of values, and the arguments before them.
+// takeLists splits a command's arguments at each ":::". It returns the lists of values, and the arguments that
+// come before the first list.
 func takeLists(args []string) (lists []*pb.ValueList, before []string, err error) {
 	for _, arg := range args {
 		switch {

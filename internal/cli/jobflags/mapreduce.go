@@ -21,7 +21,7 @@ func shellCommand(text string) (string, error) {
 	if strings.TrimSpace(text) == "" {
 		return "", errors.New("the command is empty")
 	}
-	return placeholder.Escape(text), nil // Hadoop has no placeholders
+	return placeholder.Escape(text), nil // as in Hadoop, {} is literal text and not a placeholder
 }
 
 // mapReduceStages returns a job's mapper stage and reducer stage. If they are missing, it creates both,

@@ -38,22 +38,22 @@ var Fields = sync.OnceValue(func() []Field {
 	return fields
 })
 
-// workerFieldPrefix is the text that workers put before a job field's path in error messages, as in "the
-// job's source.format".
+// workerFieldPrefix precedes the path of a job's field in a worker's error message, as in "the job's
+// source.format".
 const workerFieldPrefix = "the job's "
 
 var (
-	// fieldOrData matches the path of a nested field, such as stages[0].sql, with its optional prefix. It also
-	// matches the user's data, so that paths inside that data are skipped: quoted text, an excerpt of a query, and
-	// a file's path.
+	// fieldOrData matches the path of a nested field in an error message, such as stages[0].sql, together with an
+	// optional workerFieldPrefix. It also matches the user's data: quoted text, an excerpt of a query, or a file's
+	// path. Such a match has no submatches, so text in the data is never taken for a field's path.
 	fieldOrData = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\B'[^']*'|\nLINE .*|[\w.-]*[/-][\w./-]*|` +
 		`\b(` + workerFieldPrefix + `)?([a-z_]+(?:\[\d*\])?(?:\.[a-z_]+(?:\[\d*\])?)+)`)
 	// listIndex matches an index in a path, such as [0].
 	listIndex = regexp.MustCompile(`\[\d*\]`)
 )
 
-// respell replaces each field path in a message, together with its prefix, by the result of the function name. The
-// result is only for display.
+// respell rewrites the field paths in an error message. It passes each path and its prefix to the given function,
+// and replaces both with the text that the function returns. The rewritten message is only for display.
 func respell(message string, name func(prefix, path string) string) string {
 	return fieldOrData.ReplaceAllStringFunc(message, func(match string) string {
 		if parts := fieldOrData.FindStringSubmatch(match); parts[2] != "" {
@@ -76,7 +76,7 @@ func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
 	return translated
 }
 
-// tableFields maps each field that resolveTable sets to the field that its value comes from.
+// tableFields maps each field that resolveTable sets to the field from which resolveTable takes the value.
 var tableFields = map[string]string{"sink.postgres.url": "sink.files.folder", "sink.postgres.if_exists": ifExistsPath}
 
 // displayName returns the name that error messages use for a job field, given the field's path. The
@@ -133,7 +133,9 @@ func cutPath(path, parent string) (string, bool) {
 func WithFlagNames(text string) string {
 	return respell(text, func(prefix, path string) string {
 		for _, known := range Fields() {
-			if known.Path == path && prefix != "" { // without the prefix, it may be a table's column
+			// Require the prefix, because a bare name such as source.format could also be a column of the user's
+			// table.
+			if known.Path == path && prefix != "" {
 				return "--" + known.Flag + " (" + path + ")"
 			}
 		}

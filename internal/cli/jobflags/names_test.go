@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// An error names the flags that the user typed, and the fields that came from a job file.
+// An error about a value names the flag if the user typed one, and the field if the value came from a job file.
 func TestFaultsNameFlagsOrFields(t *testing.T) {
 	const orMove = ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
 	written := jobFile(t)
@@ -90,7 +90,7 @@ func TestEveryJobFlagSetsAField(t *testing.T) {
 	taken := map[string]string{}
 	for _, known := range Fields() {
 		if known.Flag == "mapper" || known.Flag == "reducer" || known.Flag == "until" {
-			continue // they create whole stages, or remove a stream's options
+			continue // these flags set no single field: they create stages or remove a stream's options
 		}
 		if known.Flag == "keep-order" || known == (Field{Flag: "batch"}) {
 			continue // --keep-order only undoes --unordered, and --batch has one entry per field

@@ -39,7 +39,8 @@ func isFileName(path string) bool {
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
 }
 
-// namesFolder reports whether a value of --output is a folder, or a pattern for the files of one.
+// namesFolder reports whether a value of --output is a folder, or a pattern such as out/*.csv for the files in a
+// folder.
 func namesFolder(path string) bool {
 	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
 }
@@ -73,7 +74,8 @@ func (f *Flags) checkIfExists() error {
 	return nil
 }
 
-// resolveWebhook moves a web address from a stream's folder to sink.webhook.
+// resolveWebhook handles a web address that is given as a sink's output folder. It moves the address to
+// sink.webhook.
 func resolveWebhook(sink *pb.Sink) error {
 	address := sink.GetFiles().GetFolder()
 	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
@@ -84,9 +86,9 @@ func resolveWebhook(sink *pb.Sink) error {
 	return nil
 }
 
-// resolveOutput handles an --output that names a single file or standard output. The client writes both
-// of these itself. Flags.apply has stored the path in job.Spec as the workers' output folder, so
-// resolveOutput removes that folder.
+// resolveOutput handles an --output that names a single file or standard output. In both cases the client writes
+// the result, not the workers. Flags.apply has stored the path in job.Spec as the workers' output folder, so
+// resolveOutput removes it from there.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
@@ -160,16 +162,16 @@ func printsResult(to *pb.Sink) bool {
 	return isPlain && cmp.Or(files.GetFolder(), Stdout) == Stdout
 }
 
-// repeatsName reports whether the options are redundant, because they only set the compression that a file name
-// such as out.csv.gz already implies.
+// repeatsName reports whether the given options are redundant. They are redundant if they only set the compression
+// that the file's name already implies, as in out.csv.gz.
 func repeatsName(o *pb.ParquetOptions, path string) bool {
 	named, plain := jobspec.CompressionOf(path)
 	return plain != path && o.GetRowGroupSize() == 0 && jobspec.ShortName(named) == jobspec.ShortName(o.GetCompression())
 }
 
-// resolveFolder splits an output such as out/*.csv.gz into the folder and the extension. It also applies
-// --compression to every format, because the folder's existing files may determine the format later. A folder such
-// as orders.delta is a Delta table.
+// resolveFolder interprets an output folder. It splits a pattern such as out/*.csv.gz into the folder and the
+// extension, and treats a folder such as orders.delta as a Delta table. It also stores --compression in the field
+// that applies to all formats, because the format may be chosen later from the folder's existing files.
 func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	files := sink.GetFiles()
 	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {
@@ -193,7 +195,8 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	return nil
 }
 
-// resolveTable moves --output, --append and --overwrite from a sink's folder to its table.
+// resolveTable handles an output that is a PostgreSQL table. The flags --output, --append and --overwrite have set
+// fields of sink.files, so resolveTable moves their values to sink.postgres.
 func resolveTable(sink *pb.Sink) error {
 	files := sink.GetFiles()
 	if files == nil {

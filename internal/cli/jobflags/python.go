@@ -21,7 +21,8 @@ func embedModules(spec *pb.JobSpec) error {
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
-		if location.IsURL(path) { // refuse a remote file, because its imports would be missing
+		// Refuse a remote file, because the modules that it imports would be missing.
+		if location.IsURL(path) {
 			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
 		}
 		path = moduleFile(path)
@@ -35,8 +36,8 @@ func embedModules(spec *pb.JobSpec) error {
 	return nil
 }
 
-// moduleFile returns the file of a module such as pkg.job, from the working directory or PYTHONPATH. It returns any
-// other path as it is.
+// moduleFile finds the source file of a Python module such as pkg.job, in the working directory or on PYTHONPATH.
+// If the argument is not the name of such a module, it is returned unchanged.
 func moduleFile(path string) string {
 	files := []string{path}
 	for _, folder := range append([]string{"."}, filepath.SplitList(os.Getenv("PYTHONPATH"))...) {

@@ -26,7 +26,7 @@ func IsQuery(arg string) bool {
 	if !strings.ContainsAny(arg, " \t\n'(") || location.IsURL(arg) {
 		return false
 	}
-	table, _ := location.CutChoices(arg) // a timestamp may have a space
+	table, _ := location.CutChoices(arg) // remove any snapshot parameters, such as a timestamp, from the path
 	if _, err := os.Lstat(table); err == nil {
 		return false
 	}
@@ -47,7 +47,8 @@ type Query struct {
 	Explain script.Explain
 }
 
-// readQuery returns the query that an argument or the value of --sql stands for.
+// readQuery returns the query for a command-line argument or a value of --sql. The argument is either the query's
+// text or the path of a query file.
 func readQuery(arg string) (Query, error) {
 	if !isQueryFile(arg) || IsQuery(arg) {
 		return Query{Text: arg}, nil
@@ -75,7 +76,8 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 		}
 		args = args[1:]
 	}
-	// Refuse a query without --sql here, because its position in the chain is unknown.
+	// The job already has steps from flags, so refuse a query that is given without --sql. It would be unclear
+	// where that query belongs among the steps.
 	if len(f.steps) > 0 && len(args) > 0 && IsQuery(args[0]) && queryStart.MatchString(args[0]) {
 		return nil, nil, fmt.Errorf("%.60q looks like a query, but the job has another step: put --sql before it. Steps run in the order of their flags", args[0])
 	}
@@ -102,7 +104,8 @@ func (all Queries) files() (paths []string) {
 	return paths
 }
 
-// Explain returns the first EXPLAIN among the queries. It applies to the whole job.
+// Explain returns the kind of EXPLAIN in the first query that has an EXPLAIN prefix. That prefix applies to the
+// whole job.
 func (all Queries) Explain() (first script.Explain) {
 	for _, q := range all {
 		first = cmp.Or(first, q.Explain)
@@ -110,8 +113,8 @@ func (all Queries) Explain() (first script.Explain) {
 	return first
 }
 
-// errorExcerpt matches the end of DuckDB's errors: a part of one line of the query, and a caret below
-// the mistake. Dots stand for the omitted parts of a long line.
+// errorExcerpt matches the excerpt at the end of a DuckDB error message: one line of the query, and a caret below
+// the mistake. DuckDB shortens a long line with "...".
 var errorExcerpt = regexp.MustCompile(`(?m)^(LINE (\d+): (?:\.\.\.)?)(.*?)(?:\.\.\.)?\r?\n( *)\^`)
 
 // place returns the line and the column in the query that a DuckDB error points to, counted from 1. It returns 0,
@@ -127,14 +130,15 @@ func (q Query) place(message string) (line, column int) {
 		return 0, 0
 	}
 	before, _, found := strings.Cut(lines[line-1], excerpt)
-	if !found { // the error is about a query that the planner has written
+	// The excerpt is not from the user's query, but from a query that the planner has generated.
+	if !found {
 		return 0, 0
 	}
 	return line, len([]rune(before)) + max(len(indent)-len(label), 0) + 1
 }
 
-// WithPlace puts the file, the line and the column before an error that points into a query file. It
-// returns other messages unchanged.
+// WithPlace prefixes an error message with a file name, line and column, if the message points into a query file.
+// It returns other messages unchanged.
 func (all Queries) WithPlace(message string) string {
 	for _, q := range all {
 		if line, column := q.place(message); line > 0 && q.File != "" {
@@ -144,8 +148,8 @@ func (all Queries) WithPlace(message string) string {
 	return message
 }
 
-// placed returns a job's faults with their positions. If a query came from a file, its faults get a position in
-// that file.
+// placed relabels the faults that are about queries from the command line. It names the query, as in "the query of
+// step 2". If the query came from a file, it also sets the fault's line and column in that file.
 func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
 	for n, q := range all {
 		name := "the query"

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// inFolder makes a new folder with the given files the test's working directory.
+// inFolder creates a temporary folder with the given files, and makes it the test's working directory.
 func inFolder(t *testing.T, files map[string]string) {
 	t.Helper()
 	t.Chdir(t.TempDir())

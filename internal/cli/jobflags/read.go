@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// readFile reads a job or its code, by its path or URL. The path "-" means standard input. It stops one
-// byte after the limit, so that jobspec.Check can report a file that is too large.
+// readFile reads a job file or a source file from a path or URL. The path "-" means standard input. It reads at
+// most limit+1 bytes, which is enough for jobspec.Check to report that the file is too large.
 func readFile(path string, limit int64) ([]byte, error) {
 	file, err := openFile(context.Background(), path)
 	if err != nil {

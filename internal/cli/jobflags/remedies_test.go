@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// changedJob parses a job file that has some changes.
+// changedJob builds a minimal job file, applies the given changes to it, and parses it.
 func changedJob(t *testing.T, processor, field string, changes []*pb.JobChange) *pb.JobSpec {
 	type object = map[string]any
 	stage := object{processor: "FROM input"}
@@ -64,7 +64,9 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			if len(r.GetChanges()) == 0 {
 				continue
 			}
-			if field := r.Changes[0].GetField(); r.GetNeedsValue() || field == "sink.format" { // package cli defines that flag
+			// These flags can't be parsed here: either the user must choose the value, or package cli defines the
+			// flag. So check only which field the flag sets.
+			if field := r.Changes[0].GetField(); r.GetNeedsValue() || field == "sink.format" {
 				if flag, _, _ := strings.Cut(r.Flags[0][2:], "="); !slices.Contains(Fields(), Field{flag, field}) {
 					t.Errorf("%s: --%s doesn't set %s", k.Name, flag, field)
 				}

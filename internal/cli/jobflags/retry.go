@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// stepsFlag names the steps that a retry changes.
+// stepsFlag is the name of the flag that selects the steps to which a retry's changes apply.
 const stepsFlag = "step"
 
 // AddChanges defines the job flags that a retry may change. After cmd has parsed its command line, call
@@ -30,16 +30,19 @@ func AddChanges(cmd *cobra.Command) *Flags {
 	return f
 }
 
-// limitsWholeJob reports whether a field is a limit that belongs neither to a stage nor to a stream.
+// limitsWholeJob reports whether the field at a path is a limit of the job as a whole. It returns false for the
+// limits of a stage and for stream options.
 func limitsWholeJob(path string) bool {
 	isOfPart := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
-	if path == "" || path == "if_changed" || isOfPart { // if_changed is excluded because a retry reads the same files as its job
+	// Exclude if_changed too, because a retry reads the same files as the original job.
+	if path == "" || path == "if_changed" || isOfPart {
 		return false
 	}
 	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
 }
 
-// Changes returns a request with the flags that the user gave. The coordinator checks them against the job.
+// Changes returns a retry request that holds the flags that the user gave. The coordinator later checks whether
+// these changes are valid for the job.
 func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 	r := &pb.RetryJobRequest{Changes: &pb.JobSpec{}}
 	for _, flag := range f.all {
@@ -63,7 +66,8 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 	return r, nil
 }
 
-// checkAlone validates a flag's value by itself. It applies the flag to a dummy job that supports every limit.
+// checkAlone validates a flag's value without the real job. To do so, it applies the flag to a dummy job that
+// supports every limit.
 func (flag *jobFlag) checkAlone() jobspec.Faults {
 	spec := queryOver(nil, "FROM input")
 	spec.Source.Kafka = &pb.Kafka{Brokers: []string{"broker"}, Topics: []string{"topic"}}

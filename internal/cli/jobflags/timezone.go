@@ -50,8 +50,9 @@ func checkTimeZone(name string) jobspec.Faults {
 	return jobspec.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
 }
 
-// timeZoneWarning returns a warning if the user has set a time zone for a job that only passes text between
-// programs. This is not an error, because the zone still applies if the input turns out to need a conversion.
+// timeZoneWarning returns a warning if the user has set a time zone that probably has no effect, because the job
+// only passes text between programs. It is not an error, because the zone is still used if the input has to be
+// converted to text.
 func timeZoneWarning(spec *pb.JobSpec) string {
 	usesZone := func(s *pb.Stage) bool {
 		return s.GetCommand() == "" || s.GetColumns() != "" || s.GetCommandOptions().GetEnv()["TZ"] != ""

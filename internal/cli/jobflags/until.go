@@ -27,8 +27,8 @@ func (f *Flags) settleFollow(spec *pb.JobSpec) error {
 	return nil
 }
 
-// unfollow turns a stream into an ordinary job, for --until now. It drops the stream options of a job file, but
-// returns an error for stream flags on the command line.
+// unfollow implements --until now, which turns a stream into an ordinary job. If stream options come from a job
+// file, it drops them. If they come from the command line, it returns an error.
 func (f *Flags) unfollow(spec *pb.JobSpec) error {
 	const tryStream = "to try a stream on the existing input, write --follow --dry-run in place of --until now"
 	for _, flag := range f.all {

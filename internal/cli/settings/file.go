@@ -99,8 +99,8 @@ func (f *File) find(section, name string) *field {
 	return f.fields[""][name]
 }
 
-// applyTo sets a flag to f's value from the config file. If the flag is a list or a map, the flag's
-// earlier entries are discarded.
+// applyTo sets a flag to the value that f holds. For a list or a map, this value replaces all of the flag's
+// earlier entries.
 func (f *field) applyTo(flag *pflag.Flag) error {
 	v, ours := flag.Value.(*value)
 	switch {

@@ -35,9 +35,9 @@ func (v *value) String() string     { return v.show() }
 func (v *value) Type() string       { return v.kind }
 func (v *value) Set(s string) error { return v.parse(s) }
 
-// Func returns a pflag.Value that passes the flag's argument to the function parse. The parameter kind
-// is the argument's placeholder in the help, such as "file". To let the environment and the config file
-// set the flag too, call Mark.
+// Func returns a pflag.Value that passes the flag's argument to the given function. The kind, such as "file", is
+// the placeholder for that argument in the help. To let the environment and the config file set the flag too, call
+// Mark.
 func Func(kind string, parse func(string) error) pflag.Value {
 	var text string
 	return &value{kind: kind, show: func() string { return text }, parse: func(s string) error {
@@ -95,7 +95,8 @@ func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum tim
 	add(f, to, name, "time", defaultText, usage, Time(minimum), showTime(defaultText))
 }
 
-// Deadline adds a setting for an instant: a time in RFC 3339, or a duration from now. The zero time means never.
+// Deadline adds a setting for a point in time. The user gives either an RFC 3339 time or a duration from now. The
+// zero time means that there is no deadline.
 func (f Flags) Deadline(to *time.Time, name, usage string) {
 	add(f, to, name, "time", "never", usage, func(s string) (time.Time, error) {
 		if d, err := jobspec.ParseDuration(s); err == nil {

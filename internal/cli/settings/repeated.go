@@ -6,17 +6,19 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Repeatable marks a flag value from Func as repeatable, and returns it. Such a flag collects the values of all
-// its uses.
+// Repeatable marks a flag as repeatable, which means that it collects the values of all its uses. It returns v,
+// which must have been created by Func.
 func Repeatable(v pflag.Value) pflag.Value {
 	v.(*value).repeatable = true
 	return v
 }
 
-// BeginsStep marks a flag value from Func: each use of the flag adds a step to a job.
+// BeginsStep marks a flag that adds a step to a job each time it is used, such as --sql. The value v must have
+// been created by Func.
 func BeginsStep(v pflag.Value) { v.(*value).beginsStep = true }
 
-// OncePerStep marks a flag value from Func: the flag may be given once after each step.
+// OncePerStep marks a flag that may be given once for each step of a job. The value v must have been created by
+// Func.
 func OncePerStep(v pflag.Value) { v.(*value).oncePerStep = true }
 
 // IsRepeatable reports whether a flag collects the values of all its uses.
@@ -30,8 +32,8 @@ func IsRepeatable(flag *pflag.Flag) bool {
 	return flag.Value.Type() == "stringToString"
 }
 
-// CheckRepeats returns an error if a command line gives a flag twice, although the flag keeps only one
-// value. A switch such as -q may be repeated with the same value. CheckRepeats sets no flag.
+// CheckRepeats returns an error if a single-valued flag appears twice on a command line. A switch such as -q may
+// be repeated with the same value. CheckRepeats doesn't change any flag's value.
 func CheckRepeats(flags *pflag.FlagSet, args []string) error {
 	type place struct {
 		flag *pflag.Flag
@@ -41,7 +43,8 @@ func CheckRepeats(flags *pflag.FlagSet, args []string) error {
 	var texts []string
 	parser, steps := pflag.NewFlagSet("", pflag.ContinueOnError), 0
 	parser.AddFlagSet(flags)
-	_ = parser.ParseAll(args, func(flag *pflag.Flag, text string) error { // the command's own parser reports other errors
+	// Ignore parse errors, because they are reported when the command parses its arguments itself.
+	_ = parser.ParseAll(args, func(flag *pflag.Flag, text string) error {
 		at := place{flag: flag}
 		if v, ours := flag.Value.(*value); ours && v.beginsStep {
 			steps++
@@ -69,7 +72,8 @@ func CheckRepeats(flags *pflag.FlagSet, args []string) error {
 // RepeatError is the error of CheckRepeats. It doesn't quote the values, which may be secrets.
 type RepeatError struct {
 	Flag *pflag.Flag
-	// Step is the number of the step that the flag belongs to, or 0.
+	// Step is the number of the job's step for which the flag was repeated. It is 0 if the flag doesn't belong to
+	// a step.
 	Step int
 }
 

@@ -79,7 +79,8 @@ func Default(flag *pflag.Flag) string {
 	return flag.DefValue
 }
 
-// Of returns a command's settings: its own first, and then the inherited ones.
+// Of returns a command's settings. The settings that it defines itself come before those that it inherits from
+// parent commands.
 func Of(cmd *cobra.Command) []*pflag.Flag {
 	var all []*pflag.Flag
 	collect := func(flag *pflag.Flag) {

@@ -31,7 +31,7 @@ func init() {
 // batchTextBytes is the approximate amount of JSON text in one record batch.
 const batchTextBytes = 1 << 20
 
-// file converts the records of one file.
+// file holds the state for converting the records of one Avro file to Arrow.
 type file struct {
 	blocks  *container
 	values  *schema.Schema
@@ -40,10 +40,10 @@ type file struct {
 
 	block     []byte // the unread part of the current block
 	left      int64  // the number of records left in block
-	converted int64  // the records so far
+	converted int64  // the number of records converted so far
 }
 
-// read begins to read a file.
+// read reads the header of an Avro file, and returns a reader for the file's records.
 func read(content *bufio.Reader) (array.RecordReader, error) {
 	blocks, err := openContainer(content)
 	if err != nil {
@@ -104,8 +104,8 @@ func (f *file) appendRecord(text []byte) (_ []byte, err error) {
 	return append(text, '\n'), nil
 }
 
-// parseBinary is the JSON reader's Fallback. It parses the text form that package schema uses for bytes and
-// durations.
+// parseBinary converts BLOB and INTERVAL values from the text that package schema writes for them to their binary
+// form. The JSON reader calls it as its Fallback.
 func parseBinary(typ string, text []byte, _ bool) ([]byte, bool) {
 	switch typ {
 	case "BLOB":

@@ -47,7 +47,7 @@ func valuesOf(content string, batches int) (values []string, _ error) {
 	return values, r.Err()
 }
 
-// numbers returns a file that the library has written, with the numbers from 0.
+// numbers returns an Avro file that holds the numbers from 0 to count-1. The Avro library writes the file.
 func numbers(t testing.TB, count int, codec ocf.Codec) string {
 	var file bytes.Buffer
 	w, err := ocf.NewWriter(&file, avro.MustParse(`"long"`), ocf.WithCodec(codec), ocf.WithBlockCount(1000))
@@ -66,7 +66,8 @@ func codecs() []ocf.Codec {
 
 func TestBlocksBecomeBatches(t *testing.T) {
 	for i, codec := range codecs() {
-		count := []int{2500, batchTextBytes / 10, 2500}[i] // each count gives several blocks, and one gives several batches
+		// Each count fills several Avro blocks. The middle count also fills several record batches.
+		count := []int{2500, batchTextBytes / 10, 2500}[i]
 		values, err := valuesOf(numbers(t, count, codec), math.MaxInt)
 		if err != nil || len(values) != count {
 			t.Fatalf("%s: %d values, %v", codec.Name(), len(values), err)
@@ -86,7 +87,7 @@ func TestRecordWithoutAName(t *testing.T) {
 	}
 }
 
-// A file that is cut between blocks is valid. Any other cut is an error.
+// A file that is truncated exactly between two blocks is still valid. Truncating it anywhere else causes an error.
 func TestCutFiles(t *testing.T) {
 	start, one := header(`"string"`, "null"), block(2, sized("a")+sized("b"))
 	whole := start + one + one

@@ -19,7 +19,7 @@ const (
 	magic = "Obj\x01"
 	// markerBytes is the size of the marker that follows the header and each block.
 	markerBytes = 16
-	// maxHeaderBytes limits the keys and values in a file's header, which has the schema.
+	// maxHeaderBytes limits the size of the keys and values in a file's header. One of these values is the schema.
 	maxHeaderBytes = 8 << 20
 	// maxBlockBytes limits the size of a block, before and after decompression. It also limits the JSON text of
 	// one record.
@@ -53,7 +53,7 @@ func openContainer(in *bufio.Reader) (*container, error) {
 	for count := c.long(); count != 0; count = c.long() {
 		if count < 0 {
 			count = -count
-			c.long() // the entries' size in bytes
+			c.long() // skip the size in bytes that follows a negative count
 		}
 		for ; count != 0 && c.err == nil; count-- {
 			switch key, value := text(), text(); key {
@@ -68,7 +68,8 @@ func openContainer(in *bufio.Reader) (*container, error) {
 	return c, c.err
 }
 
-// next returns a block's content, and the number of its records; io.EOF after the last block.
+// next returns the content of the next block, and the number of records in it. After the last block, it returns
+// io.EOF.
 func (c *container) next() (content []byte, records int64, err error) {
 	if _, err := c.in.Peek(1); err != nil {
 		return nil, 0, err
@@ -80,11 +81,12 @@ func (c *container) next() (content []byte, records int64, err error) {
 		return nil, 0, c.err
 	case !bytes.Equal(marker, c.marker):
 		return nil, 0, errors.New("a block doesn't end with the file's sync marker")
-	case records < 0 || records > maxBlockBytes: // records can have zero bytes, so the block's size doesn't limit their number
+	// Limit the count explicitly. The block's size doesn't limit it, because a record can be zero bytes long.
+	case records < 0 || records > maxBlockBytes:
 		return nil, 0, fmt.Errorf("a block claims to have %d records", records)
 	}
-	// Look up the codec here and not in openContainer. A program that only gets the file's path may support more
-	// codecs than we do.
+	// Look up the codec here and not in openContainer, so that an unsupported codec is an error only if the blocks
+	// are read. A job may just pass the file's path to a program that supports the codec.
 	if c.decompress == nil {
 		if c.decompress, err = decompressorOf(c.codec); err != nil {
 			return nil, 0, err
@@ -104,7 +106,7 @@ func (c *container) check(err error) {
 	c.err = cmp.Or(c.err, err)
 }
 
-// long reads a number; 0 after an error.
+// long reads a value of Avro's type long. It returns 0 if an earlier read has failed.
 func (c *container) long() int64 {
 	if c.err != nil {
 		return 0
@@ -123,7 +125,8 @@ func (c *container) sized(what string, limit int64) []byte {
 	return c.take(size)
 }
 
-// take reads n bytes. It doesn't trust n: the buffer grows only as bytes arrive.
+// take reads n bytes. Since n comes from the file and may be wrong, take doesn't allocate n bytes up front, but
+// grows its buffer as bytes arrive.
 func (c *container) take(n int64) []byte {
 	if c.err != nil {
 		return nil
@@ -158,7 +161,7 @@ func decompressorOf(name string) (_ func(block []byte, limit int64) ([]byte, err
 	case "snappy":
 		codec = ocf.SnappyCodec()
 	case "zstandard":
-		codec, err = ocf.ZstdCodec(nil, nil) // it starts no goroutine, and so needs no Close
+		codec, err = ocf.ZstdCodec(nil, nil) // this codec starts no goroutine, so it needs no Close
 	default:
 		err = fmt.Errorf("its codec %.40q is not supported: write it with deflate, snappy, zstandard, bzip2 or xz", name)
 	}

@@ -61,8 +61,8 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 	return batch, nil
 }
 
-// clearNullIndices zeroes the dictionary indices of NULLs in ENUM columns, at any depth. DuckDB leaves arbitrary
-// bytes there, and Polars rejects an index outside the dictionary.
+// clearNullIndices sets the dictionary index of each NULL in an ENUM column to zero, also inside nested types.
+// DuckDB leaves these indices uninitialized, and Polars rejects an index outside the dictionary.
 func clearNullIndices(d arrow.ArrayData) {
 	for _, child := range d.Children() {
 		clearNullIndices(child)

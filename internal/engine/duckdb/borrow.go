@@ -1,10 +1,10 @@
 package duckdb
 
-// unborrowed holds the idle instance that the last Borrow left behind.
+// unborrowed caches the instance from the last call of Borrow, for the next call to reuse.
 var unborrowed = make(chan *DB, 1)
 
-// Borrow calls the function use with an instance that can't read files, and keeps that instance for the next call.
-// The function may parse and bind queries, but must not change the instance.
+// Borrow calls the given function with a DuckDB instance that can't read files. The instance is reused by later
+// calls. So the function may parse and bind queries, but must not change the instance.
 func Borrow(use func(*DB) error) (err error) {
 	var d *DB
 	select {

@@ -7,8 +7,8 @@ package duckdb
 // void millrace_set_ceiling(size_t bytes);
 import "C"
 
-// minCeiling is the lowest ceiling, in bytes. It leaves room for the readers' buffers even if the memory limit is
-// very small.
+// minCeiling is the lowest memory limit that SetCeiling applies, in bytes. It leaves room for the buffers of file
+// readers even if the requested limit is very small.
 const minCeiling = 512 << 20
 
 // SetCeiling limits the memory of all instances in this process together, in bytes. A query

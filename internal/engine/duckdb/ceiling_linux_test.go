@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// The test also fails if a new DuckDB version renames the wrapped functions.
+// The memory ceiling works by wrapping DuckDB's allocator functions at link time. So this test also fails if a new
+// DuckDB version renames these functions.
 func TestComputedValuesStayBelowTheCeiling(t *testing.T) {
 	SetCeiling(minCeiling)
 	defer SetCeiling(math.MaxInt64)
@@ -24,7 +25,7 @@ func TestComputedValuesStayBelowTheCeiling(t *testing.T) {
 			t.Errorf("%s: %v", query, err)
 		}
 	}
-	for range 8 { // freed memory no longer counts
+	for range 8 { // repeat the query, to check that freed memory stops counting against the limit
 		if _, err := db.Rows(t.Context(), "SELECT strlen(repeat(repeat('x', 1000), 100000 + range)) FROM range(1)"); err != nil {
 			t.Fatal(err)
 		}

@@ -20,7 +20,7 @@ var clocks = map[string]string{
 	"current_localtimestamp": "() AS CAST($ AS TIMESTAMP)",
 	"current_localtime":      "() AS CAST(CAST($ AS TIMESTAMP) AS TIME)",
 	"txid_current":           "() AS CAST(epoch_us($) AS UBIGINT)",
-	// For a timestamp without a time zone, age counts from midnight UTC.
+	// With a single timestamp that has no time zone, age measures the time up to midnight UTC of the current day.
 	"age": "(a, b) AS system.main.age(a, b), (t) AS system.main.age(" +
 		"CASE WHEN typeof(t) = 'TIMESTAMP WITH TIME ZONE' THEN CAST($ AS DATE) ELSE CAST(make_timestamp(epoch_us($)) AS DATE) END, t)",
 }
@@ -28,7 +28,8 @@ var clocks = map[string]string{
 // clockMacros are DuckDB's built-in macros that read the current time.
 var clockMacros = []string{"ago", "pg_conf_load_time", "pg_postmaster_start_time"}
 
-// IsClock reports whether a call of a function reads the time. The name is in lower case.
+// IsClock reports whether an SQL function reads the current time when it is called with the given number of
+// arguments. The function's name must be in lower case.
 func IsClock(function string, arguments int) bool {
 	if function == "age" {
 		return arguments == 1

@@ -18,17 +18,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// column converts one column of a stream for DuckDB. Columns are converted one at a time, because
-// duckdb_data_chunk_from_arrow makes the first vector the sole owner of all columns' memory.
+// column converts one column of a Stream from Arrow to DuckDB's vectors. Each column is converted separately. If
+// several were converted together, duckdb_data_chunk_from_arrow would make the first vector the sole owner of the
+// memory of all of them.
 type column struct {
 	name      string
 	conn      bindings.Connection
-	alone     arrow.DataType // a struct type whose only field is this column, in its plain type
-	converted unsafe.Pointer // DuckDB's form of that struct's schema
+	alone     arrow.DataType // a struct type whose only field is this column, as plainField converts it
+	converted unsafe.Pointer // the same schema, converted by duckdb_schema_from_arrow
 	duck      bindings.LogicalType
 }
 
-// newColumns prepares the columns of a schema. The caller closes them, also after an error.
+// newColumns creates a converter for each column of a schema. The caller must close the returned columns, even if
+// there is an error.
 func newColumns(conn bindings.Connection, schema *arrow.Schema) ([]*column, error) {
 	columns := make([]*column, 0, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
@@ -42,7 +44,7 @@ func newColumns(conn bindings.Connection, schema *arrow.Schema) ([]*column, erro
 	return columns, nil
 }
 
-// learn finds the type that DuckDB gives to the column.
+// learn converts the column's Arrow field to DuckDB's form, and records the column's DuckDB type.
 func (c *column) learn(field arrow.Field) (err error) {
 	defer recovered(&err)
 	field = plainField(field)
@@ -60,8 +62,9 @@ func (c *column) learn(field arrow.Field) (err error) {
 	return c.convert(none, func(v bindings.Vector) { c.duck = bindings.VectorGetColumnType(v) })
 }
 
-// convert calls the function use with a vector that shares the memory of values, which must be plain. The memory
-// stays valid as long as the vector exists, or any vector that refers to it.
+// convert wraps an Arrow array in a DuckDB vector without copying it, and passes the vector to the given function.
+// The array must be a result of the function plain. Its memory stays valid as long as the vector exists, or any
+// other vector refers to it.
 func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	data := array.NewData(c.alone, values.Len(), []*memory.Buffer{nil}, []arrow.ArrayData{values.Data()}, 0, 0)
 	defer data.Release()
@@ -80,13 +83,13 @@ func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	return nil
 }
 
-// copies reports whether values may be copied into the column's vectors as they are.
+// copies reports whether an Arrow array can be copied directly into the column's vectors, without any conversion.
 func (c *column) copies(values arrow.Array) bool {
 	field := c.alone.(*arrow.StructType).Field(0)
 	return !field.HasMetadata() && field.Type.ID() == values.DataType().ID()
 }
 
-// fill makes a query's vector refer to values.
+// fill converts an Arrow array for DuckDB, and makes the vector out refer to the converted data.
 func (c *column) fill(out bindings.Vector, values arrow.Array) error {
 	values, err := plain(values)
 	if err != nil {

@@ -11,10 +11,11 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// copyRows copies rows of the most common types directly into a vector, which takes half as long as using Arrow's
-// C interface. It returns false if it doesn't support the values.
+// copyRows copies a range of an Arrow array directly into a vector, which takes half as long as using Arrow's C
+// interface. It supports only the most common types, and no NULLs. For other arrays, it returns false.
 func copyRows(out bindings.Vector, values arrow.Array, from, to int) bool {
-	// The count may be unknown. Avoid values.NullN, which would compute it while other threads share the array.
+	// Read the stored null count, which is negative if it is unknown. The method values.NullN would compute and
+	// store the count, which is a data race because other threads share the array.
 	if values.Data().NullN() != 0 {
 		return false
 	}
@@ -43,7 +44,7 @@ type inlineString [2]uint64
 
 const maxInline = 12
 
-// inlineMasks has, for each length, a mask that keeps the bytes of a string of that length.
+// inlineMasks holds a bit mask for each length n. The mask selects the first n text bytes of an inlineString.
 var inlineMasks = func() (masks [maxInline + 1]inlineString) {
 	for n := range masks {
 		masks[n] = inlineString{(1<<(8*min(n, 4)) - 1) << 32, 1<<(8*max(n-4, 0)) - 1}

@@ -27,24 +27,24 @@ type DB struct {
 
 	lock     sync.Mutex // held while a query runs
 	streams  streams
-	prepared map[string]*statement // by query; never nil
+	prepared map[string]*statement // the prepared statements by their SQL text; never nil
 	watchdog watchdog
 }
 
 // statement is a prepared query.
 type statement struct {
 	bindings.PreparedStatement
-	kept   bool // it is in DB.prepared
-	seeded bool // its plan holds the seed of a sample, so a second run would draw the same rows
+	kept   bool // the statement is cached in DB.prepared
+	seeded bool // the plan has a fixed seed for sampling, so a second run would draw the same rows
 	ran    bool // it has run at least once
-	reads  int  // how often it reads an attached stream
+	reads  int  // how many times the query reads the attached stream
 }
 
 // maxPrepared is how many prepared queries an instance keeps.
 const maxPrepared = 8
 
-// Close closes the instance and frees its resources. No query may be running. An instance with an abandoned
-// statement stays open, because that statement is still running.
+// Close closes the instance and frees its resources. No query may be running. If a statement was abandoned for
+// exceeding its Limits, the instance stays open, because that statement is still running.
 func (d *DB) Close() error {
 	if d.Abandoned() {
 		return nil
@@ -58,9 +58,9 @@ func (d *DB) Close() error {
 	return nil
 }
 
-// Snapshot returns a second connection that keeps seeing the current content of a table's database, even after
-// later changes. The connection doesn't see temporary tables. Call release instead of the connection's Close, and
-// before closing the instance.
+// Snapshot returns a second connection that sees a snapshot of the database that holds the given table. Later
+// changes and temporary tables are invisible to it. To close the connection, call the returned release function
+// instead of Close, and do so before closing the instance.
 func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(), _ error) {
 	second := &DB{threads: d.threads, prepared: map[string]*statement{}}
 	if bindings.Connect(d.db, &second.conn) == bindings.StateError {
@@ -70,15 +70,16 @@ func (d *DB) Snapshot(ctx context.Context, table string) (_ *DB, release func(),
 		second.forget()
 		bindings.Disconnect(&second.conn)
 	}
-	if err := second.exec(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil { // a transaction starts with its first read
+	// Read from the table now, because a transaction takes its snapshot only at its first read.
+	if err := second.exec(ctx, "BEGIN; FROM "+QuoteName(table)+" LIMIT 1"); err != nil {
 		release()
 		return nil, nil, err
 	}
 	return second, release, nil
 }
 
-// Forget drops the prepared queries. Call it after a change to a view over a stream, which DuckDB
-// doesn't notice.
+// Forget drops the cached prepared queries. Call it after changing a view that reads a Stream, because DuckDB
+// doesn't notice that the prepared queries are then out of date.
 func (d *DB) Forget() {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -95,7 +96,8 @@ func (d *DB) forget() {
 // Abandoned reports whether a statement has exceeded its Limits. The instance can't be used any more.
 func (d *DB) Abandoned() bool { return d.watchdog.abandoned != nil }
 
-// limited calls do. If the instance has Options.Plans, the call is subject to the context's Limits.
+// limited calls the given function. If the instance was opened with Options.Plans, the call is subject to the
+// Limits in ctx.
 func (d *DB) limited(ctx context.Context, do func()) error {
 	if !d.plans && !d.Abandoned() {
 		do()
@@ -126,8 +128,8 @@ func (d *DB) exec(ctx context.Context, statements string) error {
 	return nil
 }
 
-// Rows returns all rows of a small query as text. The arguments are bound as VARCHAR. NULL is the
-// empty string, and other types are spelled as in Arrow.
+// Rows runs a query with a small result, and returns all rows as text. The arguments are bound as VARCHAR. NULL is
+// returned as the empty string, and other values are formatted by the Arrow library.
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	var rows [][]string
 	var err error
@@ -138,7 +140,8 @@ func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string
 }
 
 func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string, error) {
-	result, err := d.query(ctx, query, args, len(args) > 0) // keep queries with arguments prepared: they are few, and recur
+	// If the query has arguments, keep it prepared. There are only a few such queries, and they run repeatedly.
+	result, err := d.query(ctx, query, args, len(args) > 0)
 	if err != nil {
 		return nil, err
 	}

@@ -1,8 +1,8 @@
-// Package duckdb is a thin layer over the DuckDB library: locked instances, queries that stream Arrow
-// batches and can be cancelled, and Arrow streams as tables. Its callers decide which queries run, and
-// what they may see.
+// Package duckdb is a thin layer over the DuckDB library. It opens instances with restricted file access,
+// runs cancellable queries that stream Arrow batches, and lets queries read Arrow streams as tables. Its
+// callers decide which queries run, and which data the queries may see.
 //
-// The library needs cgo. In a build without it, the functions return ErrNotBuilt.
+// The library needs cgo. In a build without cgo, the functions return ErrNotBuilt.
 package duckdb
 
 import (
@@ -16,8 +16,8 @@ import (
 // ErrNotBuilt is the error of every function in a build without cgo.
 var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
 
-// StreamFunction is the table function that returns the records of the stream that was attached last. A
-// query may read it once.
+// StreamFunction is the name of the SQL table function that returns the records of the most recently attached
+// Stream. A query may read these records only once.
 const StreamFunction = "millrace_stream"
 
 // tableParameter is the named parameter of StreamFunction that selects an attached table instead of the stream.
@@ -38,8 +38,8 @@ type Options struct {
 	// TempDir is the folder to which queries spill. If it is empty, they can't spill. DuckDB creates the folder on
 	// first use. Queries may read all files in it, so each instance needs its own folder.
 	TempDir string
-	// Plans means that the instance only parses and binds queries. Its statements are subject to Limits. Its
-	// Settings are applied later, by DB.EndPlanning.
+	// Plans means that the instance only parses and binds queries, and that its statements are subject to Limits.
+	// Such an instance ignores Settings until DB.EndPlanning is called.
 	Plans bool
 	Settings
 }
@@ -50,14 +50,14 @@ type Settings struct {
 	Threads int
 	// MemoryBytes limits the memory for the instance's data. Zero means most of the machine's memory.
 	MemoryBytes int64
-	// MaxTempBytes limits what is spilled; no limit if 0.
+	// MaxTempBytes limits the size of the data that queries spill to disk. Zero means no limit.
 	MaxTempBytes int64
 	// TimeZone is an IANA name; UTC if empty.
 	TimeZone string
 	// KeepFooters caches the metadata of Parquet files. DuckDB then doesn't notice a changed file if its size is
 	// the same and its modification time is in the same second.
 	KeepFooters bool
-	// Progress turns DB.Progress on.
+	// Progress enables the progress tracking that DB.Progress needs.
 	Progress bool
 }
 
@@ -84,7 +84,7 @@ const (
 // Error is an error of DuckDB.
 type Error struct {
 	Kind Kind
-	// Message is DuckDB's own. It may quote a line of the query.
+	// Message is the error message from DuckDB. It may quote a line of the query.
 	Message string
 }
 
@@ -99,7 +99,8 @@ func KindOf(err error) (Kind, bool) {
 	return 0, false
 }
 
-// QuoteString returns a SQL string literal, or an expression if the text has a NUL, which would end the query.
+// QuoteString returns a SQL string literal. If the text contains a NUL byte, it returns an expression with chr(0)
+// instead, because DuckDB would take that byte for the end of the query.
 func QuoteString(text string) string {
 	quoted := "'" + strings.ReplaceAll(text, "'", "''") + "'"
 	if strings.Contains(text, "\x00") {
@@ -133,7 +134,7 @@ func SelectNulls(columns []*workpb.Column) string {
 	return "SELECT " + list(columns, "CAST(NULL AS %[2]s) AS %[1]s")
 }
 
-// list formats the quoted name and the type of each column.
+// list formats each column's quoted name and type with the given format string, and joins the results with commas.
 func list(columns []*workpb.Column, layout string) string {
 	items := make([]string, len(columns))
 	for i, c := range columns {

@@ -33,8 +33,9 @@ func WithLimits(ctx context.Context, l Limits) context.Context {
 	return context.WithValue(ctx, limitsKey{}, l)
 }
 
-// WithoutLimit returns a context without limits. Use it for a statement that reads files, or whose cost grows with
-// the number of files. Any user SQL in the statement must already have been planned within the limits.
+// WithoutLimit returns a context without limits. Use it for a statement that reads files, or that takes longer
+// with more files. If the statement contains a user's SQL, that SQL must already have been planned once with
+// limits.
 func WithoutLimit(ctx context.Context) context.Context { return WithLimits(ctx, Limits{}) }
 
 // checkEvery is the interval at which the limits are checked.
@@ -45,10 +46,13 @@ const patience = 4
 
 // watchdog applies the limits to the statements of one instance.
 type watchdog struct {
-	abandoned error // why a statement was abandoned; it still holds the instance
+	// abandoned says why a statement was abandoned, or is nil. An abandoned statement keeps running, so the
+	// instance can't be used any more.
+	abandoned error
 }
 
-// run calls do, and returns an error if it was abandoned. The caller must then ignore do's results.
+// run calls the given function, and abandons the call if it exceeds a limit. In that case run returns an error,
+// and the caller must ignore any results of the function.
 func (w *watchdog) run(ctx context.Context, do func()) error {
 	l, given := ctx.Value(limitsKey{}).(Limits)
 	if !given {
@@ -99,8 +103,9 @@ func (l Limits) await(done <-chan any) (exceeded string) {
 	return l.Time.String()
 }
 
-// charge returns the time that counts against a statement between two checks, given the processor time
-// of the whole process. The statement has only one thread, so it can't have used more than checkEvery.
+// charge returns how much of a statement's time limit was used up between two checks. The argument is the CPU time
+// of the whole process in that interval. The result is at most checkEvery, because the statement has only one
+// thread. It is at least checkEvery/patience, so that a statement that gets no CPU also times out.
 func charge(busy time.Duration) time.Duration {
 	return min(max(busy, checkEvery/patience), checkEvery)
 }

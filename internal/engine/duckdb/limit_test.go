@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// The statement is small enough to end by itself, because its goroutine can't be stopped.
+// The test's statement is small enough to finish eventually, because the goroutine of an abandoned statement can't
+// be stopped.
 func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
 	const levels = 8
 	query := "SELECT " + strings.Repeat("CASE ", levels) + "a" + strings.Repeat(" WHEN 1 THEN 1 WHEN 2 THEN 2 END", levels) + " FROM range(1) t(a)"
@@ -31,7 +32,7 @@ func TestPlanningIsAbandonedAtItsLimit(t *testing.T) {
 	}
 }
 
-// The test simulates a statement that waits for a CPU by one that sleeps.
+// The test uses a call that sleeps to simulate a statement that is waiting for a CPU.
 func TestWaitingStatementGetsMoreTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limits := Limits{Time: time.Minute}

@@ -12,9 +12,11 @@ import "C"
 
 import "sync"
 
-// ownPages is the size in bytes from which a C allocation gets its own pages. DuckDB's blocks are larger.
+// ownPages is glibc's mmap threshold in bytes: a C allocation of at least this size gets its own memory pages.
+// DuckDB's memory blocks are above this threshold.
 const ownPages = 128 << 10
 
-// returnMemory makes glibc return each block that DuckDB frees to the system. By default glibc keeps
-// such blocks in fragmented heaps, and a sort that spills takes twice the memory that DuckDB counts.
+// returnMemory configures glibc to return memory to the operating system as soon as DuckDB frees a block. By
+// default, glibc keeps freed blocks in fragmented heaps. A sort that spills to disk then uses twice as much memory
+// as DuckDB accounts for.
 var returnMemory = sync.OnceFunc(func() { C.millrace_return_memory(ownPages) })

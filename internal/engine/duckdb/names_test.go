@@ -11,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Hints tell users to write jobspec.SQLName's result in queries and in --types.
+// Hints show column names as jobspec.SQLName formats them, and users copy these names into queries and --types. So
+// the names must be valid SQL.
 func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {

@@ -17,7 +17,8 @@ const Built = false
 // Version is empty.
 func Version() string { return "" }
 
-// DB has the methods of an instance. They are never called, because Open fails.
+// DB is a placeholder for a DuckDB instance in a build without SQL. Its methods are never called, because Open
+// fails.
 type DB struct{ instance }
 
 type instance interface {
@@ -57,7 +58,7 @@ func OpenAhead() {}
 // Stream is a stream of records that a query can read.
 type Stream struct{ Rows int64 }
 
-// Table is records that queries may scan several times.
+// Table is a source of records that queries may scan several times.
 type Table struct{}
 
 // NewTable returns a table that no query can read.

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb/startup"
 )
 
-// Open starts a locked instance: it reads only the allowed folders, loads no extensions, and its options can't be
-// changed. All instances outside tests come from Open.
+// Open starts a locked instance. Such an instance reads only the allowed folders, loads no extensions, and refuses
+// changes to its options. Except in tests, every instance is created by Open.
 func Open(o Options) (*DB, error) {
 	d, err := OpenUnlocked()
 	if err != nil {
@@ -37,8 +37,8 @@ func Open(o Options) (*DB, error) {
 	return d, nil
 }
 
-// plannerSettings are the settings that can still be changed in an instance with Options.Plans. None of them names
-// a file.
+// plannerSettings are the DuckDB settings that stay unlocked in an instance that was opened with Options.Plans.
+// None of these settings names a file.
 var plannerSettings = []string{
 	"disabled_optimizers", "storage_compatibility_version",
 	"threads", "TimeZone", "parquet_metadata_cache", "enable_progress_bar", "enable_progress_bar_print", "memory_limit", "max_temp_directory_size",
@@ -61,8 +61,8 @@ func (s Settings) statements() string {
 	return statements
 }
 
-// EndPlanning prepares an instance with Options.Plans to run queries, without Limits. The set of files that the
-// instance may read stays the same.
+// EndPlanning switches an instance that was opened with Options.Plans from planning queries to running them.
+// Limits no longer apply afterwards. The instance can still read only the same files.
 func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
 	d.threads, d.plans = s.Threads, false
 	return d.Exec(ctx, s.statements())
@@ -71,10 +71,12 @@ func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
 // OpenAhead starts the slow part of the next Open in the background.
 func OpenAhead() { startup.OpenAhead() }
 
-// SkipLock lets new instances read any file. A test sets it to show that its attacks would succeed.
+// SkipLock lets new instances read any file. A security test sets it to prove that its attacks would succeed
+// against an unlocked instance.
 var SkipLock atomic.Bool
 
-// OpenUnlocked starts an instance that may read and write any file. Tests get their expected answers from it.
+// OpenUnlocked starts an instance that may read and write any file. Tests use such an instance to compute their
+// expected answers.
 func OpenUnlocked() (*DB, error) {
 	returnMemory()
 	db, err := startup.Open()

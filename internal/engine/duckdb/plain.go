@@ -23,7 +23,7 @@ const maxDecimalDigits = 38
 // jsonType is the Arrow metadata by which DuckDB recognizes JSON text.
 var jsonType = arrow.NewMetadata([]string{"ARROW:extension:name", "ARROW:extension:metadata"}, []string{"arrow.json", ""})
 
-// plainType returns the type to which plain converts values.
+// plainType returns the type that an array of type t has after the function plain has converted it.
 func plainType(t arrow.DataType) arrow.DataType {
 	switch t := t.(type) {
 	case *arrow.DictionaryType:
@@ -73,7 +73,8 @@ func plainField(f arrow.Field) arrow.Field {
 	if f.Metadata.Equal(reader.JSONText) && f.Type.ID() == arrow.STRING {
 		f.Metadata = jsonType
 	}
-	return format.BareGeometry(f) // DuckDB can look up a coordinate system only within a query
+	// Remove a geometry's coordinate system, because DuckDB can look one up only within a query.
+	return format.BareGeometry(f)
 }
 
 func plainFields(t arrow.NestedType) []arrow.Field {
@@ -84,9 +85,10 @@ func plainFields(t arrow.NestedType) []arrow.Field {
 	return fields
 }
 
-// plain converts values to a form that DuckDB reads correctly. The caller releases the result.
-// DuckDB ignores the offsets of nested slices, converts a dictionary again for each vector, and
-// misreads views and some numbers and intervals. Only the values of a slice are copied.
+// plain converts an Arrow array to a simpler form that DuckDB reads correctly. This works around several problems.
+// DuckDB ignores the offsets of nested slices, and converts a dictionary again for each vector. It also misreads
+// view types, and some numbers and intervals. If the array is a slice, only the sliced values are copied. The
+// caller releases the result.
 func plain(a arrow.Array) (arrow.Array, error) {
 	if format.IsLargeArray(a.DataType()) {
 		lists, err := format.Cast(context.Background(), a, arrow.ListOfField(a.DataType().(arrow.ListLikeType).ElemField()))
@@ -130,7 +132,7 @@ func plain(a arrow.Array) (arrow.Array, error) {
 	return a, nil
 }
 
-// pick returns the plain values at some indices.
+// pick converts an array with the function plain, and returns the values at the given indices.
 func pick(values, indices arrow.Array) (arrow.Array, error) {
 	values, err := plain(values)
 	if err != nil {
@@ -149,7 +151,7 @@ func pickAt(values arrow.Array, at []int64) (arrow.Array, error) {
 	return pick(values, indices)
 }
 
-// plainLists converts lists of any kind to lists with consecutive elements.
+// plainLists converts any kind of list array to ordinary lists whose elements are stored contiguously.
 func plainLists(a array.ListLike) (arrow.Array, error) {
 	if a.Len() == 0 {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, plainType(a.DataType()), 0), nil
@@ -178,7 +180,8 @@ func plainLists(a array.ListLike) (arrow.Array, error) {
 // errLongLists means that the lists in one vector have too many elements for an int32.
 var errLongLists = errors.New("the lists of 2048 rows have more than 2^31 elements")
 
-// plainViews copies the elements of list views, which may be in any order.
+// plainViews converts list views to ordinary lists. It copies the elements, because list views may store them in
+// any order.
 func plainViews(a array.ListLike) (arrow.Array, error) {
 	var at []int64
 	offsets := make([]int32, a.Len()+1)
@@ -209,8 +212,8 @@ func children(n int, child func(int) arrow.Array) []arrow.Array {
 	return all
 }
 
-// nest rebuilds a nested array from plain copies of the given children. The argument second is the buffer that
-// follows the validity bitmap, or nil if the type has no such buffer.
+// nest rebuilds a nested array after converting each of the given children with the function plain. The byte slice
+// is the array's second buffer, which follows the validity bitmap. It is nil if the type has no such buffer.
 func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, error) {
 	parts := make([]arrow.ArrayData, len(children))
 	for i, child := range children {
@@ -230,7 +233,8 @@ func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, e
 	return array.MakeFromData(data), nil
 }
 
-// validity returns a's validity bitmap without an offset; nil if a has no NULL.
+// validity returns the validity bitmap of an array, shifted to start at offset 0. It returns nil if the array has
+// no NULLs.
 func validity(a arrow.Array) *memory.Buffer {
 	if a.NullN() == 0 {
 		return nil

@@ -16,12 +16,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Result is the answer to a running query. Its instance runs nothing else until it is closed.
+// Result is the answer to a running query. The DB can't run another query until the Result is closed.
 type Result struct {
 	db        *DB
 	ctx       context.Context
 	release   func()     // stops listening to ctx
-	statement *statement // nil if it could not be prepared
+	statement *statement // nil if the query could not be prepared
 	result    bindings.Result
 	options   bindings.ArrowOptions
 	schema    *arrow.Schema
@@ -41,7 +41,8 @@ func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 }
 
 func (d *DB) query(ctx context.Context, query string, args []string, keep bool) (*Result, error) {
-	if ctx.Err() != nil { // check first, because a short query would finish before the interrupt arrives
+	// Check ctx before starting, because a short query could finish before it is interrupted.
+	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
 	d.lock.Lock()
@@ -83,7 +84,8 @@ func (r *Result) start(query string, args []string, keep bool) error {
 // costs time.
 var sampleClause = regexp.MustCompile(`(?i)(USING\s+|TABLE)SAMPLE\b`)
 
-// prepare returns a prepared query. If the cache of prepared queries is full, it empties the cache.
+// prepare returns a prepared statement for a query. If the cache of prepared statements is full, prepare empties
+// it.
 func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
@@ -106,7 +108,8 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 // Schema returns the schema of the answer.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
-// Mark records a column's type in its field's metadata, if Arrow has no such type.
+// Mark annotates the result's schema with the DuckDB types of the given columns. It does so only for types that
+// Arrow lacks, and stores them in the fields' metadata.
 func (r *Result) Mark(columns []*workpb.Column) { r.schema = format.Marked(r.schema, columns) }
 
 // Records streams the answer. It can be ranged over once.
@@ -121,7 +124,7 @@ func (r *Result) Records() processor.Records {
 	}
 }
 
-// next returns the next batch, which the caller releases; nil at the end.
+// next returns the next batch, or nil at the end of the result. The caller releases the batch.
 func (r *Result) next() (arrow.RecordBatch, error) {
 	var chunk bindings.DataChunk
 	if bindings.StreamFetchChunk(r.result, &chunk) == bindings.StateError {
@@ -137,7 +140,7 @@ func (r *Result) next() (arrow.RecordBatch, error) {
 	return r.importChunk(chunk)
 }
 
-// Close ends the query, also before its last row, and frees its instance.
+// Close ends the query, even if some rows are still unread. The DB can then run another query.
 func (r *Result) Close() {
 	if r.closed {
 		return
@@ -184,7 +187,8 @@ func (d *DB) interruptOn(ctx context.Context) (release func()) {
 	}
 }
 
-// orCancelled returns ctx's error in place of an interrupt.
+// orCancelled returns the cause of ctx's cancellation if err is the resulting interrupt. It returns any other
+// error unchanged.
 func orCancelled(ctx context.Context, err error) error {
 	if kind, _ := KindOf(err); kind == KindInterrupt && ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -200,7 +204,7 @@ var errorKinds = map[string]Kind{
 	"Not implemented": KindQuery, "Parameter Not Resolved": KindQuery, "Parameter Not Allowed": KindQuery,
 }
 
-// newError returns the error for a message of DuckDB.
+// newError converts an error message from DuckDB to an error of the matching Kind.
 func newError(message string) error {
 	words, _, _ := strings.Cut(message, " Error")
 	if kind, ok := errorKinds[words]; ok {

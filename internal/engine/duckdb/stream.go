@@ -25,10 +25,12 @@ const readAhead = 4
 // errReread is the error for a query that reads a stream twice.
 var errReread = errors.New("a stream of records can be read once")
 
-// Stream is a stream of records for a query. A separate goroutine produces the records, because DuckDB asks for
-// them from its own threads, and a Go iterator can't be pulled from a thread that called in from C.
+// Stream is a stream of records that a query can read. A separate goroutine produces the records. That is
+// necessary because DuckDB requests records from its own C threads, and a Go iterator can't be pulled from such a
+// thread.
 type Stream struct {
-	// Rows is the expected number of rows, for [DB.Attach]; GuessedRows if 0.
+	// Rows is the expected number of rows, which [DB.Attach] passes to DuckDB's optimizer. If it is 0, GuessedRows
+	// is used.
 	Rows int64
 
 	batches chan arrow.RecordBatch // nil until the producer runs
@@ -44,7 +46,7 @@ type Stream struct {
 	wanted  []wantedColumn    // the columns that the query reads
 	batch   arrow.RecordBatch // the batch that is being read
 	at      int64             // the index of the next row in batch
-	err     error             // set before batches is closed
+	err     error             // the producer's error; set before the channel batches is closed
 }
 
 // wantedColumn holds a column's three indexes: in the stream's schema, in the stream's batches, and in DuckDB's
@@ -64,7 +66,8 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 }
 
 // NewProjectedStream returns a stream that produces only the columns that its query reads. When the query starts,
-// the function project gets the schema indexes of those columns, and returns records with just those columns.
+// the stream calls the given function with the indexes of these columns in the schema. The function must return
+// records that have just these columns.
 func NewProjectedStream(ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records) *Stream {
 	s := &Stream{schema: schema, project: project}
 	s.ctx, s.cancel = context.WithCancel(ctx)
@@ -101,7 +104,8 @@ func (s *Stream) produce(ctx context.Context, records processor.Records) {
 	}
 }
 
-// checkTypes refuses rows whose types differ from the first batch's. DuckDB would misread their memory.
+// checkTypes returns an error if a batch's column types differ from those of the stream's first batch. DuckDB
+// would misread the memory of such a batch.
 func checkTypes(first *arrow.Schema, batch arrow.RecordBatch) error {
 	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameLayout) {
 		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
@@ -181,7 +185,8 @@ func (d *DB) Attach(s *Stream) error {
 	}
 	if rows := cmp.Or(s.Rows, GuessedRows); rows > 2*d.streams.rows || 2*rows < d.streams.rows {
 		d.streams.rows = rows
-		d.forget() // the prepared queries may have the wrong join order
+		// The row count has changed a lot, so drop the prepared queries, whose join order may no longer suit it.
+		d.forget()
 	}
 	columns, err := newColumns(d.conn, s.schema)
 	s.columns, d.streams.current = columns, s

@@ -27,8 +27,8 @@ func (p *poison) Free(b []byte) {
 	}
 }
 
-// streamed describes a column type for the tests. The field json builds a value from JSON, and text is how DuckDB
-// prints that value. Both are format strings that take a number.
+// streamed describes a column type for the tests. Its json field is a value in JSON, and its text field is the
+// same value as DuckDB prints it. Both are format strings that take a number.
 type streamed struct {
 	arrow      arrow.DataType
 	json, text string
@@ -86,8 +86,7 @@ var streamQueries = []string{
 	"SELECT unnest(list(n)), CAST(c AS VARCHAR) FROM millrace_stream() GROUP BY c",
 }
 
-// streamRows is how many rows a test's stream has; its values repeat after
-// streamValues.
+// streamRows is the number of rows in a test's stream. The values repeat every streamValues rows.
 const streamRows, streamValues = 4500, 700
 
 // TestStreamKeepsRecords reads records of every type, with an allocator that overwrites memory as soon as it is
@@ -105,8 +104,8 @@ func TestStreamKeepsRecords(t *testing.T) {
 	}
 }
 
-// TestVectorsKeepRecords checks that a vector stays valid after its records are released, and the vectors of all
-// other columns are destroyed.
+// TestVectorsKeepRecords checks that a vector keeps its data alive. It must stay valid after its Arrow records are
+// released and the other columns' vectors are destroyed.
 func TestVectorsKeepRecords(t *testing.T) {
 	db := open(t)
 	batch := streamedTypes["uint64"].batch(t, 0, 3)
@@ -192,7 +191,8 @@ func TestStreamWithoutRows(t *testing.T) {
 	}
 }
 
-// The bits of a DOUBLE must not be read as a BIGINT.
+// A stream must refuse a batch whose column type has changed. Otherwise DuckDB would read the bits of a DOUBLE as
+// a BIGINT.
 func TestStreamRefusesOtherTypes(t *testing.T) {
 	column := func(typ arrow.DataType, values string) arrow.RecordBatch {
 		batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: typ}}, nil), strings.NewReader(values))
@@ -236,7 +236,7 @@ func streamedRows(t *testing.T, db *DB, records processor.Records, query string)
 	return db.Rows(t.Context(), query)
 }
 
-// isNull says which rows have no value.
+// isNull reports whether row n of the test data is NULL.
 func isNull(n int) bool { return n%11 == 3 }
 
 func (k streamed) want(n int) string {
@@ -246,7 +246,7 @@ func (k streamed) want(n int) string {
 	return formatOf(k.text, n%streamValues)
 }
 
-// formatOf formats n with a format string that may have no verb for it.
+// formatOf formats n with a format string. If the string has no formatting verb, n is left out.
 func formatOf(text string, n int) string {
 	if !strings.Contains(text, "%") {
 		return text
@@ -300,7 +300,8 @@ func fromJSON(t *testing.T, kind arrow.DataType, values []string) arrow.Array {
 	return a
 }
 
-// A query that stays prepared can run over one stream after another, even if DuckDB can't run its plan twice.
+// A prepared query can run over several streams in turn. This must work even for a query whose plan DuckDB can't
+// run twice.
 func TestAgain(t *testing.T) {
 	db := openLocked(t, Options{})
 	if err := db.Exec(t.Context(), "CREATE TEMP TABLE ranges AS SELECT 10 * i AS low, 10 * i + 10 AS high, i FROM range(10000) t(i)"); err != nil {

@@ -15,17 +15,17 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// streams is the state of an instance's StreamFunction.
+// streams holds the state of the table function StreamFunction in one DuckDB instance.
 type streams struct {
 	threads int
 	handle  unsafe.Pointer // nil until the function is registered
 	current *Stream
 	rows    int64 // the row count that the prepared queries assume for the current stream
-	binds   int   // how often the function was bound to the current stream
+	binds   int   // how many times DuckDB has bound StreamFunction to the current stream
 	tables  map[string]*Table
 }
 
-// newHandle returns a reference to a value that C may keep. millraceStreamDrop frees it.
+// newHandle returns a handle for a Go value. C code may keep the handle, and frees it with millraceStreamDrop.
 func newHandle(value any) unsafe.Pointer {
 	p := C.malloc(C.size_t(unsafe.Sizeof(cgo.Handle(0))))
 	*(*C.uintptr_t)(p) = C.uintptr_t(cgo.NewHandle(value))
@@ -109,8 +109,8 @@ func millraceStreamBind(p unsafe.Pointer) {
 	}
 }
 
-// table returns the attached table with the given name, or nil if there is none. The name may be any value,
-// because it can come from a user's query.
+// table returns the attached table with the given name, or nil if there is none. The name may be a DuckDB value of
+// any type, because it can come from a user's query.
 func (s *streams) table(name bindings.Value) *Table {
 	if bindings.IsNullValue(name) {
 		return nil
@@ -142,7 +142,7 @@ func millraceStreamInit(p unsafe.Pointer) {
 	}
 }
 
-// begin readies the stream for the one query that reads it.
+// begin prepares the stream for a query that reads the given columns. A stream can begin only once.
 func (s *Stream) begin(columns []int) error {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -153,7 +153,7 @@ func (s *Stream) begin(columns []int) error {
 	var known []int
 	for i, c := range columns {
 		if c < 0 || c >= len(s.columns) {
-			continue // a query that only counts rows asks for a nonexistent column
+			continue // skip the dummy column that DuckDB requests if a query only counts rows
 		}
 		w := wantedColumn{schema: c, batch: c, chunk: i}
 		if s.project != nil {

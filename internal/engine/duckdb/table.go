@@ -17,20 +17,20 @@ type Table struct {
 
 	lock    sync.Mutex
 	open    func() (*Stream, error) // nil once the table is closed
-	first   *Stream                 // gives the schema, and serves the first scan
+	first   *Stream                 // the stream for the first scan; it also provides the table's schema
 	scans   map[*Stream]bool        // the running scans
 	scanned bool                    // the first scan has begun
 	err     error
 }
 
-// NewTable returns a table of about the given number of rows. The first scan reads the stream first, which must
-// have a schema. Each later scan calls open to get a new stream.
+// NewTable returns a table with approximately the given number of rows. The first scan of the table reads the
+// given stream, which must have a schema. Each later scan calls the given function to get a new stream.
 func NewTable(rows int64, first *Stream, open func() (*Stream, error)) *Table {
 	return &Table{rows: rows, first: first, open: open, scans: map[*Stream]bool{}}
 }
 
-// AttachTable makes [TableCall] of a name return a table's records. Queries that were prepared for an earlier
-// table of that name fail.
+// AttachTable makes a table available to queries under a name. Queries read it with the SQL from [TableCall]. If
+// the name belonged to another table before, queries that were prepared for that table fail.
 func (d *DB) AttachTable(name string, t *Table) (err error) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -48,7 +48,7 @@ type scan struct {
 	table *Table
 }
 
-// scan starts a stream.
+// scan starts a new pass over the table, which has its own stream.
 func (t *Table) scan() (_ scan, err error) {
 	t.lock.Lock()
 	defer t.lock.Unlock()
@@ -87,8 +87,8 @@ func (t *Table) stop(s *Stream) {
 	}
 }
 
-// Close stops all scans, and returns the first error of their records. Queries over the table must have
-// ended.
+// Close stops all scans, and returns the first error that occurred while reading their records. All queries over
+// the table must have ended.
 func (t *Table) Close() error {
 	t.lock.Lock()
 	defer t.lock.Unlock()

@@ -77,7 +77,7 @@ func crossing(t *testing.T, from, to *DB, query, kind string) {
 	}
 }
 
-// TestLargeStream streams more than a batch, on several threads, in order.
+// TestLargeStream checks that a result of many batches keeps its order when the query runs on several threads.
 func TestLargeStream(t *testing.T) {
 	from, to := open(t), openLocked(t, Options{Settings: Settings{Threads: 2}})
 	const rows = 100_000
@@ -111,7 +111,7 @@ func TestLargeStream(t *testing.T) {
 	}
 }
 
-// checkEven expects the even numbers from n on.
+// checkEven checks that a batch holds consecutive even numbers, starting at n.
 func checkEven(t *testing.T, batch arrow.RecordBatch, n int64) int64 {
 	for i := range int(batch.NumRows()) {
 		if s := batch.Column(0).ValueStr(i); s != fmt.Sprintf("text %d", n) || batch.Column(1).ValueStr(i) != fmt.Sprint(n) {

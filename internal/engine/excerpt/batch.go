@@ -21,33 +21,36 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Batch holds the excerpts that one attempt reads.
+// Batch holds the excerpts that one attempt at a batch reads. An excerpt is a local copy of some row groups and
+// columns of a remote Parquet file.
 type Batch struct {
 	folder *Folder
 	lock   sync.Mutex
 	uses   []use
-	halves bool // halving the batch may reduce the excerpts that it needs
+	halves bool // true if splitting the batch in half may reduce the disk space that it needs
 }
 
 type use struct {
 	*excerpt
-	unfinished bool // see release
+	unfinished bool // other batches will read more rows of the excerpt
 }
 
 // Request describes which data of some parts to fetch, and how the data will be used.
 type Request struct {
-	// Selection is nil for all columns and rows. Requests share excerpts if they have the same pointer.
+	// Selection names the columns and rows to fetch. It is nil to fetch everything. Two requests share excerpts
+	// only if they have the same Selection pointer.
 	Selection *workpb.Selection
-	// Again means that later batches read the same parts.
+	// Again means that later batches will read the same parts, so the excerpts are worth keeping.
 	Again bool
-	// Divisible means that the parts are the input of a batch that may be halved.
+	// Divisible means that the parts are the input of a batch that can be split in half if it needs too much disk
+	// space.
 	Divisible bool
 }
 
 // Batch returns a new batch, which the caller closes.
 func (f *Folder) Batch() *Batch { return &Batch{folder: f} }
 
-// Close releases the batch's excerpts. The batch can then fetch others.
+// Close releases the batch's excerpts. The Batch may still be used afterwards to fetch other excerpts.
 func (b *Batch) Close() {
 	for _, u := range b.uses {
 		b.folder.disk.release(u.excerpt, u.unfinished)
@@ -73,19 +76,20 @@ func (b *Batch) WithURLs(message string) string {
 	return message
 }
 
-// fewBlocks is the number of blocks up to which halving a batch may not help, because even two rows can lie in two
-// different blocks.
+// fewBlocks is the largest number of blocks (runs of row groups) for which a batch is not split to save disk
+// space. Splitting such a batch may not help, because even a batch of two rows can span two blocks.
 const fewBlocks = 2
 
 // roomWait is how long a batch waits for other batches to release excerpts.
 const roomWait = time.Minute
 
-// Fetch downloads excerpts for the remote parts of Parquet files, and returns local parts in the same order. Read
-// a local part by its Path. It may lack rows that fail the selection's condition.
+// Fetch downloads excerpts for the given parts of remote Parquet files. It returns local parts in the same
+// order, which the caller reads by their Path. They may omit rows that don't meet the selection's condition.
 //
-// If the disk has no room, a large divisible batch fails like a query that spills too much, and is then halved.
-// Any other batch waits for room. The exception is a batch that already holds excerpts: it fails, because other
-// batches may be waiting for its room.
+// If the disk has no room, the outcome depends on the batch:
+//   - A large divisible batch fails as if it had run out of memory, so that it is split in half.
+//   - A batch that already holds excerpts fails, because other batches may be waiting for their disk space.
+//   - Any other batch waits for room.
 func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([]processor.Part, error) {
 	disk, holdsRoom := b.folder.disk, len(b.uses) > 0
 	waiting, cancel := context.WithTimeout(ctx, roomWait)
@@ -173,7 +177,8 @@ type remotePart struct {
 }
 
 func openPart(ctx context.Context, part processor.Part) (p remotePart, err error) {
-	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole { // the parts of a stream's table have no row counts
+	// For a whole file, ignore the row range, because the parts of a stream's table have no row counts.
+	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole {
 		p.rows = span{0, math.MaxInt64}
 	}
 	if p.object, err = part.Object(); err == nil {
@@ -182,8 +187,8 @@ func openPart(ctx context.Context, part processor.Part) (p remotePart, err error
 	return p, err
 }
 
-// fetchBlock returns a part's rows in one block as a local part. The result is empty if none of the rows can
-// match.
+// fetchBlock fetches the rows of a remote part that lie in one block (a run of row groups), and returns them as a
+// local part. The result is empty if none of these rows can match the selection.
 func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r Request) ([]processor.Part, error) {
 	first, last := block[0], block[len(block)-1]
 	e := b.folder.disk.use(key{b.folder, p.footer.of, first.firstRow, r.Selection}, r.Again)

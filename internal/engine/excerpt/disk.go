@@ -21,7 +21,7 @@ const maxUnfinished = 8
 
 // Disk holds the excerpts of a worker. It is safe for concurrent use.
 type Disk struct {
-	// Parent is the folder for temporary files; the system's if it is empty.
+	// Parent is the folder for temporary files. If it is empty, the system's temporary folder is used.
 	Parent string
 	// MaxBytes limits the size of all excerpts; no limit if 0.
 	MaxBytes int64
@@ -29,15 +29,15 @@ type Disk struct {
 	lock     sync.Mutex // also guards all folders of the disk
 	excerpts map[key]*excerpt
 	bytes    int64
-	made     int           // the number of files so far
+	made     int           // the number of excerpt files created so far
 	released chan struct{} // closed when an excerpt is released; nil unless a batch has waited for room
 }
 
-// Folder holds the excerpts of one step. Only that step's instances of DuckDB may read it.
+// Folder holds the excerpts for one step of a job. Only the DuckDB instances of that step may read the folder.
 type Folder struct {
 	disk       *Disk
 	path       string     // empty before its first use
-	unfinished []*excerpt // the latest is last
+	unfinished []*excerpt // the partly read excerpts, least recently used first
 }
 
 // key identifies an excerpt.
@@ -48,18 +48,19 @@ type key struct {
 	selection *workpb.Selection
 }
 
-// excerpt is an excerpt's file, which batches share.
+// excerpt is a local Parquet file with some row groups and columns of a remote file. Several batches can share it.
 type excerpt struct {
 	key
 	path string
-	// The disk's lock guards these.
+	// Disk.lock guards the fields in this group.
 	users int
 	bytes int64
-	stays bool // keep the excerpt until its folder closes or its room is needed
-	kept  bool // like stays, but only until the excerpt's next use
+	stays bool // keep the excerpt until its folder is closed or its disk space is needed
+	kept  bool // keep the excerpt until it is used again, unless its disk space is needed
 
-	link     linkwait.Meter // meters fill, which other users wait for too
-	turn     chan struct{}  // a lock: full while a user checks or writes the fields below
+	// link measures the time spent on the download, which delays every batch that waits for this excerpt.
+	link     linkwait.Meter
+	turn     chan struct{} // a channel used as a mutex; guards the fields below
 	complete bool
 	rows     []span // as in layout.rows; if empty, the excerpt has no file
 }
@@ -74,7 +75,8 @@ func (f *Folder) Path() (string, error) {
 	if _, err := os.Lstat(f.path); !errors.Is(err, fs.ErrNotExist) {
 		return f.path, err
 	}
-	f.forgetAll() // a cleanup tool may have removed the folder
+	// The folder is new, or a cleanup tool has removed it. Either way, it has no excerpts.
+	f.forgetAll()
 	path, err := os.MkdirTemp(f.disk.Parent, "parquet-")
 	if err == nil {
 		f.path, err = filepath.EvalSymlinks(path)
@@ -98,8 +100,8 @@ func (f *Folder) forgetAll() {
 	}
 }
 
-// use returns the excerpt for a key, and creates it if necessary. The excerpt exists at least until the matching
-// release.
+// use returns the excerpt for a key, and creates it if necessary. The excerpt exists at least until the caller
+// passes it to release.
 func (d *Disk) use(k key, stays bool) *excerpt {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -115,8 +117,8 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 	return e
 }
 
-// release ends one use of an excerpt. The argument unfinished means that other batches will read more rows of the
-// excerpt.
+// release ends one use of an excerpt. If unfinished is true, other batches will read more rows of the excerpt, so
+// it is kept for a while.
 func (d *Disk) release(e *excerpt, unfinished bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -160,7 +162,8 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 	if !fits() {
 		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
 			"select fewer columns, or raise the workers' --temp-bytes", size, e.object.url, d.bytes, d.MaxBytes)
-		if size > d.MaxBytes { // waiting would not help
+		// The excerpt would not fit even on an empty disk, so fail instead of waiting for room.
+		if size > d.MaxBytes {
 			failure.Class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 			return failure
 		}
@@ -170,7 +173,8 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 	return nil
 }
 
-// awaitRoom waits until size bytes fit beside the excerpts that are in use. It returns false if ctx ends first.
+// awaitRoom waits until the given number of bytes fits on the disk, in addition to the excerpts that are in use.
+// It returns false if ctx ends first.
 func (d *Disk) awaitRoom(ctx context.Context, size int64) bool {
 	for size <= d.MaxBytes && ctx.Err() == nil {
 		room, released := d.room()
@@ -185,8 +189,8 @@ func (d *Disk) awaitRoom(ctx context.Context, size int64) bool {
 	return false
 }
 
-// room returns the number of bytes that no batch uses, and a channel that is closed when that number may have
-// grown.
+// room returns how many bytes of the disk's limit are not in use by any batch. It also returns a channel that is
+// closed when more bytes may have become available.
 func (d *Disk) room() (bytes int64, released <-chan struct{}) {
 	d.lock.Lock()
 	defer d.lock.Unlock()

@@ -1,9 +1,10 @@
 // Package excerpt fetches the parts of remote Parquet files that a query needs, from buckets and web servers. It
-// writes them into small local Parquet files, which DuckDB reads by path. It decides which row groups can't match,
-// which bytes are requested, and how long they are kept. The planner decides which columns and conditions apply.
+// writes these parts into small local Parquet files, called excerpts, which DuckDB reads by path. The package
+// decides which row groups can be skipped, which bytes are requested, and how long excerpts are kept. The planner
+// decides which columns and conditions apply.
 //
 // An excerpt holds some row groups of one file, with only the chunks of the selected columns, and has its own
-// footer. The footer places the missing chunks far beyond the excerpt's end, so they can't be mistaken for data.
+// footer. That footer gives the missing chunks an offset far beyond the excerpt's end, so reading them fails.
 package excerpt
 
 import (
@@ -40,7 +41,8 @@ const (
 // excerpt repeats that metadata, so a file with a lot of it gets larger blocks.
 const dataPerMetadata = 8
 
-// absent is the offset that an excerpt's footer gives to the missing chunks.
+// absent is the offset that an excerpt's footer records for the chunks of columns that were not fetched. It lies
+// far beyond the end of the file, so reading such a chunk fails.
 const absent = 1 << 60
 
 // LacksColumn reports whether DuckDB has failed because it needs a column that was not selected.
@@ -57,8 +59,8 @@ func (s span) holds(inner span) bool {
 	return s.from <= inner.from && inner.from <= inner.to && inner.to <= s.to
 }
 
-// blocks groups the row groups into blocks, and returns the blocks that overlap the given rows. The grouping is
-// the same for all batches, so that they can share excerpts.
+// blocks divides the file's row groups into runs of adjacent groups, called blocks. It returns the blocks that
+// overlap the given rows. The division is the same for all batches, so that batches can share excerpts.
 func (f *Footer) blocks(rows span) (blocks [][]group) {
 	first, bytes, repeated := 0, int64(0), int64(0)
 	for _, field := range f.fields {
@@ -77,7 +79,7 @@ func (f *Footer) blocks(rows span) (blocks [][]group) {
 	return blocks
 }
 
-// layout is the content of an excerpt.
+// layout describes which rows and bytes of the remote file an excerpt holds, and where they are in the excerpt.
 type layout struct {
 	rows   []span  // the rows of the row groups that may match
 	ranges []span  // the byte ranges to fetch from the object, ascending
@@ -87,7 +89,7 @@ type layout struct {
 
 func (l *layout) size() int64 { return l.places[len(l.ranges)] + int64(len(l.footer)) }
 
-// layOut plans the excerpt of a block. A nil selection has all columns and rows.
+// layOut computes the layout of the excerpt for a block of row groups. A nil selection means all columns and rows.
 func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, error) {
 	l, wanted := &layout{}, f.selectedLeaves(selection)
 	var kept []*decodedGroup
@@ -102,8 +104,8 @@ func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, er
 		}
 		kept, l.rows = append(kept, g), append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
 		for _, i := range wanted {
-			// Old writers understate a chunk's size, so extend the chunk to where the next part of the file
-			// starts.
+			// Old Parquet writers record too small a size for a chunk. So fetch all bytes up to the start of the
+			// next part of the file.
 			next, _ := slices.BinarySearch(f.starts, g.chunks[i].to)
 			chunks = append(chunks, span{g.chunks[i].from, f.starts[next]})
 		}
@@ -141,7 +143,7 @@ func (f *Footer) selectedLeaves(selection *workpb.Selection) (indexes []int) {
 	return indexes
 }
 
-// joined sorts spans, and joins those that are near each other.
+// joined sorts the spans, and merges neighbours that are at most nearBytes apart.
 func joined(spans []span) (ranges []span) {
 	slices.SortFunc(spans, func(a, b span) int { return cmp.Compare(a.from, b.from) })
 	for _, s := range spans {
@@ -154,7 +156,7 @@ func joined(spans []span) (ranges []span) {
 	return ranges
 }
 
-// place converts an offset in the object to one in the excerpt.
+// place converts a byte offset in the remote object to the corresponding offset in the excerpt.
 func (l *layout) place(offset int64) int64 {
 	i := sort.Search(len(l.ranges), func(i int) bool { return l.ranges[i].to >= offset })
 	return l.places[i] + offset - l.ranges[i].from

@@ -69,13 +69,13 @@ func serve(content []byte) *served {
 	return s
 }
 
-// rows returns a part of the object; all of it if to is 0.
+// rows returns a part with the object's rows [from, to). If to is 0, the part covers the whole object.
 func (s *served) rows(from, to int64) []processor.Part {
 	return []processor.Part{{FromRow: from, ToRow: to, Whole: to == 0, Object: func() (processor.Object, error) { return s.Object, nil }}}
 }
 
 func TestRequestsAndFiles(t *testing.T) {
-	const rows = requestBytes/8 + 10_000 // a chunk takes two requests
+	const rows = requestBytes/8 + 10_000 // enough rows that fetching one chunk takes two requests
 	disk := &Disk{Parent: t.TempDir(), MaxBytes: 3 * requestBytes / 2}
 	folder, small, large := disk.Folder(), serve(numbers(t, 3, 100)), serve(numbers(t, 2, rows))
 	for _, step := range []struct {
@@ -137,7 +137,7 @@ func TestBatchesWithoutRoom(t *testing.T) {
 	})
 }
 
-// A batch that follows a failed batch doesn't get that batch's incomplete file.
+// If a batch fails while it downloads an excerpt, the next batch must not get the incomplete file.
 func TestFailedCopy(t *testing.T) {
 	content, folder := numbers(t, 1, smallFile/4), (&Disk{Parent: t.TempDir()}).Folder()
 	s, errCut := serve(content), errors.New("cut")
@@ -235,7 +235,8 @@ func FuzzFooter(f *testing.F) {
 	})
 }
 
-// DuckDB never writes these statistics, so the tests that compare with DuckDB don't cover them.
+// This test covers statistics that only other Parquet writers produce. The tests that use files from DuckDB never
+// encounter them.
 func TestStatisticsOfOtherWriters(t *testing.T) {
 	of := func(low, high any) (b bounds) {
 		b.min, _ = binary.Append(nil, binary.LittleEndian, low)
@@ -285,7 +286,8 @@ func TestFilesOfOtherWriters(t *testing.T) {
 	batch, compared := (&Disk{Parent: t.TempDir()}).Folder().Batch(), 0
 	for _, path := range paths {
 		columns, err := db.Describe(t.Context(), "FROM "+duckdb.QuoteString(path))
-		if err != nil || strings.Contains(path, "large_string_map") { // it unpacks to 4 GB
+		// Skip files that DuckDB can't read, and large_string_map, which unpacks to 4 GB.
+		if err != nil || strings.Contains(path, "large_string_map") {
 			continue
 		}
 		content, err := os.ReadFile(path)

@@ -27,7 +27,8 @@ const (
 	cachedBytes = 64 << 20
 )
 
-// A Parquet file begins and ends with magic. The file's trailer consists of the footer's size and the final magic.
+// A Parquet file begins and ends with the magic bytes. The file's trailer consists of the footer's size, followed
+// by the final magic bytes.
 const (
 	magic        = "PAR1"
 	trailerBytes = 8
@@ -53,7 +54,8 @@ type identity struct {
 	size         int64
 }
 
-// group is a row group. It stays encoded, which takes a fifth of the memory.
+// group describes a row group. Its metadata is kept in encoded form, which takes a fifth of the memory of the
+// decoded form.
 type group struct {
 	firstRow, rows, bytes int64
 	encoded               []byte
@@ -70,8 +72,8 @@ func (f *Footer) Rows() (all int64, groups []int64) {
 // Empty returns a Parquet file with the same schema and metadata, and no rows.
 func (f *Footer) Empty() []byte { return append([]byte(magic), f.encode(nil, 0)...) }
 
-// Empty is like Footer.Empty, but for a local file of the given size. Unlike ReadFooter, it neither checks nor
-// caches the row groups.
+// Empty returns a Parquet file with no rows, and with the same schema and metadata as the given local file. Unlike
+// ReadFooter, it doesn't check or cache the row groups.
 func Empty(file io.ReaderAt, size int64) ([]byte, error) {
 	f := &Footer{of: identity{size: size}, tail: make([]byte, trailerBytes)}
 	if n, err := file.ReadAt(f.tail, size-trailerBytes); n < trailerBytes {
@@ -129,7 +131,8 @@ func ReadFooter(ctx context.Context, o processor.Object) (*Footer, error) {
 	return f, nil
 }
 
-// Check refuses a file whose footer would make a reader exhaust its memory. The name is for the message.
+// Check returns an error if a Parquet file's footer would make a reader run out of memory. The name is used only
+// in the error message.
 func Check(ctx context.Context, name string, file *io.SectionReader) error {
 	f := &Footer{of: identity{url: name, size: file.Size()}}
 	return f.read(ctx, processor.Object{Size: file.Size(), Copy: func(_ context.Context, offset, length int64, to io.Writer) error {

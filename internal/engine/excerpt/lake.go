@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storedSelection translates the column names in a selection to the names that a table's data file uses. The
-// argument file is nil unless the file belongs to a Delta or Iceberg table.
+// storedSelection translates the column names in a selection to the names that are used inside a data file of a
+// Delta or Iceberg table. For a file that doesn't belong to such a table, the second argument is nil.
 func storedSelection(s *workpb.Selection, file *processor.LakeFile) *workpb.Selection {
 	if s == nil || file == nil {
 		return s
@@ -22,9 +22,9 @@ func storedSelection(s *workpb.Selection, file *processor.LakeFile) *workpb.Sele
 	return stored
 }
 
-// storedCondition translates the column names in a condition to their stored names. A test of a column that the
-// file lacks is replaced by one that every row passes, because the file may have an unrelated column with that
-// name.
+// storedCondition translates the column names in a condition to the names that are used inside a data file. If the
+// file lacks one of the table's columns, a test of that column is replaced by a test that is always true. The
+// original test could otherwise apply to an unrelated column that has the same name in the file.
 func storedCondition(c *workpb.Condition, mapping *processor.Mapping) *workpb.Condition {
 	stored := &workpb.Condition{Operator: c.GetOperator(), Value: c.GetValue()}
 	for _, operand := range c.GetOperands() {
@@ -41,8 +41,8 @@ func storedCondition(c *workpb.Condition, mapping *processor.Mapping) *workpb.Co
 	return stored
 }
 
-// renumbered returns a table's file with its deleted rows renumbered for the excerpt. Row numbers shift after each
-// row group that the excerpt leaves out.
+// renumbered returns a copy of a LakeFile in which the numbers of the deleted rows refer to the excerpt instead of
+// the original file. The numbers differ because the excerpt leaves out some row groups.
 func (e *excerpt) renumbered(file *processor.LakeFile) *processor.LakeFile {
 	if file == nil {
 		return nil

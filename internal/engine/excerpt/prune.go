@@ -18,7 +18,8 @@ import (
 // statistics describe the values of a chunk. Any field may be absent.
 type statistics struct {
 	bounds bounds
-	// signed are the bounds of old writers, which compared all values as signed.
+	// signed holds the deprecated minimum and maximum. Old Parquet writers computed them by comparing all values
+	// as signed.
 	signed bounds
 	nulls  *int64
 }
@@ -39,8 +40,8 @@ func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
 	})
 }
 
-// compare compares a chunk's minimum and its maximum with a condition's value. If the bounds are unknown, it
-// returns -1 and 1, as if the value lay between them.
+// compare compares a chunk's minimum and maximum with a condition's value, and returns both results, as
+// cmp.Compare would. If the bounds are unknown, it returns -1 and 1, as if the value lay between them.
 func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	b := s.bounds
 	if isInteger := o.physical == parquet.Types.Int32 || o.physical == parquet.Types.Int64; b.min == nil && isInteger && !o.unsigned {
@@ -49,7 +50,8 @@ func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	switch value := c.GetValue(); {
 	case b.min == nil || b.max == nil:
 	case o.family == "" || o.family != familyOf(c.GetColumn().GetType()):
-	case o.family == "VARCHAR": // the maximum may be truncated, so it covers all strings with that prefix
+	// The stored maximum may be truncated, so treat every string that starts with it as within the bounds.
+	case o.family == "VARCHAR":
 		return strings.Compare(string(b.min), value), cmp.Or(strings.Compare(string(b.max), value[:min(len(value), len(b.max))]), 1)
 	case o.family == "FLOAT" || o.family == "DOUBLE":
 		return compareFloats(b, c)
@@ -88,8 +90,9 @@ func float(encoded []byte) float64 {
 	return math.NaN()
 }
 
-// integer decodes a bound, and converts it to DuckDB's unit. It returns nil if the bound can't be decoded. If a
-// time loses precision, it is widened by outward, which is -1 for a minimum and 1 for a maximum.
+// integer decodes a minimum or maximum, and converts it to the unit that DuckDB uses. It returns nil if the value
+// can't be decoded. If the conversion of a time loses precision, outward is added so that the bound stays valid.
+// Pass -1 for a minimum and 1 for a maximum.
 func (o order) integer(encoded []byte, outward int64) *big.Int {
 	const widestDecimal = 16 // bytes
 	switch o.physical {
@@ -113,7 +116,9 @@ func (o order) integer(encoded []byte, outward int64) *big.Int {
 	switch {
 	case o.shift == 0:
 		return n
-	case n.CmpAbs(big.NewInt(math.MaxInt64)) >= 0: // DuckDB's infinity is the same number in all units
+	// This value may stand for infinity, which DuckDB writes as the same number in all units. So treat the bound
+	// as unknown.
+	case n.CmpAbs(big.NewInt(math.MaxInt64)) >= 0:
 		return nil
 	case o.shift > 0:
 		return n.Mul(n, big.NewInt(1000))

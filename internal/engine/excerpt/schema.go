@@ -13,19 +13,20 @@ import (
 // maxDepth limits the nesting of a schema, because Arrow's library and DuckDB walk a schema recursively.
 const maxDepth = 256
 
-// leaf is a column of values, which has one chunk in each row group.
+// leaf is a primitive column in a Parquet schema. Each row group has one chunk for each leaf.
 type leaf struct {
-	// column is the lower-case name of the top-level column that contains the leaf. It is empty if DuckDB may
-	// rename the file's columns.
+	// column is the lower-case name of the top-level column that contains the leaf. It is empty if the file has
+	// duplicate or empty column names, because DuckDB then renames columns.
 	column string
 	order
 }
 
-// order says how a leaf's minimum and maximum are read. It is zero for a nested leaf.
+// order says how to decode and compare the minimum and maximum in a leaf's statistics. It is the zero value for a
+// leaf inside a nested column.
 type order struct {
 	flat     bool
 	physical parquet.Type
-	length   int // of a FIXED_LEN_BYTE_ARRAY, in bytes
+	length   int // the length in bytes, for the type FIXED_LEN_BYTE_ARRAY
 	// family is the result of familyOf for the leaf's DuckDB type. It is empty if the leaf's bounds are not used.
 	family   string
 	unsigned bool
@@ -35,7 +36,7 @@ type order struct {
 
 // leavesOf checks that a schema is one tree, and returns its leaves.
 func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
-	awaited := []int32{1} // for each open level, the number of children still to come
+	awaited := []int32{1} // for each enclosing group, the number of its children not yet visited
 	column, seen, renamed := "", map[string]bool{"": true}, false
 	for i, element := range m.FileMetaData.Schema {
 		depth := len(awaited) - 1
@@ -73,12 +74,13 @@ func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 	return leaves, nil
 }
 
-// plainFamilies maps each physical type to its family, for columns without a type annotation.
+// plainFamilies maps Parquet's physical types to type families (see familyOf). It applies to columns without a
+// logical type annotation.
 var plainFamilies = map[parquet.Type]string{
 	parquet.Types.Int32: exact(0), parquet.Types.Int64: exact(0), parquet.Types.Float: "FLOAT", parquet.Types.Double: "DOUBLE",
 }
 
-// orderOf returns the order of a flat element of the schema.
+// orderOf determines how to read the minimum and maximum of the schema's element i, which must not be nested.
 func orderOf(m metadata.FileMetaData, i int) order {
 	element := m.FileMetaData.Schema[i]
 	o := order{flat: true, physical: parquet.Type(element.GetType()), length: int(element.GetTypeLength())}
@@ -118,7 +120,7 @@ func orderOf(m metadata.FileMetaData, i int) order {
 	return o
 }
 
-// exact returns the family of the integers or decimals that have the given number of digits after the point.
+// exact returns the name of the type family (see familyOf) for integers and decimals with the given scale.
 func exact(scale int) string { return fmt.Sprint("exact ", scale) }
 
 // familyOf returns the family of a type. Two types are in the same family if a cast between them doesn't change

@@ -14,17 +14,19 @@ import (
 	"github.com/apache/thrift/lib/go/thrift"
 )
 
-// A footer is a Thrift structure. An excerpt gets new row groups, and keeps the bytes of all other fields,
-// because DuckDB may know types that Arrow's library doesn't.
+// A Parquet footer is a Thrift structure. The footer of an excerpt has new row groups, but all other fields are
+// copied byte for byte. Decoding and re-encoding them could lose types that DuckDB knows but the Arrow library
+// doesn't.
 
-// The numbers of a footer's fields. The format has 9 today.
+// rowsField and groupsField are the Thrift IDs of two fields of a footer. maxFields limits the number of a
+// footer's fields; the Parquet format currently defines 9.
 const (
 	rowsField, groupsField = 3, 4
 	maxFields              = 32
 )
 
-// maxPart limits the encoded size of a row group, and of each other field of a footer, in bytes. They can be 40
-// times as large when decoded.
+// maxPart limits the encoded size in bytes of each row group in a footer, and of each of the footer's other
+// fields. The limit is needed because the decoded form can be 40 times as large.
 const maxPart = 16 << 20
 
 var (
@@ -46,7 +48,8 @@ type codec struct {
 	buffer *bytes.Buffer
 }
 
-// newCodec returns a codec that refuses lists and strings which are longer than its data.
+// newCodec returns a codec for the given data. The codec rejects any list or string that claims to be longer than
+// that data.
 func newCodec(data []byte) codec {
 	buffer, limits := bytes.NewBuffer(data), &thrift.TConfiguration{MaxMessageSize: int32(min(len(data), maxPart))}
 	return codec{thrift.NewTCompactProtocolConf(&thrift.TMemoryBuffer{Buffer: buffer}, limits), buffer}
@@ -68,7 +71,8 @@ func (c codec) next(kind thrift.TType) ([]byte, error) {
 	}
 }
 
-// newLike and newIn allocate structs of Arrow's library whose types are internal, and so can't be named here.
+// newLike and newIn allocate structs of the Arrow library. They infer the type from their argument, because the
+// types are in an internal package and can't be named here.
 func newLike[T any](*T) *T { return new(T) }
 
 func newIn[T any]([]*T) *T { return new(T) }
@@ -95,8 +99,8 @@ func (f *Footer) decode(encoded []byte) error {
 		return err
 	}
 	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
-	// Limit the total size of the chunks, because overlapping chunks would be fetched again and again. The factor
-	// 2 allows for writers that overstate a size.
+	// Limit the total size of the chunks. Otherwise a file with overlapping chunks could make the same bytes be
+	// fetched many times. The factor 2 allows for writers that overstate a chunk's size.
 	room := 2 * data.size()
 	for _, encoded := range groups {
 		g, err := decodeGroup(encoded)
@@ -138,7 +142,9 @@ func (f *Footer) splitFields(c codec) (groups [][]byte, err error) {
 		if err != nil {
 			return nil, err
 		}
-		if kind != thrift.BOOL { // skip booleans: they have no value bytes, and Parquet's footer defines none
+		// Skip boolean fields. Thrift stores no separate value bytes for them, and Parquet defines none in the
+		// footer.
+		if kind != thrift.BOOL {
 			f.fields = append(f.fields, next)
 		}
 	}
@@ -184,11 +190,11 @@ type decodedGroup struct {
 	rows, bytes int64
 	chunks      []chunk // one for each leaf
 	starts      []int64 // the offsets of its chunks, Bloom filters and page indexes
-	// moved encodes the group with new offsets of its chunks. Call it once.
+	// moved encodes the row group again, with the given start offsets for its chunks. Call it only once.
 	moved func(starts []int64) ([]byte, error)
 }
 
-// chunk is a column's pages in a row group.
+// chunk describes a column chunk, which holds the pages of one column in one row group.
 type chunk struct {
 	span
 	statistics

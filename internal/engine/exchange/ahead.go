@@ -62,13 +62,13 @@ type ahead struct {
 	link    linkwait.Meter // meters the background loads
 	cancel  context.CancelFunc
 	store   store.Store
-	spans   []span   // not yet requested
-	pieces  []*piece // requested, and not yet read
+	spans   []span   // the spans that have not been requested yet
+	pieces  []*piece // the pieces that have been requested but not read yet
 	waiting int64    // the total size of pieces
 	current []byte
 	loading sync.WaitGroup
 
-	pieceBytes, mostBytes int64 // a merge lowers these limits
+	pieceBytes, mostBytes int64 // the read-ahead limits, which a merge lowers
 }
 
 // piece is one read from the store. Its other fields are valid once done is closed.
@@ -117,8 +117,7 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 	return n, nil
 }
 
-// await waits for a piece to load. Only this wait, and not the whole load, counts as time that the reader was
-// blocked.
+// await waits for a piece to load. The link meter counts only this wait as blocked time, not the whole load.
 func (a *ahead) await(next *piece) ([]byte, error) {
 	defer linkwait.For(a.reader, &a.link)()
 	<-next.done

@@ -12,30 +12,31 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Every batch of a stage computes the bounds of its share from the same indexes. All arithmetic is in integers,
-// so that all machines agree.
+// Each batch of a stage works out for itself which range of keys it reads, from the same indexes as the other
+// batches. All arithmetic is in integers, so that all machines get the same results.
 
-// bound is a position among the records of a read, in the order of key, then output, then row.
+// bound is a position among the records of one input. The records are ordered by key, then by output, then by row.
 type bound struct {
 	key []byte
-	// into is the weight of the partition's records that come before the bound. It is 0 unless the bound splits
-	// the partition.
+	// into says how far into its partition the bound lies: it is the weight (estimated size) of the partition's
+	// records before the bound. It is 0 unless the bound splits the partition.
 	into int64
 }
 
-// divider divides the keyed reads of a stage among its batches.
+// divider divides the keyed inputs of a stage among the stage's batches.
 type divider interface {
-	// divide returns the records of one read that belong to a share, as one or more sections.
+	// divide returns the ranges of records that a share gets from the input with the index read.
 	divide(read int, s Share) []section
 }
 
-// section is a range of a read's records, with its estimated position within the whole read.
+// section is a range of one input's records, together with the range's estimated position within that input.
 type section struct {
 	keyRange
 	place Share
 }
 
-// quantiles are the bounds of ranges of about equal size. Position p has the keys from bound p to bound p+1.
+// quantiles are keys that divide the input into ranges of about equal size. Range p goes from element p to element
+// p+1.
 type quantiles [][]byte
 
 // maxSamples limits the number of sampled keys from which quantiles are computed. It is prime, so that similar
@@ -95,17 +96,19 @@ const (
 	// byteWeight is the weight of one byte. It is large so that a small block's weight can be spread over many
 	// partitions in integer arithmetic.
 	byteWeight = 1 << 12
-	// maxHashedBytes limits the hashed reads of a stage, so that their weights can't overflow.
+	// maxHashedBytes limits the total size of a stage's hash-partitioned inputs, so that their weights can't
+	// overflow.
 	maxHashedBytes = 1 << 50
 	// A partition is worth splitting if it has more than 1/heavyShare of a stage's input.
 	heavyShare = 4096
-	// maxRepeated limits the cost of splitting a partition. A split partition is divided in one read, and repeated
-	// in the others. Its repeated weight may be at most maxRepeated times its divided weight.
+	// maxRepeated limits the cost of splitting a partition among batches. The partition's records from one input
+	// are divided among the batches, but its records from the other inputs go to all of them. These repeated
+	// records may weigh at most maxRepeated times as much as the divided records.
 	maxRepeated = 4
-	// A partition is dominant if it makes up more than 1/dominantShare of the read that divides it, and its weight
-	// in the other reads is less than 1/repeatedShare of its weight in that read.
+	// A partition is dominant if two conditions hold. It makes up more than 1/dominantShare of one input, and its
+	// weight in all other inputs is less than 1/repeatedShare of its weight in that input.
 	dominantShare, repeatedShare = 8, 64
-	// nullPartition has the NULL keys of a join.
+	// nullPartition is the partition that holds the rows whose join key is NULL.
 	nullPartition = 0
 )
 
@@ -116,8 +119,9 @@ func numberOf(key []byte) int64 { return int64(binary.BigEndian.Uint32(key)) }
 
 func notNumber(key []byte) bool { return len(key) != 4 || numberOf(key) >= jobspec.MaxPartitions }
 
-// weigh estimates a block's weight in each partition. Hashes are uniform, so the records between two of its
-// keys add the same weight to all partitions from first to last.
+// weigh estimates how much of a block falls into each partition, by calling add for each pair of adjacent keys in
+// the block's index entry. Hashes are uniform, so the records between the two keys are spread evenly over the
+// partitions from first to last.
 func (b block) weigh(add func(first, last, weight int64)) {
 	gaps := max(len(b.keys)-1, 1)
 	for i := range gaps {
@@ -126,8 +130,8 @@ func (b block) weigh(add func(first, last, weight int64)) {
 	}
 }
 
-// histogram holds the cumulative weights of a read. Element p is the weight of all partitions before p, and the
-// last element is the total.
+// histogram holds the cumulative weights (estimated sizes) of an input's partitions. Element p is the weight of
+// all partitions before p, and the last element is the total.
 type histogram []int64
 
 func newHistogram(indexes []index, partitions int64) histogram {
@@ -153,19 +157,20 @@ func (h histogram) weight(partition int64) int64 { return h[partition+1] - h[par
 
 func (h histogram) total() int64 { return h[len(h)-1] }
 
-// hashes divides all hashed reads of a stage at the same points, so that equal keys end up in the same batch. A
-// share is a range of partitions, of which the first and the last may be split. Each share also gets a part of
-// every dominant partition, because the rows of a frequent key may cost much more or less than other rows. Those
-// parts need extra reads, so only a few partitions are treated as dominant.
+// hashes divides all hash-partitioned inputs of a stage at the same points, so that equal keys end up in the same
+// batch. Each batch reads a range of partitions, and may share the first and the last of them with its neighbours.
+// Each batch also reads a part of every dominant (very large) partition, because the rows of a frequent key may
+// cost much more or less than other rows. Reading those parts takes extra requests, so only a few partitions are
+// treated as dominant.
 type hashes struct {
 	partitions int64
 	reads      []histogram
-	maySplit   []int     // the indexes of the reads whose partitions may be split
-	dominant   []int64   // ascending
-	sum        histogram // of all reads, without the dominant partitions
+	maySplit   []int     // the indexes of the inputs whose partitions may be split
+	dominant   []int64   // the dominant partitions, in ascending order
+	sum        histogram // the weights of all inputs together, without the dominant partitions
 }
 
-// newHashes builds a hashes from the indexes of each input.
+// newHashes returns the divider for hash-partitioned inputs, given the indexes of each input.
 func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
 	h, size := &hashes{}, int64(0)
 	for _, x := range slices.Concat(indexes...) {
@@ -197,7 +202,7 @@ func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
 	return h, nil
 }
 
-// weight returns a partition's weight in all reads.
+// weight returns a partition's weight, summed over all inputs.
 func (h *hashes) weight(partition int64) (sum int64) {
 	for _, read := range h.reads {
 		sum += read.weight(partition)
@@ -205,8 +210,8 @@ func (h *hashes) weight(partition int64) (sum int64) {
 	return sum
 }
 
-// findDominant returns the dominant partitions. The candidates are the partition of NULL keys, and the largest
-// other partition of each read that may be split.
+// findDominant returns the dominant partitions, which all batches share. One candidate is the partition of NULL
+// keys. If an input may be split, its largest other partition is a candidate too.
 func (h *hashes) findDominant() (partitions []int64) {
 	for i, read := range h.reads {
 		least := read.total() / dominantShare
@@ -229,7 +234,9 @@ func (h *hashes) findDominant() (partitions []int64) {
 
 func (h *hashes) divide(read int, s Share) (sections []section) {
 	own := h.reads[read]
-	if own.total() == 0 { // outputs without records still have bytes to account for
+	// Return an empty section even if there are no records, so that the share still counts its part of the
+	// outputs' bytes.
+	if own.total() == 0 {
 		return []section{{place: s}}
 	}
 	add := func(low, high bound) {
@@ -254,9 +261,9 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 	return sections
 }
 
-// cut returns where to cut one read, at the point where all reads together reach the given weight. The later share
-// starts at begin, and the earlier share stops at end. The two shares overlap if this read repeats a partition
-// that another read divides.
+// cut returns where to cut one input, at the point where all inputs together reach the given weight. The share
+// after the cut starts at begin, and the share before it stops at end. These two bounds differ if the cut splits a
+// partition, and both shares need all of this input's records in that partition.
 func (h *hashes) cut(read int, weight int64) (begin, end bound) {
 	p := int64(sort.Search(int(h.partitions), func(p int) bool { return h.sum[p+1] > weight }))
 	before, after := bound{key: numberKey(p)}, bound{key: numberKey(p + 1)}
@@ -273,18 +280,19 @@ func (h *hashes) cut(read int, weight int64) (begin, end bound) {
 	return inside, inside
 }
 
-// divided returns the read whose records are divided when a partition is split. Among the reads that may be split,
-// it is the one with the most weight in the partition.
+// divided returns the input whose records are divided among batches when a partition is split. It chooses the
+// input with the most weight in the partition, among the inputs that may be split.
 func (h *hashes) divided(partition int64) int {
 	return slices.MaxFunc(h.maySplit, func(a, b int) int { return cmp.Compare(h.reads[a].weight(partition), h.reads[b].weight(partition)) })
 }
 
-// repeats reports whether every share of a split partition needs all of a read's records in that partition.
+// repeats reports whether an input's records in a split partition go to every batch that shares the partition,
+// instead of being divided among those batches.
 func (h *hashes) repeats(read int, partition int64) bool {
 	return partition != nullPartition && read != h.divided(partition)
 }
 
-// splits reports whether a range may end inside a partition.
+// splits reports whether a partition may be split, so that one batch's range ends in the middle of it.
 func (h *hashes) splits(partition int64) bool {
 	whole := h.weight(partition)
 	if len(h.maySplit) == 0 || whole <= h.sum.total()/heavyShare {

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hashedInput writes outputs whose values are a row's key and a unique number.
+// hashedInput writes hash-partitioned outputs. Each row's value consists of the row's key and a unique number.
 func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFrame int, partition func() int64) (input Input, values []string) {
 	input.Read = &workpb.Read{Mode: byHash}
 	for i := range outputs {
@@ -31,7 +31,7 @@ func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFr
 	return input, values
 }
 
-// readSides returns a share's values of both sides of a join.
+// readSides returns the values that a share gets from each side of a join.
 func readSides(t *testing.T, r *Reader, in store.Store, share Share, sides [2]Input) (values [2][]string) {
 	t.Helper()
 	reads, err := r.Open(t.Context(), in, share, sides[:]...)
@@ -44,7 +44,8 @@ func readSides(t *testing.T, r *Reader, in store.Store, share Share, sides [2]In
 	return values
 }
 
-// The shares of inner, left and full joins give each row of the answer once, however the outputs are packed.
+// For inner, left and full joins, the shares together produce each result row exactly once, no matter how the
+// outputs are packed.
 func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 	repeated := 0
 	for seed := range uint64(90) {
@@ -90,8 +91,8 @@ func TestSplitPartitionsKeepTheAnswer(t *testing.T) {
 	}
 }
 
-// Shares have equal sizes even if half of the keys are equal, and each share reads only its own part of the rows
-// with that key.
+// Shares have equal sizes even if half of all rows have the same key. Each share reads only its own part of those
+// rows.
 func TestFrequentKeysAreSplit(t *testing.T) {
 	longtest.Skip(t)
 	const shares, none = 16, -1
@@ -120,7 +121,8 @@ func TestFrequentKeysAreSplit(t *testing.T) {
 	}
 }
 
-// Keys with long common prefixes divide evenly, and long tails stay out of the index.
+// Keys with long common prefixes are divided evenly among the shares. The index doesn't store the long endings of
+// keys.
 func TestLongKeys(t *testing.T) {
 	for _, c := range []struct{ prefix, tail int }{{64, 0}, {5000, 0}, {100, 5000}} {
 		in, rows := store.NewMemory(), make([]row, 200)
@@ -149,8 +151,8 @@ func TestLongKeysFitInAnIndex(t *testing.T) {
 	}
 }
 
-// Thousands of shares have equal sizes, although all outputs have the same blocks, and there are too many keys to
-// sample them all.
+// Thousands of shares have equal sizes, even in a difficult case: all outputs have the same block boundaries, and
+// there are too many keys to sample them all.
 func TestManySharesAreEven(t *testing.T) {
 	longtest.Skip(t)
 	const outputs, blocks, keys, shares = 128, 4096, 1 << 14, 2000

@@ -37,7 +37,7 @@ func readEveryWay(t *testing.T, in store.Store, o *workpb.Output) (got []string,
 	return got, nil
 }
 
-// everyKind writes each kind of output as an object of one batch, and as a pack.
+// everyKind writes each kind of output twice: as one batch's object, and as a pack of several outputs.
 func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
 	for name, create := range map[string]func(name string, rows int) *workpb.Output{
 		"bytes": func(name string, rows int) *workpb.Output { return write(t, in, name, fmt.Sprint(numbered(rows, 300))) },
@@ -64,7 +64,8 @@ func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
 	return outputs
 }
 
-// Compression changes the stored size. The sizes that the ledger plans with, and the partitions, stay the same.
+// Compression changes only the stored size. It doesn't change the partitions, or the sizes that the ledger plans
+// with.
 func TestCompressedOutputsReadTheSame(t *testing.T) {
 	local, distant := store.NewMemory(), &storetest.Damaged{Store: store.NewMemory(), Distant: true}
 	compressed := everyKind(t, distant)
@@ -97,7 +98,9 @@ func TestAChangedByteIsNeverRead(t *testing.T) {
 				in.Flip(o.GetObject(), at, storetest.Always)
 				got, err := readEveryWay(t, in, o)
 				d, damaged := errors.AsType[*store.Damage](err)
-				unread := isKeyed(o) && at <= 20 && slices.Equal(got, want) // the index has a copy of the schema
+				// Damage to a keyed output's schema may go unnoticed, because readers use the copy in the index
+				// instead.
+				unread := isKeyed(o) && at <= 20 && slices.Equal(got, want)
 				if !unread && (!damaged || d.Object != o.GetObject()) {
 					t.Errorf("%v, byte %d changed: got %v, want damage", o, at, err)
 				}
@@ -107,7 +110,8 @@ func TestAChangedByteIsNeverRead(t *testing.T) {
 	}
 }
 
-// hangingUp is a store whose connection is closed at an offset. An HTTP client's error then wraps io.EOF.
+// hangingUp is a store whose connection breaks when a read reaches a given offset. As with an HTTP client, the
+// error wraps io.EOF.
 type hangingUp struct {
 	store.Store
 	at int64

@@ -47,7 +47,7 @@ func finish(t *testing.T, w *Writer) *workpb.Output {
 	return o
 }
 
-// consume reads a part to its end: text, or a line for each record.
+// consume reads a part to its end. It returns the part's text, or one line for each record.
 func consume(ctx context.Context, part processor.Part) (string, error) {
 	if part.Open != nil {
 		r, err := part.Open(ctx)
@@ -92,7 +92,7 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 		{[]string{"a\x00b\r\n", "no end"}, false},
 		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes)}, false},
 		{[]string{strings.Repeat("x", maxInline-2*output.HeaderBytes+1)}, true},
-		{[]string{"a", strings.Repeat("y", output.FlushBytes-1)}, true}, // the buffer is just full
+		{[]string{"a", strings.Repeat("y", output.FlushBytes-1)}, true}, // this fills the buffer exactly
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
@@ -147,8 +147,8 @@ func TestRecordsComeBackAsWritten(t *testing.T) {
 	}
 }
 
-// Replaced dictionaries, and data that a program has compressed, pass through unchanged. They are aligned in
-// memory, so that the reader can use them in place.
+// Arrow data passes through unchanged, even if it replaces a dictionary or a program has compressed it. The data
+// is aligned in memory, so that the reader can use it in place.
 func TestDictionariesAndCompression(t *testing.T) {
 	kind := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: arrow.BinaryTypes.String}
 	schema := arrow.NewSchema([]arrow.Field{{Name: "w", Type: kind}}, nil)
@@ -187,7 +187,8 @@ func TestAPackIsManyParts(t *testing.T) {
 		{Kind: ofBytes, Count: 3, Data: pack}, {Kind: ofBytes, Count: 3, Object: "pack", ObjectBytes: int64(len(pack))},
 	} {
 		parts := Parts(s, []*workpb.Output{o})
-		for range 2 { // a step that finds a bad record reads its parts again
+		// Read twice, because a step that finds a bad record reads its parts again.
+		for range 2 {
 			var got []string
 			for _, i := range []int{2, 0, 1} {
 				text, err := consume(t.Context(), parts[i])

@@ -14,7 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// excerpt is the rows [from, to) of one of several batches or arrays.
+// excerpt selects the rows [from, to) of a batch or an array. The field source is the index of that batch or array
+// in a list.
 type excerpt struct{ source, from, to int }
 
 // gather copies excerpts of batches with equal types into one batch. Arrow's Concatenate and Take would copy the
@@ -57,7 +58,8 @@ func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
 		defer data.Release()
 		return array.MakeFromData(data), nil
 	}
-	parts := make([]arrow.Array, len(runs)) // fall back for a type that gather lacks, which no query writes
+	// gatherArrays doesn't support this type, so use Arrow's Concatenate. Queries never write such types.
+	parts := make([]arrow.Array, len(runs))
 	for i, run := range runs {
 		parts[i] = array.NewSlice(column, int64(run.from), int64(run.to))
 		defer parts[i].Release()
@@ -89,7 +91,8 @@ func Joined(records processor.Records) processor.Records {
 		flush := func() bool {
 			defer held.release()
 			if size = 0; len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
-				if all, err := gather(held.batches, held.rows); err == nil { // gather doesn't support all types
+				// If gather doesn't support a column's type, the batches are yielded one by one below.
+				if all, err := gather(held.batches, held.rows); err == nil {
 					defer all.Release()
 					return yield(all, nil)
 				}
@@ -113,8 +116,8 @@ func Joined(records processor.Records) processor.Records {
 	}
 }
 
-// selection is a list of excerpts of arrays. The excerpts' rows count from the start of the arrays' buffers, and
-// no excerpt is empty.
+// selection is a list of row ranges (excerpts) of several arrays. No range is empty. Row numbers count from the
+// start of an array's buffers, so they include the array's offset.
 type selection struct {
 	sources  []arrow.ArrayData
 	excerpts []excerpt
@@ -131,7 +134,7 @@ func selectRows(sources []arrow.ArrayData, excerpts []excerpt) selection {
 	return s
 }
 
-// gatherArrays is gather for one column.
+// gatherArrays is like gather, but for a single column.
 func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayData, err error) {
 	s, kind := selectRows(sources, excerpts), sources[0].DataType()
 	layout := kind
@@ -139,7 +142,8 @@ func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayD
 		layout = extension.StorageType()
 	}
 	valid, nulls := s.validity()
-	buffers, inner := []*memory.Buffer{valid, nil}, s.excerpts // inner selects the children's rows, or the bytes
+	// For a nested type, inner selects the rows of the child arrays. For text, it selects the bytes.
+	buffers, inner := []*memory.Buffer{valid, nil}, s.excerpts
 	switch t := layout.(type) {
 	case *arrow.NullType:
 		return array.NewNull(s.rows).Data(), nil
@@ -182,7 +186,7 @@ func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayD
 	return array.NewData(kind, s.rows, buffers, children, nulls, 0), nil
 }
 
-// buffer returns a buffer of a source; nil if it has none.
+// buffer returns buffer n of a source array, or nil if that buffer is absent.
 func (s selection) buffer(source, n int) []byte {
 	if all := s.sources[source].Buffers(); n < len(all) && all[n] != nil {
 		return all[n].Bytes()
@@ -201,7 +205,7 @@ func (s selection) validity() (*memory.Buffer, int) {
 	return nil, 0
 }
 
-// bits gathers a bitmap. A missing source bitmap counts as all ones.
+// bits copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all ones.
 func (s selection) bits(buffer int) *memory.Buffer {
 	all, at := make([]byte, bitutil.BytesForBits(int64(s.rows))), 0
 	for _, e := range s.excerpts {
@@ -213,7 +217,7 @@ func (s selection) bits(buffer int) *memory.Buffer {
 	return memory.NewBufferBytes(all)
 }
 
-// values gathers a buffer whose values have width bytes.
+// values copies the excerpts of a buffer into a new buffer. The argument width is the size of one value in bytes.
 func (s selection) values(buffer, width int, excerpts []excerpt) *memory.Buffer {
 	count := 0
 	for _, e := range excerpts {
@@ -226,7 +230,8 @@ func (s selection) values(buffer, width int, excerpts []excerpt) *memory.Buffer 
 	return memory.NewBufferBytes(all)
 }
 
-// gatherOffsets returns the offsets of texts or lists, and the excerpts that have their contents.
+// gatherOffsets returns the offsets buffer for the selected strings or lists. It also returns the ranges of bytes
+// or list elements that hold their contents.
 func gatherOffsets[T int32 | int64](s selection, most T) (*memory.Buffer, []excerpt, error) {
 	all, inner := make([]T, 1, s.rows+1), make([]excerpt, len(s.excerpts))
 	for i, e := range s.excerpts {

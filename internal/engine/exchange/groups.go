@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Group is the processor of a GroupStep.
+// Group runs a GroupStep. It reads rows that are sorted by key, and writes one record for each group of rows with
+// the same key.
 func Group(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	g := &grouper{out: out}
 	defer g.release()
@@ -38,7 +39,8 @@ type grouper struct {
 	key     []byte    // the key of the last row
 }
 
-// add writes the groups that end within a batch, and holds the rest.
+// add writes the groups that end within a batch. It holds back the last group, which may continue in the next
+// batch.
 func (g *grouper) add(batch arrow.RecordBatch) error {
 	keys, ok := batch.Column(int(batch.NumCols()) - 1).(*array.Binary)
 	if !ok {
@@ -93,7 +95,8 @@ func (g *grouper) release() {
 	g.batches, g.rows, g.count = nil, nil, 0
 }
 
-// Ungroup returns the rows in the first record of a batch that Group has written. The caller releases them.
+// Ungroup takes a batch that Group has written, and returns the rows of its first group. The caller releases the
+// result.
 func Ungroup(batch arrow.RecordBatch) arrow.RecordBatch {
 	groups := batch.Column(0).(*array.LargeList)
 	all := array.RecordFromStructArray(groups.ListValues().(*array.Struct), nil)

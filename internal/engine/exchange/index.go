@@ -21,7 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// A keyed output has the frames of any output of records, and then two more frames:
+// A keyed output starts with the same frames as any other output of records, and ends with two more, the index and
+// the locator:
 //
 //	index    = head, the first block's offset, block...    (numbers are varints)
 //	head     = length, the output's frames before its first records (the schema and dictionaries)
@@ -33,14 +34,15 @@ const (
 	// maxKeyBytes limits the length of a key in an index. Keys whose first maxKeyBytes bytes are equal go to the
 	// same share.
 	maxKeyBytes = 16 << 10
-	// ownKeyBytes is how many bytes of a key an index keeps beyond the prefix that the key shares with a
-	// neighbour.
+	// ownKeyBytes says where an index truncates a key: this many bytes after the prefix that the key shares with a
+	// neighbouring key.
 	ownKeyBytes = 32
-	// maxIndexBytes limits an index.
+	// maxIndexBytes is the maximum size of an index.
 	maxIndexBytes = 16 << 20
 	// maxBlockBytes limits the uncompressed size that an index claims for a block.
 	maxBlockBytes = 1 << 36
-	// trailerBytes is the stored size of the locator and the output's end.
+	// trailerBytes is the stored size of everything after the index: the locator frame, and the frame that ends
+	// the output.
 	trailerBytes = 4 + 2*output.HeaderBytes
 	// blockShare limits a block to 1/blockShare of the bytes that precede it. So the size of an index is
 	// logarithmic in the size of a large output.
@@ -52,9 +54,11 @@ const (
 
 // block is an entry of an index.
 type block struct {
-	stored int64    // its size in the object, in bytes
-	size   int64    // its uncompressed size, in bytes
-	keys   [][]byte // truncated and ascending: the first row's key, the last row's, and maybe some between
+	stored int64 // its size in the object, in bytes
+	size   int64 // its uncompressed size, in bytes
+	// keys holds the keys of the block's first and last rows, and possibly of some rows in between. They are
+	// truncated, and in ascending order.
+	keys [][]byte
 }
 
 // keyColumn is the last column of a keyed batch. Partition numbers are big-endian, so that all keys compare
@@ -65,7 +69,7 @@ type keyColumn struct {
 	number  [4]byte
 }
 
-// keysOf returns a batch's keys. It fails unless they ascend.
+// keysOf returns a batch's keys. It fails unless they are in ascending order.
 func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
 	if batch.NumCols() < 2 {
 		return nil, errors.New("the records need a column and a key")
@@ -96,7 +100,7 @@ func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
 
 var errUnsorted = errors.New("the records are not sorted by their key")
 
-// at returns a row's key. It is valid until the next call.
+// at returns a row's key. The result is valid until the next call.
 func (k *keyColumn) at(row int) []byte {
 	if k.blobs != nil {
 		return k.blobs.Value(row)
@@ -117,8 +121,8 @@ type indexer struct {
 	blockBytes int64 // if not 0, a fixed block size that overrides blockShare
 }
 
-// note records a message that is about to be written at an offset. The messages before the first records are
-// copied into the index, because readers start in the middle of the output.
+// note records an Arrow message that is about to be written at an offset. Messages that precede the first record
+// batch, such as the schema, are copied into the index, because readers start in the middle of the output.
 func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) error {
 	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
 	defer message.Release()
@@ -231,7 +235,7 @@ func (w *Writer) writeIndex() error {
 	return w.WriteFrame(binary.BigEndian.AppendUint32(nil, uint32(w.frames.Size()-start)))
 }
 
-// index is the index of one batch's output. Its blocks stay encoded, which takes a fraction of the memory.
+// index is the index of one batch's output. Its blocks are kept in encoded form, which takes far less memory.
 type index struct {
 	head, encoded []byte
 	from, to      int64 // the offsets of the blocks in their object
@@ -272,7 +276,7 @@ func readIndex(ctx context.Context, from store.Store, s span, tail []byte) (inde
 	return x, nil
 }
 
-// firstFrame returns the first frame of a part of an index.
+// firstFrame reads the next frame. It fails if the frame is longer than an index may be.
 func firstFrame(from *output.Reader) ([]byte, error) {
 	switch n, err := from.Frame(); {
 	case err != nil:
@@ -283,7 +287,7 @@ func firstFrame(from *output.Reader) ([]byte, error) {
 	return from.Rest(nil)
 }
 
-// onlyFrame returns the frame that ends an output.
+// onlyFrame reads the next frame. It fails unless that frame is the last one of the output.
 func onlyFrame(from *output.Reader) ([]byte, error) {
 	frame, err := firstFrame(from)
 	if err != nil {
@@ -313,8 +317,8 @@ func parseIndex(data []byte, from, to int64) (x index, ok bool) {
 	return x, x.each(func(int64, block) {})
 }
 
-// each calls f with every block and its offset, and reports whether the blocks are valid. The list of a
-// block's keys is reused.
+// each calls f with every block and its offset, and reports whether the blocks are valid. The slice b.keys is
+// reused between calls, so f must not keep it.
 func (x index) each(f func(offset int64, b block)) bool {
 	data, offset := x.encoded, x.from
 	number := func(most int64) int64 { // reads a number; returns 0 if it is invalid

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// keyRange is the records from one bound to another.
+// keyRange is the range of records between two bounds.
 type keyRange struct{ low, high bound }
 
 // allKeys is the range of all records.
@@ -31,14 +31,15 @@ func below(key, bound []byte) bool {
 	return bytes.Compare(key[:min(len(key), maxKeyBytes)], bound) < 0
 }
 
-// fraction says how a bound splits the rows of a frame that have the bound's key. It is the share of those rows
-// that come before the bound, on a scale from 0 to allRows.
+// fraction says where a bound cuts a frame if several rows have the same key as the bound. It is the proportion of
+// those rows that come before the bound, on a scale from 0 to allRows.
 type fraction int64
 
 const allRows fraction = 1 << 30
 
-// pass advances the bound over a read's next block, and returns the bound's fraction for that block's frames. A
-// later bound in the same partition never has a smaller fraction, so each row is in exactly one share.
+// pass moves past the next block of an input, and returns the fraction at which the bound cuts that block's
+// frames. A later bound in the same partition never gets a smaller fraction, so each row belongs to exactly one
+// share.
 func (at *bound) pass(b block) fraction {
 	if at.into <= 0 {
 		return 0
@@ -59,7 +60,8 @@ func (at *bound) rowsBefore(keys *keyColumn, rows int, f fraction) int64 {
 	return int64(first) + portion(int64(equal), int64(f), int64(allRows))
 }
 
-// touches reports whether a block may have records of the range, given the fractions of its bounds.
+// touches reports whether a block may contain records of the range. The arguments low and high are the fractions
+// at which the range's two bounds cut this block.
 func (k keyRange) touches(b block, low, high fraction) bool {
 	last := b.keys[len(b.keys)-1] // may be a truncated form of the last row's key
 	toLow, toHigh := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))]), bytes.Compare(b.keys[0], k.high.key)
@@ -69,7 +71,8 @@ func (k keyRange) touches(b block, low, high fraction) bool {
 	return endsAfterLow && beginsBeforeHigh && !empty
 }
 
-// segment is a run of adjacent frames, in one batch's output, that may have records of a range.
+// segment is a run of adjacent frames that may contain records of a key range. The frames all belong to one
+// batch's output.
 type segment struct {
 	span
 	head      []byte
@@ -77,8 +80,9 @@ type segment struct {
 	low, high fraction
 }
 
-// segments returns the segments of a range, and the spans that cover them: one for each output. If there are
-// indexes, there is at least one segment, so that the reader learns the columns.
+// segments returns the segments that may contain the range's records. For each output, it also returns the span of
+// bytes that covers the output's segments. Unless indexes is empty, there is at least one segment, so that the
+// reader learns the columns.
 func (k keyRange) segments(outputs []*workpb.Output, indexes [][]index) (segments []segment, spans []span) {
 	for i, o := range outputs {
 		covered := span{of: o}
@@ -132,7 +136,8 @@ func (k keyRange) records(ctx context.Context, from store.Store, segments []segm
 // outputEnd is the empty frame that ends an output.
 var outputEnd = output.Append(nil)
 
-// yieldSegment reads a segment as if it were a whole output. It reports whether to go on.
+// yieldSegment yields the records of a segment that lie within the range, without their keys. It reports whether
+// the caller should continue.
 func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment, all io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
 	open := func(ctx context.Context) (*output.Reader, error) {
 		_, err := io.CopyN(io.Discard, all, s.skip)

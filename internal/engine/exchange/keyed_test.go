@@ -31,10 +31,10 @@ const (
 	byRange = workpb.ReadMode_READ_MODE_RANGE
 )
 
-// row is a record with its key. A partition number is a key of four bytes.
+// row is a record with its key. For a hash exchange, the key is a partition number in four bytes.
 type row struct{ value, key string }
 
-// keyedBatch has the columns value, word (a dictionary) and key.
+// keyedBatch returns a record batch of the rows, with the columns value, word (a dictionary) and key.
 func keyedBatch(mode workpb.ReadMode, rows ...row) arrow.RecordBatch {
 	fields := []arrow.Field{
 		{Name: "value", Type: arrow.BinaryTypes.String},
@@ -78,7 +78,7 @@ func readShare(ctx context.Context, r *Reader, in store.Store, mode workpb.ReadM
 	return readValues(ctx, reads[0], outputs)
 }
 
-// readValues returns the values of a read of some outputs.
+// readValues returns the values that a read yields for the given outputs.
 func readValues(ctx context.Context, read processor.Read, outputs []*workpb.Output) (values []string, _ error) {
 	batches := 0
 	for _, part := range read.Parts {
@@ -141,7 +141,8 @@ func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode workpb.
 	return outputs, all
 }
 
-// The shares of an exchange have every row once, in ascending ranges of keys, and in the order of the outputs.
+// The shares of an exchange together contain every row exactly once. Their key ranges are in ascending order, and
+// within a share the rows are in the order of the outputs.
 func TestSharesDivideTheRows(t *testing.T) {
 	for seed := range uint64(80) {
 		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []workpb.ReadMode{byHash, byRange}[seed%2]
@@ -169,7 +170,7 @@ func TestSharesDivideTheRows(t *testing.T) {
 	}
 }
 
-// A table of plain outputs returns their rows in order, and returns an error if an object is incomplete.
+// When outputs without keys are read as a table, their rows come in order. An incomplete object causes an error.
 func TestTablesReadAhead(t *testing.T) {
 	in := store.NewMemory()
 	var outputs []*workpb.Output
@@ -242,7 +243,7 @@ func TestRangesAreEven(t *testing.T) {
 		{21, 1, 2048, 7, 0, 0},
 		{1000, 1, 2048, 3, 40, 1 + 3},
 		{3000, 1, 1, 7, 10, 1 + 7},        // blocks of several frames, and a long index
-		{600, 10_000, 10, 2, 10, 1 + 2*2}, // several pieces
+		{600, 10_000, 10, 2, 10, 1 + 2*2}, // large enough to take several reads from the store
 	} {
 		in, r := &meter{Store: store.NewMemory()}, &Reader{}
 		o := writeRows(t, in, "o", byRange, numbered(c.rows, c.valueBytes), c.perFrame)
@@ -260,8 +261,8 @@ func TestRangesAreEven(t *testing.T) {
 	}
 }
 
-// Eight workers that read a small sort's outputs over a network transfer each output, including its index, about
-// once.
+// Eight workers read the outputs of a small sort over a network. Together they transfer each output, including its
+// index, only about once.
 func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
 	const workers, rowsEach = 8, 30_000
 	in := &meter{Store: store.NewMemory()}
@@ -340,7 +341,7 @@ func TestDamagedIndexes(t *testing.T) {
 			t.Fatalf("without the first %d bytes: %v", at+1, err)
 		}
 		_ = read(forge(t, o, func(i int, frame []byte) []byte {
-			const index = 4 // after the schema, the dictionary and two batches
+			const index = 4 // the index's frame follows the schema, the dictionary and two batches
 			if i >= index && at < len(frame) {
 				frame[at] ^= 0x81
 			}

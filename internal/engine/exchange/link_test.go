@@ -16,7 +16,8 @@ import (
 // pass lets the fake clock of a synctest bubble advance.
 func pass(d time.Duration) { <-time.NewTimer(d).C }
 
-// linkedStore has a link that carries one piece each second, in the order of the offsets.
+// linkedStore is a store behind a simulated slow link. The link transfers one piece each second, in the order of
+// the offsets.
 type linkedStore struct {
 	store.Store
 	began time.Time

@@ -22,12 +22,12 @@ const (
 	// mergedBlocks is the maximum number of blocks in a merged output. The blocks have equal sizes, because the
 	// total size is known in advance.
 	mergedBlocks = 8192
-	// mergedRows limits a merged frame to one vector of DuckDB.
+	// mergedRows is the maximum number of rows in a merged frame. It equals DuckDB's vector size.
 	mergedRows = 2048
 )
 
-// Merge writes the records of keyed outputs into one, sorted by key. Records with equal keys keep their order.
-// It holds about a frame of each input, and calls progress for each frame that it writes.
+// Merge merges keyed outputs into a single output that is sorted by key. Records with equal keys keep their order.
+// Merge holds about one frame of each input in memory, and calls progress for each frame that it writes.
 func Merge(ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64)) (*workpb.Output, error) {
 	size, rows := totals(outputs)
 	m := &merger{to: Create(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
@@ -54,7 +54,8 @@ func Merge(ctx context.Context, in store.Store, name string, outputs []*workpb.O
 	return m.to.Finish()
 }
 
-// unpack replaces each pack by its members, as inline outputs.
+// unpack replaces each pack (several small outputs, concatenated) by the outputs that it contains. It returns
+// those as inline outputs.
 func unpack(ctx context.Context, from store.Store, outputs []*workpb.Output) (single []*workpb.Output, _ error) {
 	for _, o := range outputs {
 		if o.GetCount() <= 1 {
@@ -87,7 +88,7 @@ func withKeys(ctx context.Context, from store.Store, o *workpb.Output, x index, 
 	}
 }
 
-// cursor is the next row of an input of a merge.
+// cursor points to the next row of one of a merge's inputs.
 type cursor struct {
 	of    *workpb.Output
 	order int // the position of this input among all inputs
@@ -109,7 +110,8 @@ func (c *cursor) load(ctx context.Context) (bool, error) {
 		if !more || err != nil {
 			return false, err
 		}
-		frame.Retain() // the garbage collector frees it
+		// No Release is needed, because the garbage collector frees the frame.
+		frame.Retain()
 		if c.keys, err = keysOf(frame); err != nil {
 			return false, damaged(ctx, c.of, err.Error())
 		}
@@ -145,7 +147,7 @@ type merger struct {
 	inputs   cursors           // the inputs that have rows left
 	empty    arrow.RecordBatch // provides the columns if no input has rows
 
-	// The next frame to write.
+	// These fields describe the next frame to write.
 	frames      []arrow.RecordBatch
 	excerpts    []excerpt
 	rows, bytes int

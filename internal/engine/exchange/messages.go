@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/store/output"
 )
 
-// The fields of FlightData (arrow.flight.protocol) in a frame of records.
+// A frame of records is encoded as a FlightData message (arrow.flight.protocol). These are its field numbers.
 const (
 	headerField  = 2
 	columnsField = 3 // app_metadata
@@ -81,8 +81,8 @@ type writeFunc func([]byte) error
 
 func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
-// readMessage returns the next Arrow message of an output, in newly allocated memory. The output's frames have
-// at most limit bytes.
+// readMessage returns the next Arrow message of an output, in newly allocated memory. The argument limit is the
+// maximum size of a frame, in bytes.
 func readMessage(from *output.Reader, limit int64) (metadata, body []byte, err error) {
 	n, err := from.OwnFrame()
 	if err != nil {

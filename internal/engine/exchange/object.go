@@ -34,7 +34,7 @@ func create(ctx context.Context, in store.Store, name string) *object {
 	return o
 }
 
-// Write adds to the content.
+// Write appends to the object's content.
 func (o *object) Write(p []byte) (int, error) {
 	defer linkwait.For(o.ctx, &o.link)()
 	return o.pipe.Write(p)
@@ -47,7 +47,7 @@ func (o *object) finish(end error) error {
 	return <-o.made
 }
 
-// content is the reader that the store gets.
+// content is the reader from which the store reads the object's bytes.
 type content struct{ io.Reader }
 
 // WriteTo copies in larger pieces than io.Copy does.

@@ -14,15 +14,15 @@ import (
 // maxPackBytes limits the size of a pack, because a pack is read into memory in one piece.
 const maxPackBytes = 256 << 20
 
-// pack is the concatenated outputs of many small batches, a few MiB at most. It is held in memory while its
-// parts are read.
+// pack holds the concatenated outputs of many small batches, a few MiB at most. It stays in memory while those
+// outputs are read.
 type pack struct {
 	*workpb.Output
 	store store.Store
 
 	mu      sync.Mutex
 	members []member // nil unless loaded
-	unread  int      // members that were not opened yet
+	unread  int      // the number of members that have not been opened yet
 }
 
 // member is one batch's output in a pack.
@@ -35,7 +35,7 @@ func (m member) open(ctx context.Context, from store.Store) *output.Reader {
 	return frames(ctx, from, m.of, m.data, m.from)
 }
 
-// packed returns the parts of a pack.
+// packed returns one part for each output in a pack.
 func packed(from store.Store, o *workpb.Output) []processor.Part {
 	p := &pack{Output: o, store: from}
 	parts := make([]processor.Part, o.GetCount())
@@ -45,7 +45,7 @@ func packed(from store.Store, o *workpb.Output) []processor.Part {
 	return parts
 }
 
-// open opens one member. Opening the last one frees the pack.
+// open opens member i. It loads the pack if needed, and frees the pack once all members have been opened.
 func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

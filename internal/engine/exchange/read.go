@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Parts returns outputs as a step's input, with one part per batch. Neighbouring keyed outputs are one part.
-// Each part can be read repeatedly.
+// Parts converts outputs to the parts of a step's input. Each batch's output becomes one part, except that
+// adjacent keyed outputs are combined into a single part. Each part can be read repeatedly.
 func Parts(from store.Store, outputs []*workpb.Output) []processor.Part {
 	var parts []processor.Part
 	for len(outputs) > 0 {
@@ -49,7 +49,7 @@ func damaged(ctx context.Context, o *workpb.Output, problem string) error {
 	return store.Damaged(ctx, o.GetObject(), problem)
 }
 
-// part returns the output of one batch.
+// part returns the output of one batch as a part of a step's input.
 func part(o *workpb.Output, open opener) processor.Part {
 	batches := max(o.GetCount(), 1)
 	p := processor.Part{Bytes: o.GetBytes() / batches, Rows: o.GetRecords() / batches, Whole: true}

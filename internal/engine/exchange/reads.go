@@ -24,19 +24,19 @@ import (
 // position stands for about the same number of bytes.
 type Share struct{ From, To, Partitions int64 }
 
-// Input is a read of a stage, with the outputs that a lease lists for it.
+// Input is one input of a stage: the plan's description of it, and the outputs that the lease lists for it.
 type Input struct {
 	Read    *workpb.Read
 	Outputs []*workpb.Output
 }
 
-// byKey reports whether batches divide the input by its keys.
+// byKey reports whether the input is divided among batches by key.
 func (in Input) byKey() bool {
 	return in.Read.GetMode() == workpb.ReadMode_READ_MODE_HASH || in.Read.GetMode() == workpb.ReadMode_READ_MODE_RANGE
 }
 
-// Reader opens the reads of one stage. It keeps the latest indexes of its keyed inputs, because every batch needs
-// them. Its zero value is ready, and it is safe for use by several goroutines.
+// Reader opens the inputs of one stage. It caches the indexes of the keyed inputs that it opened last, because
+// every batch needs them. The zero value is ready to use. A Reader is safe for concurrent use.
 type Reader struct {
 	mu     sync.Mutex
 	latest *catalog
@@ -44,11 +44,12 @@ type Reader struct {
 
 // catalog has the indexes of a stage's keyed inputs.
 type catalog struct {
-	name    string
-	turn    chan struct{}  // a lock: full while an attempt loads the fields below
-	link    linkwait.Meter // meters the load, which other attempts wait for too
-	indexes [][][]index    // by input and output
-	divider divider        // nil until the catalog is loaded
+	name string
+	turn chan struct{} // acts as a lock: it is full while an attempt loads the fields below
+	// link meters the load. It is shared, because other attempts wait for the same load.
+	link    linkwait.Meter
+	indexes [][][]index // indexed by input, and then by output
+	divider divider     // nil until the catalog is loaded
 }
 
 // Open returns a batch's part of each input of its stage.
@@ -134,7 +135,8 @@ func isKeyed(o *workpb.Output) bool { return o.GetKind() == workpb.OutputKind_OU
 
 func notArrow(o *workpb.Output) bool { return o.GetKind() != workpb.OutputKind_OUTPUT_KIND_ARROW }
 
-// partition returns a share's records of each keyed input: one part, or none if the input has no outputs.
+// partition returns, for each keyed input, the records that belong to a share. The records of an input form one
+// part. An input without outputs gets no part.
 func (r *Reader) partition(ctx context.Context, from store.Store, share Share, inputs []Input) ([][]processor.Part, error) {
 	if len(inputs) == 0 {
 		return nil, nil
@@ -177,12 +179,12 @@ func sectionsPart(from store.Store, outputs []*workpb.Output, indexes [][]index,
 	return part
 }
 
-// of returns the share's part of a total. The parts of all shares add up to the total.
+// of returns the portion of a total that falls to this share. The portions of all shares add up to the total.
 func (s Share) of(total int64) int64 {
 	return portion(total, s.To, s.Partitions) - portion(total, s.From, s.Partitions)
 }
 
-// catalog returns the catalog of some inputs, which may not be loaded yet.
+// catalog returns the catalog for the given inputs. The catalog may still have to be loaded.
 func (r *Reader) catalog(inputs []Input, positions int64) *catalog {
 	name := fmt.Sprintln(positions)
 	for _, in := range inputs {
@@ -296,7 +298,8 @@ func keyedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	return part
 }
 
-// joinedPart returns outputs of records as one part, which reads ahead over their objects.
+// joinedPart combines several outputs of records into one part. The part reads ahead, even across the boundaries
+// between objects.
 func joinedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	part := processor.Part{Whole: true}
 	part.Bytes, part.Rows = totals(outputs)
@@ -318,7 +321,8 @@ func joinedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	return part
 }
 
-// yieldOutput reads the records of an output or a pack from its content. It reports whether to go on.
+// yieldOutput yields the records of an output or a pack, reading the bytes from content. It reports whether the
+// caller should continue.
 func yieldOutput(ctx context.Context, from store.Store, o *workpb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
 	yieldAll := func(one *output.Reader) bool {
 		for batch, err := range records(ctx, o, func(context.Context) (*output.Reader, error) { return one, nil }) {

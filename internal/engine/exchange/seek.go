@@ -11,9 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a pipeline, a hundred batches of the next stage may each need just one record of an output. So a queued
-// output has seek points. It is inline only if it is tiny, because the lease of each of those batches would carry
-// a copy.
+// In a pipeline, a hundred batches of the next stage may each need just one record of an output. So an output in a
+// pipeline's queue has seek points, which are offsets at which a reader can start. Such an output is stored inline
+// only if it is tiny, because the lease of each of those batches would carry a copy.
 
 const (
 	maxQueuedInline = 4 << 10
@@ -44,7 +44,8 @@ func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 
 func (w *Writer) seekDistance() int { return int(max(seekBytes, w.frames.Size()/seekDivisor)) }
 
-// writeAtSeekPoint writes a batch, after a new seek point if one is due.
+// writeAtSeekPoint writes a batch. It first adds a seek point, if enough bytes have been written since the last
+// one.
 func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
 	points, since := w.output.SeekPoints, w.frames.Size()
 	if len(points) > 0 {

@@ -1,7 +1,7 @@
-// Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of
-// frames (store/output), inline in the attempt's outcome if it is small, and otherwise an object in the
-// store. A keyed output ends with an index, through which a batch reads only its partitions. The ledger
-// decides which step reads an output, and how long it is kept.
+// Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of frames
+// (see store/output). A small output travels inline in the attempt's outcome, and a large one is an object in the
+// store. A keyed output ends with an index, which lets a batch read only its own partitions. The ledger decides
+// which step reads an output, and how long the output is kept.
 package exchange
 
 import (
@@ -22,7 +22,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxInline limits an inline output, in bytes before and after compression.
+// maxInline is the maximum size of an inline output, in bytes. The limit applies both before and after
+// compression.
 const maxInline = 64 << 10
 
 // Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
@@ -41,7 +42,7 @@ type Writer struct {
 	frames  output.Writer
 	object  *object       // nil until the first bytes go to the store
 	stream  *ipc.Writer   // nil unless the output has records
-	schema  *arrow.Schema // of the stream
+	schema  *arrow.Schema // the schema of the current stream
 	index   *indexer      // nil unless the output is keyed
 	records int64         // the number of records so far, for a queued output
 }
@@ -66,7 +67,8 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return w.frames.Write(p)
 }
 
-// WriteRecords writes records. A change of schema starts a new Arrow stream, except in a result or a keyed output.
+// WriteRecords writes records. A change of schema starts a new Arrow stream. In a job's result or in a keyed
+// output, the schema must not change.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.IsQueued {
 		return w.writeSeekable(batch)
@@ -101,18 +103,19 @@ func (w *Writer) write(batch arrow.RecordBatch) error {
 	return w.stream.Write(batch)
 }
 
-// A consumer reads whole frames, so its first and last frames also hold records of other shares. These limits keep
-// that waste small.
+// A batch that reads a keyed output reads whole frames, so its first and last frames also hold records that belong
+// to other batches. These limits keep that waste small.
 const (
 	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
 	keyedFrameBytes = 128 << 10
-	// A frame that crosses a network has 1/frameShare of the size of the output so far. Its minimum size is
-	// minFrameBytes, and columnFrameBytes per column, because every frame has metadata for each column.
+	// If the output crosses a network, each frame is 1/frameShare of the size of the output so far. But a frame
+	// has at least minFrameBytes. It also has at least columnFrameBytes per column, because every frame carries
+	// metadata for each column.
 	frameShare, minFrameBytes, columnFrameBytes = 128, 16 << 10, 1 << 10
 )
 
-// frameBytes returns the size of the next frame of a keyed batch, and the size up to which a batch is written as a
-// single frame.
+// frameBytes returns two sizes for a keyed batch. The result size is the target size of the next frame. A batch of
+// at most whole bytes is not split into several frames.
 func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
 	if !w.frames.Compress {
 		return keyedFrameBytes, 4 * keyedFrameBytes
@@ -206,7 +209,8 @@ func (w *Writer) end() error {
 	return nil
 }
 
-// endRecords writes the schema if it wasn't written with any records, and then the index of a keyed output.
+// endRecords closes the Arrow stream, which writes the schema if no records were written. For a keyed output, it
+// then writes the index.
 func (w *Writer) endRecords() error {
 	if err := w.stream.Close(); err != nil || w.index == nil {
 		return err

@@ -27,24 +27,25 @@ type Listing struct {
 	Files []File
 	// Open opens one of Files.
 	Open func(i int) (Content, error)
-	// Unpack returns the decompressed content of file i, given its first bytes. It returns nil if the file is not
-	// compressed.
+	// Unpack returns the decompressed content of file i, given the file's first bytes. It returns nil if the file
+	// is not compressed.
 	Unpack func(i int, start []byte) Content
 	// Each calls f for 0 to n-1, on any number of threads.
 	Each func(n int, f func(int) error) error
-	// NoRenames treats a renamed file as a new file. The move of a whole input is still recognized.
+	// NoRenames makes a renamed file count as a new file. If a whole input folder has moved, the move is still
+	// recognized.
 	NoRenames bool
-	// RulesOutRename reports whether it is impossible that a known file was renamed to a listed file's path. It
-	// may be nil.
+	// RulesOutRename reports whether a known file can't possibly have been renamed from the one path to the other.
+	// The function may be nil.
 	RulesOutRename func(from, to string) (bool, error)
 	// AcceptsInputs accepts changed inputs, instead of failing with a LostInput error.
 	AcceptsInputs bool
 }
 
-// Kind says how a listed file relates to the known ones.
+// Kind says how a listed file relates to the files that earlier runs have read.
 type Kind int
 
-// The kinds.
+// These are the possible values of Kind.
 const (
 	// New is a file that no earlier run has read.
 	New Kind = iota
@@ -52,33 +53,33 @@ const (
 	Unchanged
 	// Grown is a file that begins with the bytes that were read, and has more.
 	Grown
-	// Changed is a file with a known name but different content. Its old content is not found under any other
-	// name.
+	// Changed is a file with a known name but different content. No other listed file has the old content.
 	Changed
 )
 
 // Match is the result of the comparison for one listed file.
 type Match struct {
 	Kind Kind
-	// Known is nil for a new file. Each known file has at most one match.
+	// Known is the known file that the listed file matches, or nil if the listed file is new. Each known file is
+	// matched at most once.
 	Known *bookmarkpb.KnownFile
-	// Renamed means that Known has another path.
+	// Renamed means that the listed file's path differs from the path of Known.
 	Renamed bool
 	// Unpacked means that the file has been compressed since it was read. Kind then describes its decompressed
 	// content.
 	Unpacked bool
-	// Sampled means that the file has a new version, but counts as unchanged because its start and end are the
-	// same. Its middle could not be compared.
+	// Sampled means that the file counts as unchanged because its start and end are the same as before, although
+	// its version differs. The middle of the file could not be compared.
 	Sampled bool
 }
 
-// Comparison is the result of Compare. The paths of its known files are already updated by Moved.
+// Comparison is the result of Compare. If an input has moved, the known files in it already have their new paths.
 type Comparison struct {
 	// Matches has one element for each listed file.
 	Matches []Match
 	// Missing are the known files that were found neither by name nor by content.
 	Missing []*bookmarkpb.KnownFile
-	// Moved maps a path of the last run to its current path.
+	// Moved returns the current path of a file, given its path in the last run.
 	Moved func(path string) string
 }
 
@@ -97,8 +98,9 @@ func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
 	return c, nil
 }
 
-// match is like Compare, but expects the known files to have their current paths already. After a move, versions
-// can't be trusted, because a file in another folder may have the same size and time.
+// match is like Compare, but expects the known files to have their current paths already. The argument
+// trustsVersions must be false after an input has moved, because a file in another folder may have the same size
+// and time.
 func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
 	m := &matcher{Listing: l, matches: make([]Match, len(l.Files)), unmatched: make(map[string]*bookmarkpb.KnownFile, len(known))}
 	for _, k := range known {
@@ -121,7 +123,8 @@ func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comp
 		if own := m.unmatched[path]; own != nil && m.matches[i].Known == nil {
 			m.assign(i, Match{Kind: Changed, Known: own})
 		}
-		delete(m.unmatched, path) // a renamed file may have overwritten the known file at this path
+		// Don't report the known file with this path as missing. A renamed file may have overwritten it.
+		delete(m.unmatched, path)
 	}
 	return &Comparison{Matches: m.matches, Missing: slices.DeleteFunc(known, m.isMatched)}, nil
 }
@@ -129,7 +132,7 @@ func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comp
 type matcher struct {
 	Listing
 	matches   []Match
-	unmatched map[string]*bookmarkpb.KnownFile // by their paths
+	unmatched map[string]*bookmarkpb.KnownFile // the known files without a match so far, by path
 }
 
 func (m *matcher) isMatched(k *bookmarkpb.KnownFile) bool { return m.unmatched[k.GetPath()] != k }
@@ -139,7 +142,7 @@ func (m *matcher) assign(i int, match Match) {
 	delete(m.unmatched, match.Known.GetPath())
 }
 
-// claim says that a listed file begins with the content of some known files.
+// claim is a candidate match: a listed file begins with the content of one or more identical known files.
 type claim struct {
 	file int
 	*twins
@@ -148,9 +151,10 @@ type claim struct {
 	unpacked bool
 }
 
-// matchContents matches each doubtful file with the known file whose content it begins with. The longest such
-// content wins, even over the known file with the same name. For example, a rotated log may take the name of a
-// file that held only a header, and it begins with that header too.
+// matchContents matches listed files by content, if their path and version were not enough. A listed file matches
+// a known file if it begins with that file's content. If several known files match, the longest wins, even if a
+// shorter one has the listed file's name. For example, a rotated log may take the name of a file that held only a
+// header, and it begins with that header too.
 func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) error {
 	if m.NoRenames {
 		known = nil
@@ -191,7 +195,7 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 	return nil
 }
 
-// claims returns the claims of listed file i. It opens the file, unless no known file could match.
+// claims returns the candidate matches of listed file i. It opens the file, unless no known file could match.
 func (m *matcher) claims(i int, x index) (claims []claim, err error) {
 	size, own := m.Files[i].Size, m.unmatched[m.Files[i].Path]
 	if own == nil && len(x.lengths) == 0 {
@@ -229,7 +233,7 @@ func (m *matcher) claims(i int, x index) (claims []claim, err error) {
 	return claims, err
 }
 
-// unpackedClaims returns the claims of a compressed file. It finds the known files that a log rotation may have
+// unpackedClaims returns the candidate matches of a compressed file: the known files that a log rotation may have
 // compressed into this file.
 func (m *matcher) unpackedClaims(i int, start []byte, x index) (claims []claim, err error) {
 	unpacked := m.Unpack(i, start)

@@ -21,7 +21,8 @@ type text struct{ *strings.Reader }
 
 func (text) Close() error { return nil }
 
-// listingOf lists texts by their paths. An input is written as its path, or as spelling=path.
+// listingOf returns a Listing of files with the given texts, which are keyed by path. Each input is given as its
+// path, or as spelling=path.
 func listingOf(texts map[string]string, inputs ...string) (l Listing, opened map[string]bool) {
 	opened = map[string]bool{}
 	for _, in := range inputs {
@@ -134,7 +135,8 @@ func TestCompareWithOptions(t *testing.T) {
 	}
 }
 
-// modelFile is a file whose identity the model knows. All files have one header, and no record occurs twice.
+// modelFile is a file whose true identity the test's model tracks. All files have the same header, and no record
+// occurs twice.
 type modelFile struct {
 	packed, records string
 	read            int // how many bytes of the records were read
@@ -158,7 +160,8 @@ func TestCompareAgreesWithModel(t *testing.T) {
 				}
 			}
 			l, opened := listingOf(texts, "in="+folder)
-			l.AcceptsInputs = true // all known files may be gone after a move
+			// A move can't be detected if all known files are gone, so accept the new input.
+			l.AcceptsInputs = true
 			c, err := Compare(known, l)
 			if err != nil {
 				t.Fatal(err)

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// endBytes is how much of a file's start, and of its end, every fingerprint covers.
+	// endBytes is the number of bytes that every fingerprint covers at the start of a file, and again at the end.
 	endBytes = 32 << 10
-	// chunkBytes is how much of the middle is read at once.
+	// chunkBytes is how many bytes are read at once from the middle of a file.
 	chunkBytes = 256 << 10
 )
 
@@ -39,7 +39,7 @@ func Take(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, 
 	return f, err
 }
 
-// Begins reports whether a file begins with the bytes of a fingerprint.
+// Begins reports whether a file begins with the bytes from which the fingerprint was taken.
 func Begins(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
 	now, err := Take(file, f.GetBytes(), f.GetMiddle() != 0)
 	if err == io.EOF {
@@ -77,7 +77,7 @@ func (c content) ends(n int64) (uint64, error) {
 
 func (c content) middle(n int64) (uint64, error) { return c.hash(nil, endBytes, n-endBytes) }
 
-// hash returns the hash of a prefix and a range of the file. It is never 0.
+// hash returns the hash of the given prefix followed by the bytes [from, to) of the file. The hash is never 0.
 func (c content) hash(prefix []byte, from, to int64) (uint64, error) {
 	sum := xxhash.New()
 	_, _ = sum.Write(prefix) // a hash never fails

@@ -15,11 +15,12 @@ type twins struct {
 	files []*bookmarkpb.KnownFile
 }
 
-// comparedTwins is the maximum number of twins that closest looks at. It bounds the work if many files are equal.
+// comparedTwins is the maximum number of identical files that twins.closest looks at. It bounds the work if many
+// files have the same content.
 const comparedTwins = 64
 
-// closest returns the unmatched twin whose path shares the most trailing elements with the given path. It returns
-// nil if no twin fits.
+// closest chooses among the identical files that have no match yet. It returns the file whose path shares the most
+// trailing elements with the given path, or nil if the function fits accepts none.
 func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
 	for len(t.files) > 0 && isMatched(t.files[0]) {
 		t.files = t.files[1:]
@@ -35,7 +36,7 @@ func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile)
 
 // index finds the known files whose content is a prefix of a given file, without trying every known file.
 type index struct {
-	lengths map[uint64][]int64           // by Fingerprint.start, ascending
+	lengths map[uint64][]int64           // the known files' lengths in ascending order, by Fingerprint.start
 	twins   map[sample]map[uint64]*twins // the inner key is Fingerprint.middle
 }
 
@@ -70,7 +71,8 @@ func newIndex(known []*bookmarkpb.KnownFile) index {
 	return x
 }
 
-// beginnings returns the known contents that are a prefix of a file, and that have more than longerThan bytes.
+// beginnings returns the known files whose content is a prefix of c and is longer than longerThan bytes. Identical
+// files are grouped.
 func (x index) beginnings(c content, longerThan int64) (found []*twins, err error) {
 	for size := 1; size <= len(c.start); size *= 2 {
 		for _, n := range x.lengths[xxhash.Sum64(c.start[:size])] {
@@ -87,7 +89,7 @@ func (x index) beginnings(c content, longerThan int64) (found []*twins, err erro
 	return found, nil
 }
 
-// appendTwins appends the known contents that equal a file's first n bytes.
+// appendTwins appends to found the known files whose content equals the first n bytes of c.
 func (x index) appendTwins(found []*twins, c content, n int64) ([]*twins, error) {
 	ends, err := c.ends(n)
 	byMiddle := x.twins[sample{n, ends}]

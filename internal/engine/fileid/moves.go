@@ -11,10 +11,11 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 )
 
-// An input of the last run is lost if no current input lies inside it or above it. The code then looks for the
-// input's files to find out where it has moved. A folder with the same spelling counts as evidence only if the
-// user agrees, because another project may have a folder of that name. The known paths are updated for the move,
-// so each file keeps its path relative to its input.
+// This file finds out where an input folder has moved since the last run. An input of the last run counts as lost
+// if no current input lies inside it or above it. The code then looks for the lost input's files among the current
+// files. A folder that merely has the same name counts as evidence only if the user agrees, because it may belong
+// to another project. Once the move is known, the known files get their new paths, and each file keeps its path
+// relative to its input.
 
 // LostInput is the error for an input of the last run that can't be matched with any current input.
 type LostInput struct{ Folder string }
@@ -49,8 +50,8 @@ type move struct {
 	shared   int // the number of trailing path elements that the move preserves
 }
 
-// moveOf returns the move that turns one path into another, with the shortest possible folders. For /a/x/f and
-// /b/x/f, it returns the move from /a to /b.
+// moveOf returns the move that turns one path into another, and that replaces as little of the path as possible.
+// For /a/x/f and /b/x/f, it returns the move from /a to /b.
 func moveOf(from, to string) move {
 	m := move{from: from, to: to}
 	for {
@@ -63,7 +64,7 @@ func moveOf(from, to string) move {
 	}
 }
 
-// moves says where the lost inputs are now.
+// moves says where the input folders of the last run have moved to.
 type moves struct {
 	present map[string]bool   // the current inputs
 	targets map[string]string // maps each old folder to its new folder
@@ -106,10 +107,10 @@ func (m moves) add(input string, by move) {
 	}
 }
 
-// lostInput is a lost input with known files.
+// lostInput is an input folder of the last run that held known files, and that is no longer among the inputs.
 type lostInput struct {
 	*bookmarkpb.InputFolder
-	best *move // nil without evidence
+	best *move // the most likely move; nil if none was found
 }
 
 func (in *lostInput) consider(from, to string) {
@@ -136,7 +137,9 @@ func findMoves(known *bookmarkpb.KnownFiles, l Listing) (moves, error) {
 	namesakes := newFoldersByName(known, l)
 	for _, path := range paths {
 		namesake := namesakes[path[len(parent(path)):]]
-		switch isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""; { // a shell pattern drops a folder that has no files left
+		// An input that came from a shell pattern disappears when its folder has no matching files left. That is
+		// not an error.
+		switch isEmptiedByShell := lost[path].GetOfFiles() && namesake == ""; {
 		case lost[path].best != nil, m.apply(path) != path, isEmptiedByShell:
 		case !l.AcceptsInputs:
 			return m, &LostInput{path}
@@ -165,7 +168,8 @@ func addUpwards(set map[string]bool, path string) {
 	}
 }
 
-// lostInputs returns the lost inputs with known files, by their paths.
+// lostInputs returns the last run's inputs that held known files and are no longer among the inputs. The map's
+// keys are their paths.
 func lostInputs(known *bookmarkpb.KnownFiles, present map[string]bool) map[string]*lostInput {
 	abovePresent, aboveKnown, lost := map[string]bool{}, map[string]bool{}, map[string]*lostInput{}
 	for path := range present {

@@ -14,8 +14,8 @@ var numberFormats = []reader.Dialect{
 	{Thousands: ' '}, {DecimalMark: ',', Thousands: ' '}, {Thousands: '\''}, {Thousands: '_'},
 }
 
-// CSVAdvice suggests flags with which the given CSV values would be read as numbers or as NULL. It also returns
-// how many of the values those flags explain. The argument table is passed to note.Flag.
+// CSVAdvice suggests flags that would make the given CSV values parse as numbers or as NULL. It also returns how
+// many of the values the flags would fix. The argument table is passed to note.Flag.
 func CSVAdvice(table string, values ...string) (flags string, explained int) {
 	var nulls, numbers, list []string
 	for _, value := range values {

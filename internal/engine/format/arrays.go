@@ -16,12 +16,14 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 )
 
-// An array is a list of a fixed size, and a tensor is an array with a shape in its field's metadata.
-// Parquet has only lists, so its readers take sizes and shapes from the Arrow schema in the footer.
+// Here, an array is a list of a fixed size, and a tensor is an array whose field has a shape in its metadata.
+// Parquet has only ordinary lists, so readers of Parquet take the sizes and shapes from the Arrow schema in the
+// file's footer.
 
 const schemaKey = "ARROW:schema"
 
-// RecordedSchema returns the Arrow schema in the metadata of a Parquet file; an empty one if there is none.
+// RecordedSchema returns the Arrow schema in the metadata of a Parquet file. If there is none, it returns an empty
+// schema.
 func RecordedSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
 	if encoded := footer.FindValue(schemaKey); encoded != nil {
 		if stream, err := ReadArrowStream(base64.NewDecoder(base64.StdEncoding, strings.NewReader(*encoded))); err == nil {
@@ -35,8 +37,8 @@ func hasArrays(f arrow.Field) bool {
 	return AnyField(f, func(f arrow.Field) bool { return FixedSize(f.Type) > 0 })
 }
 
-// noteNullArrays stops recording the array sizes of any column that contains a NULL array. Many versions of
-// pyarrow can't read such a column if it has a fixed size.
+// noteNullArrays finds the columns that contain a NULL array, and keeps their array sizes out of the footer. Many
+// versions of pyarrow can't read such a column if it is declared with a fixed size.
 func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
 	for k := range e.arrays {
 		if anyValues(batch.Column(k), func(c arrow.Array) bool { return arrow.IsNested(c.DataType().ID()) && c.NullN() > 0 }) {
@@ -45,14 +47,16 @@ func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
 	}
 }
 
-// recordTypes puts the sizes of arrays, the shapes of tensors and the categories into the footer.
+// recordTypes updates the Arrow schema in the footer with the sizes of arrays, the shapes of tensors, and the
+// types of categorical columns.
 func (e *parquetEncoder) recordTypes() error {
 	if len(e.arrays) == 0 && len(e.categories) == 0 {
 		return nil
 	}
 	recorded := RecordedSchema(e.footer.KeyValueMetadata())
 	fields := recorded.Fields()
-	if len(fields) == 0 { // the schema exceeds the reader's limits
+	// The schema was too large for RecordedSchema to read, so leave it unchanged.
+	if len(fields) == 0 {
 		return nil
 	}
 	for k, given := range e.arrays {
@@ -69,8 +73,8 @@ func (e *parquetEncoder) recordTypes() error {
 	return err
 }
 
-// withSizesOf returns the field stored, with its lists turned into fixed-size arrays wherever the field given has
-// arrays.
+// withSizesOf returns a copy of the first field, in which a list becomes a fixed-size array wherever the second
+// field has such an array.
 func withSizesOf(stored, given arrow.Field) arrow.Field {
 	children, theirs := childrenOf(stored.Type), childrenOf(given.Type)
 	if len(children) == 0 || len(children) != len(theirs) {
@@ -86,7 +90,7 @@ func withSizesOf(stored, given arrow.Field) arrow.Field {
 	return stored
 }
 
-// IsTensor reports whether a field has Arrow's type for tensors of one shape.
+// IsTensor reports whether a field has Arrow's fixed-shape tensor type.
 func IsTensor(f arrow.Field) bool {
 	name, _ := f.Metadata.GetValue(extensionKey)
 	return name == tensorName && FixedSize(f.Type) > 0
@@ -96,8 +100,8 @@ func IsTensor(f arrow.Field) bool {
 // would be over 1 GiB for images.
 const maxQueryArray = 1 << 14
 
-// IsLargeArray reports whether a type is an array that is too large for a query, which therefore gets it as a
-// list.
+// IsLargeArray reports whether a type is a fixed-size array that is too large for a query. A query sees such an
+// array as an ordinary list.
 func IsLargeArray(t arrow.DataType) bool {
 	values := 1
 	for ; FixedSize(t) > 0 && values <= maxQueryArray; t = childrenOf(t)[0].Type {
@@ -106,7 +110,7 @@ func IsLargeArray(t arrow.DataType) bool {
 	return values > maxQueryArray
 }
 
-// castToArrays converts lists to arrays. It fails for a list of another size.
+// castToArrays converts lists to fixed-size arrays. It fails if a list has the wrong length.
 func castToArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {

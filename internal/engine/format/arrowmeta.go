@@ -7,8 +7,8 @@ import (
 	flatbuffers "github.com/google/flatbuffers/go"
 )
 
-// This file checks the counts in Arrow's metadata. Like the flatbuffers package, it panics on
-// malformed data; callers use recoverMalformed.
+// This file validates the counts and lengths in Arrow's metadata. Like the flatbuffers package, the code panics on
+// malformed data, so callers must defer recoverMalformed.
 
 // Field numbers in Arrow's Message.fbs, Schema.fbs and File.fbs.
 const (
@@ -51,7 +51,7 @@ func (t flatTable) spend(bytes int) {
 	*t.budget -= bytes
 }
 
-// follow returns the table that the offset at a position points to.
+// follow reads the offset that is stored at a position, and returns the table that it points to.
 func (t flatTable) follow(at flatbuffers.UOffsetT) flatTable {
 	const decodedBytes = 128
 	t.spend(decodedBytes)
@@ -87,11 +87,11 @@ func (t flatTable) vector(field, width int) []flatbuffers.UOffsetT {
 	return positions
 }
 
-// arrowChecker checks the metadata of one stream or file. It counts the schema's fields of
-// view types: the library reads a buffer count for each, without a bounds check.
+// arrowChecker checks the metadata of one stream or file. It counts how many of the schema's fields have a view
+// type, because the Arrow library reads a buffer count for each such field without a bounds check.
 type arrowChecker struct {
 	views           int
-	dictionaryViews map[int64]int // by the dictionary's identifier
+	dictionaryViews map[int64]int // the number of view fields in each dictionary, by dictionary ID
 }
 
 func (c *arrowChecker) checkMessage(data []byte) {

@@ -26,8 +26,8 @@ const (
 
 var errArrowSize = errors.New("the Arrow data declares an impossible size, or a record batch over 2 GiB")
 
-// ReadArrowStream reads an untrusted Arrow IPC stream, and nothing after its end. Pass its
-// records through Checked or CheckBounds.
+// ReadArrowStream reads an untrusted Arrow IPC stream. It doesn't read past the end of the stream. The caller must
+// validate the records with Checked or CheckBounds.
 func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
 	var c arrowChecker
 	return arrowMessages(func() (*ipc.Message, error) {
@@ -43,8 +43,8 @@ func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
 	}).reader()
 }
 
-// ArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. A stream
-// without a record batch gives an empty one, which carries the schema.
+// ArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. If the stream has no
+// record batch, ArrowRecords yields an empty batch, which carries the schema.
 func ArrowRecords(from io.Reader) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		stream, err := ReadArrowStream(from)
@@ -80,8 +80,8 @@ func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reade
 	}).reader()
 }
 
-// ReadArrowFile is ReadArrowStream for Arrow's file format. It also returns the number of rows in
-// each record batch.
+// ReadArrowFile is like ReadArrowStream, but for Arrow's file format. It also returns the number of rows in each
+// record batch.
 func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err error) {
 	defer recoverMalformed(&err)
 	var tail [10]byte // the footer's length, and ARROW1

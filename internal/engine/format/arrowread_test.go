@@ -46,7 +46,8 @@ func checkedValues(batch arrow.RecordBatch, err error) (text string) {
 	return text
 }
 
-// A damaged byte gives an error or readable values: no panic, and no huge allocation.
+// If any one byte is damaged, reading gives either an error or valid values. It never panics, or makes a huge
+// allocation.
 func TestDamagedArrow(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "l", Type: arrow.ListOf(arrow.BinaryTypes.String), Metadata: arrow.NewMetadata([]string{"k"}, []string{"v"})},

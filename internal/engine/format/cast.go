@@ -88,7 +88,7 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	return compute.CastToType(ctx, col, to)
 }
 
-// FixedSize returns the length of an array type; 0 for other types.
+// FixedSize returns the length of a fixed-size array type, or 0 for any other type.
 func FixedSize(t arrow.DataType) int32 {
 	if fixed, ok := t.(*arrow.FixedSizeListType); ok {
 		return fixed.Len()
@@ -96,7 +96,7 @@ func FixedSize(t arrow.DataType) int32 {
 	return 0
 }
 
-// castToExtension converts the text of UUIDs or of JSON.
+// castToExtension converts a text column to the UUID or the JSON extension type.
 func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, error) {
 	if to.StorageType().ID() == arrow.STRING {
 		return array.NewExtensionArrayWithStorage(to, c), nil
@@ -113,7 +113,8 @@ func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, erro
 	return b.NewArray(), nil
 }
 
-// castTimes rounds down to a coarser unit. DuckDB's infinite values stay infinite.
+// castTimes converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite values
+// stay infinite.
 func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
 	from, wanted := c.DataType().(*arrow.TimestampType).Unit.Multiplier(), to.Unit.Multiplier()
 	if from == wanted {
@@ -169,7 +170,7 @@ func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
 
 var errInterval = errors.New("intervals in Parquet have no negative parts, no fractions of a millisecond, and at most 1193 hours")
 
-// castToParquetIntervals fails for an interval that Parquet can't hold.
+// castToParquetIntervals converts intervals to Parquet's binary form. It fails if Parquet can't hold one of them.
 func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthDayNanoInterval) (_ arrow.Array, err error) {
 	var stored []byte
 	converted := mapRows(col, intervalBin, func(i int) []byte {
@@ -188,7 +189,7 @@ func castToParquetIntervals(col arrow.Array, interval func(row int) arrow.MonthD
 	return converted, err
 }
 
-// mapRows makes a column of another type from the value of each row. NULL stays NULL.
+// mapRows builds a column of the given type by calling value for each row of col. NULL stays NULL.
 func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) arrow.Array {
 	b := array.NewBuilder(memory.DefaultAllocator, to)
 	defer b.Release()
@@ -229,7 +230,8 @@ func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
 	return array.MakeFromData(data)
 }
 
-// castToLists converts views, or lists of a fixed size, to ordinary lists. A NULL list keeps no elements.
+// castToLists converts list views or fixed-size lists to ordinary lists. It drops any elements that are stored for
+// a NULL list.
 func castToLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {

@@ -36,8 +36,8 @@ func CheckBounds(b arrow.RecordBatch) (err error) {
 	return nil
 }
 
-// withNulls gives columns of the type Null an empty buffer. Arrow's reader leaves it out, but
-// Arrow's validation needs it.
+// withNulls adds an empty buffer to columns of Arrow's type Null. Arrow's reader omits that buffer, but Arrow's
+// validation requires it.
 func withNulls(d arrow.ArrayData) arrow.ArrayData {
 	if d.DataType().ID() == arrow.NULL {
 		return array.NewData(d.DataType(), d.Len(), []*memory.Buffer{nil}, nil, d.NullN(), d.Offset())

@@ -15,12 +15,12 @@ import (
 // Codec holds the functions that read and write one of the formats in package formats. Text formats and Parquet
 // have only an encoder here, because package reader and DuckDB read them.
 type Codec struct {
-	// NewEncoder begins a file. It is nil for a format that is only for input.
+	// NewEncoder returns an encoder for a new file. It is nil for a format that can only be read.
 	NewEncoder func(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error)
 	// Read reads a file's decompressed content from its start. The caller validates the records.
 	Read func(content *bufio.Reader) (array.RecordReader, error)
-	// HasBlocks reports whether OpenBlocks can open a file that starts with the given bytes. Both functions are
-	// nil for a format whose files can't be split.
+	// HasBlocks reports whether OpenBlocks can open a file that starts with the given bytes. HasBlocks and
+	// OpenBlocks are both nil if the format's files can't be split.
 	HasBlocks func(start []byte) bool
 	// OpenBlocks opens an uncompressed file, so that several batches can share it.
 	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
@@ -42,14 +42,15 @@ var formatCodecs = map[pb.Format]Codec{
 	pb.Format_FORMAT_PARQUET: {NewEncoder: encodeParquet},
 	pb.Format_FORMAT_ARROW:   {NewEncoder: encodeArrow, Read: readArrowContent, HasBlocks: isArrowFile, OpenBlocks: openArrowBlocks},
 
-	pb.Format_FORMAT_WEBDATASET: {NewEncoder: encodeShard}, // package source reads it
+	pb.Format_FORMAT_WEBDATASET: {NewEncoder: encodeShard}, // package source reads this format
 }
 
 // CodecOf returns a format's codec, or the zero Codec if the format has none.
 func CodecOf(f pb.Format) Codec { return formatCodecs[f] }
 
-// Register adds a format whose files have a schema. Call it from an init function, either in this package or in a
-// package that package source imports. It panics if the codec lacks a function that the format's row requires.
+// Register adds a format whose files have a schema. Call it from an init function, either in this package or in
+// one of the imports of package source. It panics if the codec lacks a required function, or doesn't agree with
+// the row.
 func Register(row formats.Row, c Codec) {
 	if c.Read == nil || row.InputOnly != (c.NewEncoder == nil) || (c.HasBlocks == nil) != (c.OpenBlocks == nil) {
 		panic("format: " + row.Title + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")

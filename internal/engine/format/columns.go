@@ -22,8 +22,8 @@ func NamesOf(columns []*workpb.Column) []string {
 	return names
 }
 
-// Distinct returns the names of a schema's columns, made distinct as DuckDB does. A column
-// without a name is named after its position.
+// Distinct returns the names of a schema's columns, and renames duplicates as DuckDB does. A column without a name
+// is named after its position.
 func Distinct(schema *arrow.Schema) []string {
 	names := make([]string, schema.NumFields())
 	for i, field := range schema.Fields() {
@@ -43,7 +43,7 @@ func FieldIndex(schema *arrow.Schema, name string) int {
 	return slices.IndexFunc(schema.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, name) })
 }
 
-// SchemaOf returns the schema in which DuckDB exports columns.
+// SchemaOf returns the Arrow schema that DuckDB uses when it exports the given columns.
 func SchemaOf(columns []*workpb.Column) *arrow.Schema {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
@@ -84,8 +84,8 @@ func Floats(col arrow.Array) func(row int) float64 {
 	return nil
 }
 
-// Times is like Integers, but for dates and timestamps, which it returns in UTC. Times of day and durations count
-// from the start of 1970.
+// Times is like Integers, but for dates and timestamps, which it returns in UTC. A time of day or a duration is
+// returned as that much time after the start of 1970.
 func Times(col arrow.Array) func(row int) time.Time {
 	switch c := col.(type) {
 	case *array.Date32:

@@ -12,10 +12,11 @@ type Counter struct {
 	dialect reader.Dialect
 	head    bool   // the header and any lines before it have not been skipped yet
 	rest    []byte // the unfinished record; for a plain line, only its last byte
-	tried   int    // the length of rest when it was last searched
+	tried   int    // the length of rest at the last search for a record's end
 }
 
-// NewCounter counts from the start of a file. JSON counts as lines.
+// NewCounter returns a Counter for a text that starts at the beginning of a file. For JSON, it counts each line as
+// a record.
 func NewCounter(d reader.Dialect) *Counter {
 	d.Documents = false
 	return &Counter{dialect: d, head: d.Header || d.Skip > 0}

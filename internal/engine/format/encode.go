@@ -25,26 +25,26 @@ import (
 type Encoder interface {
 	// Write writes the rows of batch. It may retain the batch until Close.
 	Write(batch arrow.RecordBatch) error
-	// Close writes the rest and the format's end. It doesn't close the underlying writer.
+	// Close writes any buffered rows, and completes the file. It doesn't close the underlying writer.
 	Close() error
 }
 
 // EncoderOptions says how records are written.
 type EncoderOptions struct {
-	// Header begins CSV with the names of the columns.
+	// Header makes CSV begin with a line of column names.
 	Header bool
 	// Delimiter is the CSV delimiter. Zero means a comma.
 	Delimiter byte
 	// Escape is the byte that precedes a quote inside a CSV field. Zero means that the quote is doubled.
 	Escape byte
-	// Existing describes the files that the output already has. The records are converted to their columns. If it
-	// is nil, the records keep their own columns.
+	// Existing describes the files that the output already has. The records are converted to match the columns of
+	// those files. If Existing is nil, the records keep their own columns.
 	Existing *workpb.ExistingFiles
 	// KeepsPartitions stores the partition columns in the files too.
 	KeepsPartitions bool
 	// ArrowFile selects the Arrow IPC file format instead of the stream format.
 	ArrowFile bool
-	// Threads is how many row groups of Parquet are encoded in the background at a time.
+	// Threads is how many Parquet row groups are encoded in the background at a time.
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
@@ -56,7 +56,7 @@ type EncoderOptions struct {
 	categories []string
 }
 
-// OptionsOf returns the encoder options of a step. The function tell becomes EncoderOptions.Note.
+// OptionsOf returns the encoder options of a step, with the Note field set to tell.
 func OptionsOf(step *workpb.EncodeStep, tell func(*pb.Note)) EncoderOptions {
 	return EncoderOptions{
 		Header: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), ArrowFile: step.GetArrowFile(),
@@ -84,12 +84,14 @@ func (o EncoderOptions) NoteLostType(column string, field arrow.Field) {
 	}
 }
 
-// NewEncoder makes an encoder for records of one schema. Lines have tabs between columns.
+// NewEncoder returns an encoder for records of one schema. The lines format separates columns with tabs.
 //
-// Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
-// and the infinities are null, and times, bytes and the keys of maps are strings. For Parquet and Arrow,
-// storage decides the types. An empty schema gives empty CSV, and one column in Parquet and Arrow,
-// because DuckDB reads no file without any.
+// Values are written as DuckDB writes them. NULL is an empty field in CSV and in lines. In JSON, NaN and the
+// infinities become null, and times, bytes and map keys become strings. For Parquet and Arrow, the type named
+// storage chooses the column types.
+//
+// A schema without columns gives an empty CSV file. In Parquet and Arrow it gives a file with one placeholder
+// column, because DuckDB can't read a file without columns.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	if len(o.Existing.GetColumns()) > 0 {
 		return &fittingEncoder{file: f, to: w, options: o}, nil
@@ -116,7 +118,8 @@ func encodeJSON(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, e
 }
 
 func encodeLines(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	if schema.NumFields() == 1 { // the column is the text itself
+	// A single column is written as it is, so its tabs and line breaks need no note.
+	if schema.NumFields() == 1 {
 		return &rowEncoder{w: w, row: lineRow}, nil
 	}
 	return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
@@ -150,7 +153,7 @@ type column struct {
 	values arrow.Array
 	text   appender
 	nulls  bool
-	// quotes means that values may need quotes in CSV.
+	// quotes means that the column's values may need quoting in CSV.
 	quotes bool
 }
 
@@ -162,7 +165,7 @@ func columnsOf(batch arrow.RecordBatch, s style) []column {
 	return columns
 }
 
-// ValueTexts returns a function that appends one of the batch's values as in CSV, but unquoted.
+// ValueTexts returns a function that appends one of the batch's values, formatted as in CSV but without quotes.
 func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
 	columns := columnsOf(batch, plain)
 	return func(to []byte, row, column int) ([]byte, bool) {
@@ -178,7 +181,7 @@ func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
 // isNull is like col.IsNull, but also works for Arrow's type Null.
 func isNull(col arrow.Array, i int) bool { return col.IsNull(i) || col.DataType().ID() == arrow.NULL }
 
-// mayNeedQuotes is false for types whose text never holds a usual delimiter.
+// mayNeedQuotes reports whether the text of a type's values can contain a common CSV delimiter.
 func mayNeedQuotes(t arrow.DataType) bool {
 	return !arrow.IsPrimitive(t.ID()) && t.ID() != arrow.DECIMAL128 && t.ID() != arrow.DECIMAL256
 }
@@ -214,7 +217,7 @@ func (e *rowEncoder) flush() error {
 	return err
 }
 
-// Close writes what is left.
+// Close writes the buffered rows.
 func (e *rowEncoder) Close() error { return e.flush() }
 
 // lineRow writes a row as a line.

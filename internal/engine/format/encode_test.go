@@ -201,7 +201,8 @@ func TestLineEncoder(t *testing.T) {
 }
 
 func TestParquetEncoder(t *testing.T) {
-	// Arrow's reader gives intervals as bytes. The round trips of package cli check them.
+	// Leave out intervals, which Arrow's reader returns as raw bytes. The round-trip tests of package cli check
+	// them.
 	all := slices.DeleteFunc(cells(), func(c cell) bool { return TypeName(c.t) == "INTERVAL" })
 	batch := twoRows(all)
 	data := encodedAs(t, pb.Format_FORMAT_PARQUET, EncoderOptions{}, batch, batch)

@@ -22,13 +22,13 @@ func isNumberType(t arrow.DataType) bool {
 	return arrow.IsInteger(t.ID()) || arrow.IsFloating(t.ID()) || arrow.IsDecimal(t.ID())
 }
 
-// isLocalTime reports whether a type has dates, or timestamps without a zone.
+// isLocalTime reports whether a type is a date, or a timestamp without a time zone.
 func isLocalTime(t arrow.DataType) bool {
 	stamp, ok := t.(*arrow.TimestampType)
 	return t.ID() == arrow.DATE32 || ok && stamp.TimeZone == ""
 }
 
-// nestingOf returns LIST, MAP or STRUCT, and "" for other types.
+// nestingOf returns "LIST", "MAP" or "STRUCT" for a nested type, and "" for any other type.
 func nestingOf(t arrow.DataType) string {
 	switch t.ID() {
 	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST:
@@ -56,8 +56,9 @@ func jsonKindOf(f arrow.Field) string {
 	return "string"
 }
 
-// fittedField returns the field to write, given the records' own field and the matching field of the folder's
-// files (theirs). A struct keeps its new fields, which come after the existing ones.
+// fittedField returns the field with which to write a column into a folder that already has files. The argument
+// own is the column's field in the new records, and theirs is its field in the existing files. If a struct has new
+// fields, they are added after the existing ones.
 func fittedField(own, theirs arrow.Field) arrow.Field {
 	own.Name, own.Nullable = theirs.Name, true
 	if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && hasOtherUnit(theirs) {
@@ -66,7 +67,8 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 	switch nesting := nestingOf(own.Type); {
 	case theirs.Type.ID() == arrow.NULL, FieldType(own) == FieldType(theirs):
 		return own
-	case kindOf(FieldType(theirs)) == "ENUM": // the files store an ENUM as text, and a new value may not be in the ENUM
+	// Write plain text. The files store an ENUM as text anyway, and a new value may not be in the ENUM.
+	case kindOf(FieldType(theirs)) == "ENUM":
 		return arrow.Field{Name: theirs.Name, Type: arrow.BinaryTypes.String, Nullable: true}
 	case nesting == "" || nesting != nestingOf(theirs.Type):
 		return theirs
@@ -76,7 +78,8 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 		if at := counterpart(theirs.Type, child, i); at < 0 {
 			children = append(children, child)
 		} else {
-			nullable := children[at].Nullable // keep this, because a map's keys are not nullable
+			// Keep the child's nullability, because a map's keys must not become nullable.
+			nullable := children[at].Nullable
 			children[at] = fittedField(child, children[at])
 			children[at].Nullable = nullable
 		}
@@ -85,8 +88,8 @@ func fittedField(own, theirs arrow.Field) arrow.Field {
 	return own
 }
 
-// counterpart returns the index of the child of the type in that corresponds to child i of another nested type.
-// Struct fields are matched by name, and the result is -1 if none matches.
+// counterpart takes child i of some nested type, and returns the index of the corresponding child in the given
+// type. Struct fields are matched by name, and the result is -1 if no name matches.
 func counterpart(in arrow.DataType, child arrow.Field, i int) int {
 	if in.ID() != arrow.STRUCT {
 		return i
@@ -94,7 +97,8 @@ func counterpart(in arrow.DataType, child arrow.Field, i int) int {
 	return slices.IndexFunc(childrenOf(in), func(f arrow.Field) bool { return sameName(f, child) })
 }
 
-// mayConvert reports whether any non-NULL value can be converted unchanged from one field to another.
+// mayConvert reports whether at least some non-NULL values can be converted unchanged from one field's type to the
+// other's.
 func mayConvert(from, to arrow.Field) bool {
 	own, theirs := FieldType(from), FieldType(to)
 	switch {
@@ -102,7 +106,8 @@ func mayConvert(from, to arrow.Field) bool {
 		return true
 	case nestingOf(to.Type) != "":
 		return nestingOf(from.Type) == nestingOf(to.Type)
-	case theirs == "VARCHAR": // other types may print differently from the input, as 1.1 for 1.10
+	// Only these types may become text. Other types may print differently from the input: 1.10 would become 1.1.
+	case theirs == "VARCHAR":
 		return arrow.IsInteger(from.Type.ID()) || slices.Contains([]string{"HUGEINT", "UUID", "ENUM"}, kindOf(own))
 	case theirs == "UUID":
 		return own == "VARCHAR"
@@ -112,8 +117,8 @@ func mayConvert(from, to arrow.Field) bool {
 	return isLocalTime(from.Type) && isLocalTime(to.Type)
 }
 
-// convertExactly converts values to the result of fittedField. Its error describes a value that doesn't fit. The
-// caller releases the result.
+// convertExactly converts a column to a field that fittedField has returned. If a value doesn't fit, the error
+// describes that value. The caller releases the result.
 func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	ctx := context.Background()
 	switch {
@@ -156,11 +161,12 @@ func Plain(f arrow.Field) arrow.Field {
 	})
 }
 
-// MayConvert reports whether Convert can succeed for any non-NULL value.
+// MayConvert reports whether Convert can succeed for at least some non-NULL values.
 func MayConvert(from, to arrow.Field) bool { return mayConvert(Plain(from), to) }
 
-// Convert converts values to exactly the type of a Plain field. It fails if a value would change. It matches the
-// members of structs by name, and drops members that the field lacks. The caller releases the result.
+// Convert converts a column to exactly the type of the target field, which must be a result of Plain. It fails if
+// a value would change. It matches struct members by name, and drops members that the target lacks. The caller
+// releases the result.
 func Convert(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	from = Plain(from)
 	plain, err := Cast(context.Background(), col, from.Type)
@@ -229,7 +235,8 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 // appendNumberText parses a number and appends it to a builder. It may round, and returns false if the builder's
 // type can't hold the number.
 func appendNumberText(b array.Builder, text string) bool {
-	if t, ok := b.Type().(arrow.DecimalType); ok { // Arrow panics for a number that is much too large
+	// Check a decimal's range first, because Arrow panics on a number that is much too large.
+	if t, ok := b.Type().(arrow.DecimalType); ok {
 		if f, _ := strconv.ParseFloat(text, 64); !(math.Abs(f) <= math.Pow10(int(t.GetPrecision()-t.GetScale()))) {
 			return false
 		}
@@ -245,7 +252,8 @@ func withoutFinalZeros(number []byte) []byte {
 	return bytes.TrimSuffix(bytes.TrimRight(number, "0"), []byte("."))
 }
 
-// convertChildren converts the values inside lists, maps or structs. A field that the structs lack is NULL.
+// convertChildren converts the values inside lists, maps or structs. If the target type has a struct field that
+// the input lacks, that field is NULL.
 func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	from, own, wanted := col.Data(), col.DataType().(arrow.NestedType).Fields(), to.(arrow.NestedType).Fields()
 	children := make([]arrow.ArrayData, len(wanted))

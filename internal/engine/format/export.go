@@ -14,13 +14,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Export returns an output that converts records to the types of an Arrow file, for a client. Notes and
-// the limit on a HUGEINT's digits are left to the client, which may write the records in another format.
+// Export returns an output that converts records for a client, to the types that an Arrow file would store. It
+// reports no notes about changed values, and doesn't limit a HUGEINT's digits. Both are left to the client, which
+// may write the records in another format.
 func Export(to processor.Output) processor.Output { return &exporter{Output: to} }
 
 type exporter struct {
 	processor.Output
-	from, to *arrow.Schema // of the last batch, before and after the conversion
+	from, to *arrow.Schema // the last batch's schema, before and after the conversion
 }
 
 // WriteRecords converts a batch, and writes it.
@@ -50,12 +51,14 @@ func DescribeColumns(schema *arrow.Schema) string {
 	return strings.Join(columns, ", ")
 }
 
-// EmptyResult returns a file without records. For text, it has no bytes: the coordinator writes a CSV header.
+// EmptyResult returns the content of a file without records. For a text format, the content is empty, because the
+// coordinator writes any CSV header itself.
 func EmptyResult(f pb.Format, columns []*workpb.Column) ([]byte, error) {
 	var file bytes.Buffer
 	var encoder Encoder
 	var err error
-	if f == pb.Format_FORMAT_ARROW && len(columns) == 0 { // NewEncoder would make up a column
+	// Bypass NewEncoder, which would add a placeholder column.
+	if f == pb.Format_FORMAT_ARROW && len(columns) == 0 {
 		encoder = ipc.NewWriter(&file, ipc.WithSchema(SchemaOf(nil)))
 	} else if encoder, err = NewEncoder(f, &file, SchemaOf(columns), EncoderOptions{}); err != nil {
 		return nil, err

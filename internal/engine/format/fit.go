@@ -38,17 +38,18 @@ func typeMisfit(own, theirs arrow.Field, cause error) error {
 	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, wanted, FieldType(own), detail, advice)
 }
 
-// fitting describes how to convert records of one schema to the columns of a folder's files, with the same names,
-// order and types.
+// fitting describes how to convert records of one schema so that they match a folder's existing files. The
+// converted columns have the same names, order and types as in those files.
 type fitting struct {
 	own, fitted *arrow.Schema
-	from        []int    // for each fitted column, its index in own; -1 if the records lack it
-	categories  []string // see EncoderOptions
-	headerless  bool     // the files are CSV without a header, so columns are matched by position
+	// from has each output column's index in the records' own schema, or -1 if the records lack the column.
+	from       []int
+	categories []string // see EncoderOptions
+	headerless bool     // the files are CSV without a header, so columns are matched by position
 }
 
-// newFitting matches the records' columns with the existing ones by name. It allows missing columns or new
-// columns, but not both at once, which is probably a mistake.
+// newFitting matches the records' columns by name with the columns of the existing files. The records may lack
+// columns or have new columns, but not both at once, because that is probably a mistake.
 func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, error) {
 	fields := own.Fields()
 	theirs, categories := existingFields(o.Existing)
@@ -99,7 +100,7 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 }
 
 // needsColumn reports whether new files must include a column that the existing files have. JSON files may omit
-// any column. A typed format omits a column of type NULL, which it can't store.
+// any column. A format that stores types may omit a column of type NULL, because it can't store that type.
 func needsColumn(file pb.Format, f arrow.Field) bool {
 	return file == pb.Format_FORMAT_CSV || file != pb.Format_FORMAT_JSON && f.Type.ID() != arrow.NULL
 }
@@ -121,7 +122,8 @@ func fittedColumn(file pb.Format, own, theirs arrow.Field) arrow.Field {
 	return theirs
 }
 
-// SameInFiles reports whether two files of a format can have these types for one column.
+// SameInFiles reports whether the types of the columns a and b are compatible in the given format, so that files
+// with either type can share a folder.
 func SameInFiles(file pb.Format, a, b *workpb.Column) bool {
 	both := SchemaOf([]*workpb.Column{a, b})
 	return both.Field(1).Type.ID() == arrow.NULL || FieldType(fittedColumn(file, both.Field(1), both.Field(0))) == FieldType(both.Field(1))
@@ -141,8 +143,8 @@ func (f *fitting) apply(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error
 	return array.NewRecordBatch(f.fitted, columns, batch.NumRows()), nil
 }
 
-// partitionFitting returns a fitting that gives the partition columns the names and the recorded types of an
-// existing folder.
+// partitionFitting returns a fitting that adapts only the partition columns. They get the names that they have in
+// the existing folder, and also the types, if the folder's files record them.
 func partitionFitting(own *arrow.Schema, existing *workpb.ExistingFiles) *fitting {
 	f, fields := &fitting{own: own}, own.Fields()
 	for i, field := range fields {
@@ -157,7 +159,8 @@ func partitionFitting(own *arrow.Schema, existing *workpb.ExistingFiles) *fittin
 	return f
 }
 
-// FitPartitions converts a batch's partition columns to those of the existing files. The caller releases the result.
+// FitPartitions gives a batch's partition columns the names and types that they have in the existing files. The
+// caller releases the result.
 func (o EncoderOptions) FitPartitions(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	if o.Existing == nil {
 		batch.Retain()
@@ -181,8 +184,8 @@ func (o EncoderOptions) NoteFolder(folders string) {
 	}
 }
 
-// CheckFit returns an error for columns that can't fit a step's existing files, whatever their values are. The
-// function mayBeNull reports whether a column of a given type might hold only NULLs, which fit any type.
+// CheckFit returns an error if the columns can't fit a step's existing files, whatever values they hold. The
+// function mayBeNull reports whether a column of a given type might hold only NULLs. Such a column fits any type.
 func CheckFit(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
 	existing := step.GetExisting()
 	fittings := []*fitting{partitionFitting(SchemaOf(columns), existing)}
@@ -212,7 +215,7 @@ type fittingEncoder struct {
 	file    pb.Format
 	to      io.Writer
 	options EncoderOptions
-	fitting *fitting // of the last batch
+	fitting *fitting // the fitting for the last batch's schema
 	encoder Encoder  // nil before the first record
 }
 

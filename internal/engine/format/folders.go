@@ -14,17 +14,18 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// This file turns values into the names of folders, and back, for writers and readers.
+// This file converts partition values to folder names for writers, and folder names back to values for readers.
 
-// nullFolder is the value in the name of a folder that stands for NULL.
+// nullFolder stands for a NULL value in the name of a partition folder.
 const nullFolder = "__HIVE_DEFAULT_PARTITION__"
 
 // isNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
 func isNullFolder(value string) bool { return value == nullFolder || sqlname.Equal(value, "NULL") }
 
-// AppendFolder appends the name of a value's folder. Like DuckDB, it escapes the value as in a URL. But it leaves
-// printable non-ASCII characters unescaped, because Spark decodes each escaped byte as a separate character. If
-// readers would mistake the text for NULL, it also escapes the first byte.
+// AppendFolder appends the name of the partition folder for a value, such as country=AT. Like DuckDB, it escapes
+// the value as in a URL. But it leaves printable non-ASCII characters unescaped, because Spark decodes each
+// escaped byte as a separate character. If readers would mistake the text for NULL, it also escapes the first
+// byte.
 func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
 	to = append(append(to, column...), '=')
 	if null {
@@ -50,8 +51,8 @@ func isUnreserved(c byte) bool {
 	return isLetter || isDigit || strings.IndexByte("-_.~", c) >= 0
 }
 
-// FolderValues yields the column name and the escaped value of each partition folder in a path, such as
-// country=AT. It starts with the innermost folder.
+// FolderValues yields the column name and the escaped value of each partition folder (such as country=AT) in a
+// path. It starts with the innermost folder.
 func FolderValues(folders string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		for rest := folders; strings.Contains(rest, "="); {
@@ -66,7 +67,7 @@ func FolderValues(folders string) iter.Seq2[string, string] {
 	}
 }
 
-// FolderText returns the text of the escaped value in a folder's name. It returns false for NULL.
+// FolderText unescapes the value in a partition folder's name. It returns false if the value stands for NULL.
 func FolderText(escaped string) (string, bool) {
 	if isNullFolder(escaped) {
 		return "", false
@@ -89,8 +90,8 @@ const (
 	BoolValue
 )
 
-// Value is a value independent of its spelling: 1 equals 1.0, and a date equals midnight of that day. A number
-// with a leading zero counts as text.
+// Value is a partition value in a form that doesn't depend on its spelling: 1 equals 1.0, and a date equals
+// midnight of that day. A number with a leading zero counts as text.
 type Value struct {
 	Kind      ValueKind
 	canonical string

@@ -55,7 +55,7 @@ func FormOf(f arrow.Field, fromPython bool) *workpb.Form {
 	return form
 }
 
-// partName returns the key of a type's child in Form.parts.
+// partName returns the key under which Form.parts stores the form of child i of a nested type.
 func partName(t arrow.DataType, i int) string {
 	if s, ok := t.(*arrow.StructType); ok {
 		return sqlname.Fold(s.Field(i).Name)
@@ -63,8 +63,8 @@ func partName(t arrow.DataType, i int) string {
 	return strconv.Itoa(i)
 }
 
-// CommonForm returns the form of a column that mixes the values of two columns. It keeps only properties that both
-// forms share.
+// CommonForm returns the form of a column whose values come from two columns with the forms a and b. It keeps only
+// the properties that a and b share.
 func CommonForm(a, b *workpb.Form) *workpb.Form {
 	switch {
 	case proto.Equal(a, b):
@@ -84,7 +84,8 @@ func CommonForm(a, b *workpb.Form) *workpb.Form {
 	return common
 }
 
-// listMetadata returns the metadata for an array that is stored as a list.
+// listMetadata returns the metadata for a fixed-size array that is stored as an ordinary list. The metadata
+// preserves the field's tensor shape or Python type.
 func listMetadata(f arrow.Field) arrow.Metadata {
 	switch form := FormOf(f, false); {
 	case form.GetTensor() != "":
@@ -100,7 +101,8 @@ func HasForms(columns []*workpb.Column) bool {
 	return slices.ContainsFunc(columns, func(c *workpb.Column) bool { return c.GetForm() != nil })
 }
 
-// WithForms applies the forms of the result columns to a query's records. The caller releases the result.
+// WithForms restores the properties that DuckDB drops from a query's records, such as a tensor's shape. It takes
+// them from the forms of the result columns. The caller releases the returned batch.
 func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBatch, error) {
 	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
 	for i := range min(len(fields), len(result)) {
@@ -119,7 +121,8 @@ func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBa
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
-// formed applies a form to a field. It skips the parts of the form that don't fit the field's type.
+// formed returns the field with the properties of a form applied to it. It skips the properties that don't fit the
+// field's type.
 func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 	if form == nil {
 		return f
@@ -147,8 +150,8 @@ func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 	return f
 }
 
-// Retyped returns the same values with a new type. The new type may differ only in its metadata, or in having the
-// type Null for some parts. The caller releases the result.
+// Retyped returns the same values with a new type. The new type may differ from the old one in only two ways: in
+// its metadata, and in replacing some types by Null. The caller releases the result.
 func Retyped(data arrow.ArrayData, to arrow.DataType) arrow.Array {
 	nested, isNested := to.(arrow.NestedType)
 	switch {

@@ -19,7 +19,7 @@ const (
 // wkbExtension is the extension type of geometries.
 const wkbExtension = "geoarrow.wkb"
 
-// BareGeometry returns a field of geometries without its coordinate system, and any other field unchanged.
+// BareGeometry removes the coordinate system from a geometry field. It returns any other field unchanged.
 func BareGeometry(f arrow.Field) arrow.Field {
 	if isGeometry(f) {
 		f.Metadata = arrow.NewMetadata([]string{extensionKey, extensionMetadataKey}, []string{wkbExtension, "{}"})
@@ -33,15 +33,15 @@ func isGeometry(f arrow.Field) bool {
 	return name == wkbExtension && TypeName(f.Type) == "BLOB"
 }
 
-// crsOf returns the coordinate system of a field of geometries; nil if it has none.
+// crsOf returns the coordinate system of a geometry field, or nil if the field has none.
 func crsOf(f arrow.Field) any {
 	var described struct{ CRS any }
 	text, _ := f.Metadata.GetValue(extensionMetadataKey)
-	_ = json.Unmarshal([]byte(text), &described) // on error, there is no coordinate system
+	_ = json.Unmarshal([]byte(text), &described) // an error just means that there is no coordinate system
 	return described.CRS
 }
 
-// geoMetadata returns GeoParquet's description of a schema's geometries; "" if it has none.
+// geoMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are none.
 func geoMetadata(schema *arrow.Schema) string {
 	columns, primary := map[string]any{}, ""
 	for _, f := range schema.Fields() {
@@ -77,7 +77,7 @@ type geometryText struct {
 	broken  bool
 }
 
-// The kinds of geometries that differ in their layout.
+// These are the kinds of geometries that have a binary layout of their own.
 const (
 	wkbPoint      = 1
 	wkbLineString = 2

@@ -13,20 +13,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Arrow lacks some of DuckDB's types. Values of such a type are stored in a field of another type, and the field
-// has a mark that names the DuckDB type (see reader.Mark). Parquet and Arrow files keep the marks, so that a query
-// reads these columns back with their original types.
+// Arrow lacks some of DuckDB's types. Values of such a type are stored in a field of another type. The field then
+// carries a mark, which is a metadata entry that names the DuckDB type (see reader.Mark). Parquet and Arrow files
+// keep the marks, so that a query reads these columns back with their original types.
 
 var (
 	// textTypes are exported from DuckDB as text, because DuckDB's export to Arrow would change their values.
 	textTypes = []string{"UHUGEINT", "BIGNUM", "BIT", "TIME WITH TIME ZONE", "UNION", "VARIANT"}
 	// lostTypes are the types whose values can't be restored from their text.
 	lostTypes = []string{"UNION", "VARIANT"}
-	// exportedTypes keep their values in DuckDB's export, but share their Arrow type with another DuckDB type.
+	// exportedTypes are the types that DuckDB exports to Arrow without changing their values. They still need a
+	// mark, because each has the same Arrow type as another DuckDB type.
 	exportedTypes = []string{"HUGEINT", "UUID", "JSON", "ENUM", "GEOMETRY"}
 )
 
-// PythonKey is the key of the mark that names a field's Python type. It is used if the Arrow type alone doesn't
+// PythonKey is the metadata key that names a field's Python type. It is used if the Arrow type alone doesn't
 // determine the Python type.
 const PythonKey = "millrace.python"
 
@@ -36,8 +37,9 @@ func kindOf(typ string) string {
 	return kind
 }
 
-// ExportedType returns the type to which a query casts a column before it leaves DuckDB. A GEOMETRY inside
-// another value becomes text too, because GeoParquet describes only whole columns.
+// ExportedType returns the type to which a query casts a column before the column leaves DuckDB. Types that the
+// export to Arrow would change become text. So does a GEOMETRY inside a nested value, because GeoParquet describes
+// only whole columns.
 func ExportedType(typ string) string {
 	return reader.MapType(typ, func(leaf string) string {
 		if kind := kindOf(leaf); slices.Contains(textTypes, kind) || kind == "GEOMETRY" && leaf != typ {
@@ -47,8 +49,8 @@ func ExportedType(typ string) string {
 	})
 }
 
-// Restorable returns the columns with the types that a later query can restore from the records. Each of the
-// lostTypes becomes VARCHAR.
+// Restorable returns the columns with the types that a later query will see when it reads the records. A type that
+// is listed in lostTypes becomes VARCHAR.
 func Restorable(columns []*workpb.Column) []*workpb.Column {
 	restorable := slices.Clone(columns)
 	for i, c := range columns {
@@ -65,7 +67,8 @@ func Restorable(columns []*workpb.Column) []*workpb.Column {
 	return restorable
 }
 
-// Marked returns the schema with a mark on each field, at any depth, whose column has a type that Arrow lacks.
+// Marked returns the schema with marks added. A field at any depth gets a mark if Arrow lacks its DuckDB type. The
+// mark is a metadata entry that names this type.
 func Marked(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema {
 	fields := schema.Fields()
 	for i := range min(len(fields), len(columns)) {
@@ -88,7 +91,7 @@ func marked(f arrow.Field, typ string) arrow.Field {
 	return f
 }
 
-// withMark adds a mark to a field that has none.
+// withMark records a DuckDB type in a field's metadata, unless the field already has such a mark.
 func withMark(f arrow.Field, typ string) arrow.Field {
 	if mark := reader.Mark(typ); reader.MarkOf(f) == "" {
 		f.Metadata = arrow.NewMetadata(slices.Concat(f.Metadata.Keys(), mark.Keys()), slices.Concat(f.Metadata.Values(), mark.Values()))
@@ -145,12 +148,12 @@ func SameMarks(a, b arrow.Field) bool {
 	return a.Metadata.Equal(b.Metadata) && slices.EqualFunc(childrenOf(a.Type), childrenOf(b.Type), SameMarks)
 }
 
-// AnyField reports whether a test holds for a field, or for one inside it.
+// AnyField reports whether test returns true for a field, or for any field nested in it.
 func AnyField(f arrow.Field, test func(arrow.Field) bool) bool {
 	return test(f) || slices.ContainsFunc(childrenOf(f.Type), func(child arrow.Field) bool { return AnyField(child, test) })
 }
 
-// HasMarks reports whether a field has a mark, at any depth.
+// HasMarks reports whether a field, or any field nested in it, has a mark that names a DuckDB type.
 func HasMarks(f arrow.Field) bool {
 	return AnyField(f, func(f arrow.Field) bool { return reader.MarkOf(f) != "" })
 }
@@ -159,12 +162,12 @@ var (
 	// typeMark matches the marks that name a type to restore. The check is needed because marks come from files,
 	// and are inserted into SQL.
 	typeMark = regexp.MustCompile(`^(U?HUGEINT|BIGNUM|BIT|UUID|JSON|INTERVAL|TIME WITH TIME ZONE|TIME_NS|TIMESTAMP_M?S|GEOMETRY|(ENUM|GEOMETRY)\('[^']*'((, )?'[^']*')*\))$`)
-	// sizeMark matches the mark of a list that is an array of a fixed size.
+	// sizeMark matches a mark such as [3], which says that a list is really an array of that fixed size.
 	sizeMark = regexp.MustCompile(`^\[[1-9]\d{0,4}\]$`)
 )
 
-// storedAs maps each mark to the types, as named by TypeName, in which its values may be stored. The values of all
-// other marks are stored as VARCHAR.
+// storedAs maps the DuckDB type in a mark to the types in which a file may store the values. The stored types are
+// spelled as TypeName returns them. A marked type that is not listed here is stored as VARCHAR.
 var storedAs = map[string][]string{
 	"HUGEINT": {"DECIMAL(38,0)"}, "TIMESTAMP_S": {"TIMESTAMP_MS"}, "TIMESTAMP_MS": {"TIMESTAMP_MS"}, "INTERVAL": {"BLOB"},
 	"UUID": {"VARCHAR", "BLOB", "UUID"}, "JSON": {"VARCHAR", "BLOB", "JSON"}, "GEOMETRY": {"VARCHAR", "BLOB"},
@@ -184,7 +187,8 @@ func fits(mark string, t arrow.DataType) bool {
 	return typeMark.MatchString(mark) && TypeName(t) == "VARCHAR"
 }
 
-// FieldType is like TypeName, but uses the types that the field's marks name, and turns large arrays into lists.
+// FieldType returns DuckDB's name for a field's type. Unlike TypeName, it uses the type that a mark in the field's
+// metadata names, and it turns large arrays into lists.
 func FieldType(f arrow.Field) string {
 	mark := reader.MarkOf(f)
 	list, isList := f.Type.(*arrow.ListType)
@@ -201,8 +205,9 @@ func FieldType(f arrow.Field) string {
 	return typeName(f.Type, FieldType)
 }
 
-// WithMarksOf copies marks to a Parquet file's field from the Arrow field that is recorded in the footer. It
-// copies only marks that fit. The size of a recorded array counts as a mark.
+// WithMarksOf returns a Parquet file's field with its type marks restored. It copies the marks from the Arrow
+// field that is recorded in the file's footer, and skips marks that don't fit the stored type. If the recorded
+// field is a fixed-size array, its size becomes a mark.
 func WithMarksOf(stored, recorded arrow.Field) arrow.Field {
 	if children, theirs := childrenOf(stored.Type), childrenOf(recorded.Type); len(children) > 0 && len(children) == len(theirs) {
 		for i := range children {

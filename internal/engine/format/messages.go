@@ -37,7 +37,7 @@ func EnvelopeColumns() []*workpb.Column { return slices.Clone(envelopeColumns) }
 
 func hasMessages(part processor.Part) bool { return len(part.Messages) > 0 || part.Fetch != nil }
 
-// EnvelopeOf returns the names of the given columns that are EnvelopeColumns.
+// EnvelopeOf returns the names of the given columns that describe a Kafka message (see EnvelopeColumns).
 func EnvelopeOf(columns []*workpb.Column) (names []string) {
 	for _, c := range envelopeColumns {
 		if Find(columns, c.GetName()) != nil {

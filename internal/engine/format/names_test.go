@@ -18,7 +18,8 @@ func TestNamesThatComeTwice(t *testing.T) {
 		fields = append(fields, field)
 	}
 	schema := arrow.NewSchema(fields, nil)
-	if got := strings.Join(Distinct(schema), " "); got != "a A_1 a_1_1 a_2 v4" { // as DuckDB names the columns of such a table
+	// These are the names that DuckDB gives to the columns of such a table.
+	if got := strings.Join(Distinct(schema), " "); got != "a A_1 a_1_1 a_2 v4" {
 		t.Errorf("got %s", got)
 	}
 	var out strings.Builder

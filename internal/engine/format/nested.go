@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// nested makes the appender of a column that contains other columns; nil for other types.
+// nested returns the appender for a column of a nested type, or nil for any other type.
 func nested(col arrow.Array, s style) appender {
 	switch c := col.(type) {
 	case *array.Dictionary:
@@ -89,7 +89,7 @@ func list(c array.ListLike, brackets string, s style, item appender) appender {
 	}
 }
 
-// entries makes the appender of a map's keys with their values. In JSON a key is always a string.
+// entries returns the appender for a map's key-value pairs. In JSON, a key is always a string.
 func entries(c *array.Map, s style) appender {
 	t := c.DataType().(*arrow.MapType)
 	key, between, value := item(c.Keys(), t.KeyField(), s), "=", item(c.Items(), t.ItemField(), s)

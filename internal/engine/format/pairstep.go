@@ -13,13 +13,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// PairColumns returns the columns of a split line: the bytes before the first tab, and all other bytes.
+// PairColumns returns the two columns into which a line is split. The first has the bytes before the line's first
+// tab, and the second has all the remaining bytes.
 func PairColumns() []*workpb.Column {
 	return []*workpb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
 }
 
-// NewPairStep makes the step that splits lines into records of PairColumns, or joins them again. A line
-// keeps all its bytes, also carriage returns and invalid UTF-8.
+// NewPairStep makes the step that splits lines into records of PairColumns, or joins such records into lines
+// again. A line keeps all its bytes, including carriage returns and invalid UTF-8.
 func NewPairStep(step *workpb.PairStep) processor.StepFunc {
 	if step.GetJoin() {
 		return joinPairs

@@ -31,15 +31,15 @@ const (
 	rowGroupBytes = 32 << 20
 )
 
-// createdBy names the writer in a file's footer. Spark logs a stack trace, and ignores the statistics of text,
-// unless it has this form. A test keeps the number equal to the program's version.
+// createdBy names the writer in a file's footer. It must have this form, or else Spark logs a stack trace and
+// ignores the statistics of text columns. A test keeps the number equal to the program's version.
 const createdBy = "millrace version 0.1.0"
 
 // largestRowGroup is the maximum size of a row group in memory, in bytes. It applies even if the job asks for more
 // rows per group.
 const largestRowGroup = 1 << 30
 
-// codecs are Arrow's names of the compressions.
+// codecs maps a job's compression setting to Arrow's constant for it.
 var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED: compress.Codecs.Snappy,
 	pb.ParquetCodec_PARQUET_CODEC_NONE:        compress.Codecs.Uncompressed,
@@ -51,42 +51,44 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 // pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
 const pageBytes = 256 << 10
 
-// fastSnappy is Arrow's Snappy codec with a faster encoder. A column of log lines is written in 55 %
-// of the time, and short keys and numbers in 90 %. Files are about 5 % larger.
+// fastSnappy is Arrow's Snappy codec with a faster encoder. Writing a column of log lines takes 55 % of the usual
+// time, and writing short keys or numbers takes 90 %. Files are about 5 % larger.
 type fastSnappy struct{ compress.Codec }
 
 // EncodeLevel compresses a page. Snappy has no levels.
 func (fastSnappy) EncodeLevel(dst, src []byte, _ int) []byte { return s2.EncodeSnappy(dst, src) }
 
 func init() {
-	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // it is built in
+	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // can't fail: Snappy is built in
 	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
 }
 
 // parquetMagic begins and ends a Parquet file.
 const parquetMagic = "PAR1"
 
-// parquetEncoder writes a Parquet file. Its records already have the types that the type storage has chosen.
+// parquetEncoder writes a Parquet file. The records that it gets have already been converted to the types in which
+// they are stored (see storage).
 //
 // Arrow's writer is single-threaded. To use several threads, each row group is encoded in memory as a separate
 // file, and these files are then joined.
 type parquetEncoder struct {
-	w          io.Writer
-	schema     *arrow.Schema
-	leaves     [][]*schema.Column  // the Parquet columns of each field
-	arrays     map[int]arrow.Field // the input fields whose array sizes go into the footer, by index
-	categories []string            // see EncoderOptions
+	w      io.Writer
+	schema *arrow.Schema
+	leaves [][]*schema.Column // the Parquet columns of each field
+	// arrays holds the input fields that contain fixed-size arrays, by column index. The sizes go into the footer.
+	arrays     map[int]arrow.Field
+	categories []string // see EncoderOptions
 	threads    int
 	codec      compress.Compression
-	maxRows    int64  // of a row group
-	maxBytes   uint64 // of a row group, in memory
+	maxRows    int64  // the maximum number of rows in a row group
+	maxBytes   uint64 // the maximum size of a row group in memory
 
 	batches  []arrow.RecordBatch // the batches of the next row group
 	rows     int64               // the number of rows in batches
 	bytes    uint64              // the memory size of batches
 	encoding []func() (*rowGroupFile, error)
 	footer   *metadata.FileMetaData // nil until the first row group is written
-	written  int64                  // bytes
+	written  int64                  // the number of bytes written so far
 }
 
 func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOptions) (*parquetEncoder, error) {
@@ -104,7 +106,8 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
 		e.maxRows, e.maxBytes = rows, largestRowGroup
-		e.threads = min(e.threads, int(8*rowGroupRows/rows)) // each thread holds a row group in memory
+		// Use fewer threads for large row groups, because each thread holds one row group in memory.
+		e.threads = min(e.threads, int(8*rowGroupRows/rows))
 	}
 	described, err := pqarrow.ToParquet(stored, nil, pqarrow.DefaultWriterProps())
 	if err != nil {
@@ -125,7 +128,8 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 	e.noteNullArrays(batch)
 	rowBytes := uint64(0)
 	for _, col := range batch.Columns() {
-		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1 // small arrays cost more than their data
+		// Count at least 1 KiB per array, because a small array takes more memory than its data.
+		rowBytes += max(col.Data().SizeInBytes(), 1<<10)/uint64(col.Len()) + 1
 	}
 	for from := int64(0); from < batch.NumRows() && err == nil; {
 		if e.rows == e.maxRows || e.bytes > e.maxBytes {
@@ -145,7 +149,8 @@ func (e *parquetEncoder) startRowGroup() {
 	encoded := sync.OnceValues(func() (*rowGroupFile, error) { return e.encodeRowGroup(batches) })
 	if e.threads > 0 {
 		go func() {
-			defer func() { _ = recover() }() // ignore a panic here: it is repeated in drain
+			// Ignore a panic here. It is raised again when drain asks for the result.
+			defer func() { _ = recover() }()
 			_, _ = encoded()
 		}()
 	}
@@ -171,13 +176,14 @@ func (e *parquetEncoder) drain(keep int) error {
 // rowGroupFile is a Parquet file of at most one row group.
 type rowGroupFile struct {
 	*bytes.Buffer
-	statistics map[int]*metadata.EncodedStatistics // statistics that the file's footer lacks, by Parquet column
-	withEmpty  []int                               // the Parquet columns that may contain an empty string
+	// statistics holds the statistics that are missing from the file's footer, by Parquet column.
+	statistics map[int]*metadata.EncodedStatistics
+	withEmpty  []int // the Parquet columns that may contain an empty string
 }
 
 var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// encodeRowGroup returns a whole Parquet file with the batches, and releases them.
+// encodeRowGroup encodes the batches as a complete Parquet file in memory. It releases the batches.
 func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupFile, error) {
 	table := array.NewTableFromRecords(e.schema, batches)
 	defer table.Release()
@@ -187,7 +193,8 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 	properties := []parquet.WriterProperty{
 		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy(createdBy),
-		parquet.WithStoreDecimalAsInteger(true), // as DuckDB and Spark do; bytes take four times as long
+		// Store decimals as integers, as DuckDB and Spark do. Storing them as bytes takes four times as long.
+		parquet.WithStoreDecimalAsInteger(true),
 	}
 	out := &rowGroupFile{Buffer: spareFiles.Get().(*bytes.Buffer), statistics: map[int]*metadata.EncodedStatistics{}}
 	columns, leaves := make([]*arrow.Chunked, e.schema.NumFields()), 0
@@ -229,8 +236,9 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 	return out, w.Close()
 }
 
-// hasOrder reports whether min/max statistics are safe to write for a column. They are not if the column has a
-// NaN: the statistics omit NaN, so readers would skip those rows. Intervals have no order in Parquet.
+// hasOrder reports whether min/max statistics are safe to write for a column. They are unsafe if the column has a
+// NaN, because the statistics omit NaN, so readers would skip those rows. They are also unsafe for intervals,
+// which have no order in Parquet.
 func hasOrder(field arrow.Field, column *arrow.Chunked) bool {
 	return !AnyField(field, isInterval) && !slices.ContainsFunc(column.Chunks(), func(chunk arrow.Array) bool { return anyValues(chunk, hasNaN) })
 }
@@ -239,9 +247,10 @@ func isInterval(f arrow.Field) bool {
 	return reader.MarkOf(f) == "INTERVAL" && arrow.TypeEqual(f.Type, intervalBin)
 }
 
-// annotateIntervals gives intervals their type in the footer, which Arrow's writer can't do.
+// annotateIntervals marks the interval columns as INTERVAL in the footer, because Arrow's writer can't do that.
 func (e *parquetEncoder) annotateIntervals() {
-	var intervals []bool // whether each leaf of an interval's size really is an interval
+	// For each column of 12-byte values, in schema order, this says whether the values are intervals.
+	var intervals []bool
 	for _, field := range e.schema.Fields() {
 		AnyField(field, func(f arrow.Field) bool {
 			if arrow.TypeEqual(f.Type, intervalBin) {
@@ -260,7 +269,8 @@ func (e *parquetEncoder) annotateIntervals() {
 	}
 }
 
-// setEnum sets a field whose type is internal to Arrow's library.
+// setEnum sets an enum field of the footer. It is generic because the field's type is internal to Arrow's library,
+// and can't be named here.
 func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
@@ -283,8 +293,8 @@ func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
 				stats.MinValue = []byte{}
 			}
 		}
-		// Only encrypted files need ordinals, and Rust's reader refuses a file in which only some row groups have
-		// one.
+		// Drop the row group's ordinal. Only encrypted files need ordinals, and Rust's reader refuses a file in
+		// which only some row groups have one.
 		group.Ordinal = nil
 	}
 	data := file[:start]
@@ -300,7 +310,7 @@ func (e *parquetEncoder) appendFile(from *rowGroupFile) error {
 	return cmp.Or(err, failed)
 }
 
-// moveRowGroups adds a distance in bytes to all file offsets of a footer.
+// moveRowGroups shifts all file offsets in a footer by the given number of bytes.
 func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
 	move := func(offset *int64) {
 		if offset != nil && *offset != 0 {
@@ -333,8 +343,8 @@ func (e *parquetEncoder) Close() error {
 	return errors.Join(err, failed)
 }
 
-// ParquetFloats returns the names, in lower case, of a Parquet file's FLOAT and DOUBLE columns; none
-// if the file can't be read.
+// ParquetFloats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns nil if the
+// file can't be read.
 func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
 	f, err := file.NewParquetReader(in)
 	if err != nil {

@@ -29,7 +29,7 @@ const sampleStep = 64
 // If each value occurs m times, a random sample of n values has about n(m-1)/(2*sampleStep) repeats.
 func mayRepeat(column *arrow.Chunked) bool {
 	if column.Len()-column.NullN() < sampleStep*sampleStep {
-		return true // the sample would be too small
+		return true // too few rows to judge by a sample, so try a dictionary
 	}
 	steps := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
 	seen, seed := make(map[uint64]bool, column.Len()/sampleStep), maphash.MakeSeed()
@@ -93,7 +93,8 @@ func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 	return dictionaryOr(column, indices.NewArray(), words.NewArray())
 }
 
-// dictionaryOr returns a column of indices into values. Without values, it returns the plain column and false.
+// dictionaryOr builds a dictionary-encoded column from indices and values. If values is empty, it returns the
+// column plain and false instead.
 func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chunked, bool) {
 	if values.Len() == 0 {
 		return plain, false
@@ -102,8 +103,9 @@ func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chu
 	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices, values)}), true
 }
 
-// listsEmptyText is like hasEmptyText, but also looks inside a dictionary. For a dictionary, Arrow's writer
-// ignores the empty string when it computes the minimum, so readers would skip those rows.
+// listsEmptyText is like hasEmptyText, but also looks inside a dictionary. Arrow's writer ignores a dictionary's
+// empty string when it computes the minimum. Unless the minimum is corrected, readers would skip the rows with
+// that string.
 func listsEmptyText(col arrow.Array) bool {
 	if d, ok := col.(*array.Dictionary); ok {
 		col = d.Dictionary()

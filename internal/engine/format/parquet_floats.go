@@ -12,7 +12,8 @@ import (
 // For a DOUBLE column, Arrow's writer spends most of its time on the statistics and the dictionary. The functions
 // in this file compute both faster.
 
-// doubleStatistics returns the statistics of a DOUBLE column, or nil if it has a NaN: see hasOrder.
+// doubleStatistics returns the statistics of a DOUBLE column, or nil if the column has a NaN. See hasOrder for the
+// reason.
 func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
 	low, high := math.Inf(1), math.Inf(-1)
 	for _, chunk := range column.Chunks() {
@@ -38,7 +39,7 @@ func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
 	return stats.SetNullCount(int64(column.NullN()))
 }
 
-// doubleDictionary is withDictionary for a DOUBLE column.
+// doubleDictionary is like withDictionary, but for a DOUBLE column.
 func doubleDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 	known, values := map[uint64]int32{}, array.NewFloat64Builder(memory.DefaultAllocator)
 	indices, valid := make([]int32, 0, column.Len()), make([]bool, 0, column.Len())

@@ -71,7 +71,7 @@ func TestParquetDictionaries(t *testing.T) {
 	}
 }
 
-// The sample finds repeats whether they are neighbours or far apart.
+// mayRepeat's sample finds repeated values, whether they are in adjacent rows or far apart.
 func TestMayRepeat(t *testing.T) {
 	for name, c := range map[string]struct {
 		value func(row int) int

@@ -22,8 +22,8 @@ import (
 // chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
 const chunkBytes = 512 << 10
 
-// Read converts the text of an input into record batches, in source order. The batches are
-// processor.Placed, and none is empty. A record that is too long is a failure of class FATAL.
+// Read converts the text of an input into record batches, in source order. Each batch implements processor.Placed,
+// and has at least one row. A record that is too long causes a failure of class FATAL.
 func Read(ctx context.Context, in processor.Input, r Request) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		options, err := r.options(in)
@@ -55,7 +55,7 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 	}
 }
 
-// account counts a batch, and reports its bad records and changed values.
+// account passes a decoded batch's counts, bad records and notes to the request's callbacks.
 func (r Request) account(ctx context.Context, in processor.Input, d decoded) error {
 	skip := r.Skip
 	if skip == nil {
@@ -115,14 +115,14 @@ type chunk struct {
 	blocks []reader.Block
 	files  []*reader.File // one for each block
 	bytes  int64          // the input bytes, for progress reports
-	err    error          // ends the input after these blocks
+	err    error          // if set, the input ends with this error after these blocks
 }
 
 var chunkBuffers = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
 
 func newChunk() *chunk { return &chunk{buffer: chunkBuffers.Get().(*[chunkBytes]byte)} }
 
-// chunks reads the parts of an input.
+// chunks reads the parts of an input, and yields their text in chunks.
 func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*chunk] {
 	return func(yield func(*chunk) bool) {
 		c, envelope := newChunk(), EnvelopeOf(r.Columns)
@@ -134,7 +134,8 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 					return
 				}
 				counted := int64(len(block.Text))
-				if part.Bytes > 0 { // count no more than the part's size, which is smaller for compressed text
+				// Count at most the part's stored size, because compressed text is larger once it is decompressed.
+				if part.Bytes > 0 {
 					counted = min(counted, left)
 					left -= counted
 				}
@@ -183,8 +184,8 @@ func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, b
 	}
 }
 
-// ScanFailure turns a *reader.TooLong or a *reader.BrokenJSON into a failure that names the
-// file, which may be empty. Other errors stay as they are.
+// ScanFailure turns a *reader.TooLong or a *reader.BrokenJSON into a failure that names the file. The file name
+// may be empty. Other errors are returned unchanged.
 func ScanFailure(err error, file string) error {
 	if file != "" {
 		file += ": "
@@ -206,7 +207,7 @@ type decoded struct {
 	err   error
 }
 
-// decode converts a chunk. It returns false if yield does.
+// decode converts a chunk, and yields the resulting batches. It returns false as soon as yield returns false.
 func (c *chunk) decode(decoder *reader.Decoder, yield func(decoded) bool) bool {
 	defer chunkBuffers.Put(c.buffer)
 	for i, block := range c.blocks {
@@ -251,7 +252,9 @@ func (r Request) decodeInParallel(options reader.Options, chunks iter.Seq[*chunk
 				decoder := <-idle
 				running.Go(func() {
 					defer func() {
-						if p := recover(); p != nil { // a bug must fail the batch, not the worker
+						// Turn a panic into an error, so that a bug fails the batch instead of crashing the
+						// worker.
+						if p := recover(); p != nil {
 							send(results, decoded{err: fmt.Errorf("the text reader panicked: %v", p)}, stop)
 						}
 						close(results)

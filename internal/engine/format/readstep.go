@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// NewReadStep makes the step that converts the source's text, or a program's output, to records.
-// It copies an input that has records already.
+// NewReadStep makes the step that converts the source's text, or a program's output, to records. If the input
+// already consists of records, the step copies them.
 func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Note}
@@ -25,7 +25,8 @@ func NewReadStep(step *workpb.ReadStep) processor.Step {
 		}
 		in.Columns = step.GetColumns()
 		r.Skip = func(bad *processor.BadRecord) error {
-			// Drop the hints, because their flags apply only to the source.
+			// Replace the usual reason, which suggests flags. Those flags apply only to the source, not to a
+			// program's output.
 			bad.Reason = "in a program's output: " + bad.Cause.Error()
 			return a.Skip(bad)
 		}
@@ -65,8 +66,8 @@ func writeAll(records processor.Records, out processor.Output) error {
 	return nil
 }
 
-// copyOutput converts what a program wrote for one batch. If the first CSV record has the names of all columns, it
-// is a header, and determines the order of the columns.
+// copyOutput converts a program's output for one batch to records. If the first CSV record consists of the names
+// of all columns, it is treated as a header, and determines the order of the columns.
 func (r Request) copyOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
 	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // a program's output has no file and no offset
 	if in.Format == pb.Format_FORMAT_CSV {

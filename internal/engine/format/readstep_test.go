@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// programOutputs returns an input with a program's output for several batches. It is read one byte at a time.
+// programOutputs returns an input in which each text is a program's output for one batch. The texts are read one
+// byte at a time.
 func programOutputs(f pb.Format, texts ...string) processor.Input {
 	in := processor.Input{Format: f, MaxRecordBytes: 1 << 10}
 	for _, text := range texts {
@@ -27,7 +28,7 @@ func programOutputs(f pb.Format, texts ...string) processor.Input {
 	return in
 }
 
-// rowsAsJSON collects text as it is, and records as JSON.
+// rowsAsJSON is an output that collects text unchanged, and records as JSON.
 type rowsAsJSON struct{ bytes.Buffer }
 
 func (r *rowsAsJSON) WriteRecords(batch arrow.RecordBatch) error {
@@ -68,7 +69,8 @@ func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 	}
 }
 
-// A first line that all batches share may be a record.
+// Even if the outputs of all batches start with the same line, that line may be a record. It must not be dropped
+// as a header.
 func TestUndeclaredCSVLosesNoLine(t *testing.T) {
 	var out rowsAsJSON
 	step := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true})

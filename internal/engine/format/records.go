@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// LineColumns returns the columns of an input that is read as lines. SELECT * gives only the first of them.
+// LineColumns returns the columns of an input that is read as lines. SELECT * returns only the first column.
 func LineColumns() []*workpb.Column { return lineColumns }
 
 var lineColumns = []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
@@ -49,8 +49,9 @@ func (r Rows) Bad(row int, reason string) *processor.BadRecord {
 	return NewBadRecord(file, offset, RowText(r.RecordBatch, row), reason)
 }
 
-// PlacedRecords reads an input of records or lines. Lines get the columns of LineColumns. It counts
-// the bytes and the bad lines as read, and leaves counting the records to the caller.
+// PlacedRecords reads an input of records or lines, and yields the rows together with their file and offset. Lines
+// get the columns of LineColumns. It adds the bytes and the bad lines to the attempt's progress, but the caller
+// must count the good records.
 func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[Rows, error] {
 	return func(yield func(Rows, error) bool) {
 		for _, part := range in.Parts {
@@ -93,7 +94,8 @@ func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input)
 	}
 }
 
-// partRecords reads one part. The planner puts a ReadStep before steps that need CSV or JSON as records.
+// partRecords reads the records or lines of one part. It doesn't parse CSV or JSON, because the planner puts a
+// ReadStep before any step that needs such text as records.
 func partRecords(ctx context.Context, in processor.Input, part processor.Part, skip Skip) processor.Records {
 	if part.Open == nil {
 		return part.Records(ctx)
@@ -107,7 +109,7 @@ func partRecords(ctx context.Context, in processor.Input, part processor.Part, s
 	}
 }
 
-// fatal is the Skip that allows no bad record.
+// fatal is a Skip function that fails at the first bad record.
 func fatal(bad *processor.BadRecord) error {
 	f := processor.Fatal("a bad record%s: %s", Where(bad.File, bad.Offset), bad.Reason)
 	f.Detail.BadRecords = []*pb.BadRecord{ReportOf(bad)}

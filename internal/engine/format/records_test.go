@@ -158,7 +158,7 @@ func TestText(t *testing.T) {
 	}
 }
 
-// Parts are joined by a line end, wherever the buffer ends.
+// A line end separates the texts of two parts, no matter where the write buffer fills up.
 func TestPartsAreJoined(t *testing.T) {
 	for _, size := range []int{1, copyBytes - 2, copyBytes - 1, copyBytes, copyBytes + 1} {
 		in, long := input(pb.Format_FORMAT_LINES, ""), strings.Repeat("a", size)

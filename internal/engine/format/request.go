@@ -26,8 +26,9 @@ type Request struct {
 	// Columns are the wanted columns, in the wanted types. In addition to the input's own columns, they may
 	// include filename, offset, the EnvelopeColumns, and the columns that come from folder names.
 	Columns []*workpb.Column
-	// Members are the JSON columns that must be read completely. If a value has a field that the column's type
-	// lacks, the record is bad; a stream reports a note instead. The empty name stands for the record itself.
+	// Members names the JSON columns whose objects must be read in full. If such an object has a field that the
+	// column's type lacks, the record is bad. A stream reports a note instead. The empty name stands for the whole
+	// record.
 	Members []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
@@ -35,14 +36,14 @@ type Request struct {
 	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
 	// Threads is the number of threads that convert text. Zero means 1.
 	Threads int
-	// Reuse lets later batches overwrite the memory of a batch that has not been retained. The rows then don't
-	// know their files and offsets.
+	// Reuse lets later batches overwrite the memory of a batch, unless the caller has retained that batch. With
+	// Reuse, the batches don't record the files and offsets of their rows.
 	Reuse bool
-	// Skip gets the bad records. If it is nil, the first one is a failure of class FATAL.
+	// Skip is called for each bad record. If Skip is nil, the first bad record causes a failure of class FATAL.
 	Skip Skip
 	// Count is called with the number of records and bytes that were read since its last call. It may be nil.
 	Count func(records, bytes int64)
-	// Note is called for each guess that has changed a value. It may be nil.
+	// Note is called when the reader changes or drops a value because of a guessed type or layout. It may be nil.
 	Note func(*pb.Note)
 }
 
@@ -90,7 +91,8 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	return o, nil
 }
 
-// ownColumns returns the columns that come from the input's text, as opposed to its path or envelope.
+// ownColumns returns the columns that come from the input's text, as opposed to a file's path or a Kafka message's
+// metadata.
 func ownColumns(in processor.Input) []*workpb.Column {
 	if in.Format == pb.Format_FORMAT_LINES {
 		return lineColumns[:1]
@@ -98,7 +100,7 @@ func ownColumns(in processor.Input) []*workpb.Column {
 	return in.Columns
 }
 
-// keyOf returns a column's name in the text.
+// keyOf returns the name under which a column appears in the input's text.
 func keyOf(c *workpb.Column) string {
 	if c.Member != nil {
 		return c.GetMember()
@@ -131,7 +133,8 @@ func (r Request) file(part processor.Part) *reader.File {
 	return file
 }
 
-// folderValue returns the escaped value of a part's innermost folder that is named after a column.
+// folderValue looks in a part's path for a folder of the form column=value, and returns the value, still escaped.
+// If there are several such folders, the innermost one wins.
 func folderValue(part processor.Part, column string) (string, bool) {
 	for name, value := range FolderValues(part.Folders) {
 		if sqlname.Equal(name, column) {
@@ -142,8 +145,8 @@ func folderValue(part processor.Part, column string) (string, bool) {
 }
 
 // PlaceValue returns the value of a column that comes from a part's path. For example, the column country is AT
-// for country=AT/x.csv. If no folder is named after the column, it returns the value of the column filename. It
-// returns false for NULL.
+// for country=AT/x.csv. The column filename is the path itself, unless a folder is named after that column.
+// PlaceValue returns false if the value is NULL.
 func PlaceValue(part processor.Part, column string) (string, bool) {
 	value, found := folderValue(part, column)
 	switch {
@@ -162,8 +165,8 @@ func inFolder(column string) func(processor.Part) bool {
 	}
 }
 
-// DialectOf returns the dialect of an input's text. Absent CSV options follow RFC 4180.
-// A dialect that can't be read is a failure of class FATAL.
+// DialectOf returns the dialect of an input's text. CSV options that are not set default to RFC 4180. An
+// unsupported dialect causes a failure of class FATAL.
 func DialectOf(in processor.Input) (*reader.Dialect, error) {
 	d := &reader.Dialect{MaxRecord: in.MaxRecordBytes}
 	switch c := in.Csv; {
@@ -224,7 +227,8 @@ func Reason(bad reader.Bad, f pb.Format) string {
 	case misfits != nil && misfits[0].Column.Guessed:
 		m := misfits[0]
 		wider := cmp.Or(m.Wider, "VARCHAR")
-		if m.Type != m.Column.Type && m.Wider == "" { // the value is inside a nested value
+		// The value that doesn't fit is inside a list or a struct, so suggest JSON.
+		if m.Type != m.Column.Type && m.Wider == "" {
 			wider = "JSON"
 		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
 			wider = "DOUBLE"
@@ -243,7 +247,8 @@ func Reason(bad reader.Bad, f pb.Format) string {
 	case count.Has == 1 && reader.RareDelimiterIn(bad.Record) != "":
 		delimiter := strings.Trim(strconv.Quote(reader.RareDelimiterIn(bad.Record)), `"`)
 		hint = "the delimiter may be another, as in " + note.Flag("", "csv-delimiter", delimiter) + "; --csv-null-padding reads missing fields as NULL"
-	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0: // the record may be the header of a single column
+	// The file may have one column of numbers with commas, and this record may be its header.
+	case count == reader.FieldCount{Has: 1, Wanted: 2} && bad.Offset == 0:
 		hint = "--csv-null-padding reads missing fields as NULL; one column of numbers with commas needs --csv-decimal ',' or --csv-thousands ','"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// These notes describe how a column changes when it is written to a file. Each text follows the column's name; see
-// note.ChangedOnWrite.
+// These notes describe how a column changes when it is written to a file. Each text is meant to follow the
+// column's name in a sentence; see note.ChangedOnWrite.
 const (
 	noteText     = "is written as text, because the format lacks its type"
 	noteOurText  = "is text for other readers, because the format lacks its type"
@@ -45,7 +45,7 @@ type storage struct {
 	note    func(change string)
 }
 
-// field returns a field as it is stored.
+// field returns the field with the type in which the file stores it.
 func (s storage) field(f arrow.Field) arrow.Field {
 	children := childrenOf(f.Type)
 	if _, isStruct := f.Type.(*arrow.StructType); isStruct && s.parquet && (len(children) == 0 || children[0].Name == "") {
@@ -57,8 +57,10 @@ func (s storage) field(f arrow.Field) arrow.Field {
 	for i := range children {
 		children[i] = s.field(children[i])
 	}
-	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet { // the writer can't write a NULL array
-		f.Type, f.Metadata = arrow.ListOfField(children[0]), listMetadata(f) // see recordTypes
+	// Store a fixed-size array as a list, because the Parquet writer can't write a fixed-size array that is NULL.
+	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet {
+		// recordTypes later puts the array's size into the footer.
+		f.Type, f.Metadata = arrow.ListOfField(children[0]), listMetadata(f)
 		if IsLargeArray(fixed) {
 			return f
 		}
@@ -68,7 +70,7 @@ func (s storage) field(f arrow.Field) arrow.Field {
 	return f
 }
 
-// leaf returns a field without children as it is stored.
+// leaf is like field, but for a field without children.
 func (s storage) leaf(f arrow.Field) arrow.Field {
 	switch mark, isString := kindOf(reader.MarkOf(f)), f.Type.ID() == arrow.STRING; {
 	case isString && mark == "UUID":
@@ -100,13 +102,15 @@ func (s storage) parquetLeaf(f arrow.Field) arrow.Field {
 			return withMark(f, TypeName(t))
 		}
 	case *arrow.Time64Type:
-		if t.Unit == arrow.Nanosecond { // DuckDB would read microseconds
+		// Store nanoseconds as text, because DuckDB would read them back as microseconds.
+		if t.Unit == arrow.Nanosecond {
 			s.note(noteOurText)
 			f.Type = arrow.BinaryTypes.String
 			return withMark(f, "TIME_NS")
 		}
 	case *arrow.Decimal256Type:
-		if t.Precision > maxDecimalDigits { // DuckDB would misread it
+		// DuckDB would misread a decimal with this many digits.
+		if t.Precision > maxDecimalDigits {
 			return s.asText(f)
 		}
 	case *arrow.StringViewType, *arrow.NullType:
@@ -134,7 +138,7 @@ func (s storage) asText(f arrow.Field) arrow.Field {
 // storingEncoder converts records to the types in which a file stores them.
 type storingEncoder struct {
 	Encoder
-	schema *arrow.Schema // as it is stored
+	schema *arrow.Schema // the schema with the stored types
 }
 
 // storedSchema returns a schema as a Parquet or Arrow file stores it.
@@ -148,7 +152,7 @@ func storedSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow
 	return arrow.NewSchema(fields, new(schema.Metadata()))
 }
 
-// Write fails for a value that the stored type can't hold.
+// Write converts a batch and writes it. It fails if a value doesn't fit the stored type.
 func (e storingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if batch.NumCols() != int64(e.schema.NumFields()) {
 		return processor.Fatal("the columns change from %s to %s: declare the stage's columns", fieldList(e.schema.Fields()), fieldList(batch.Schema().Fields()))
@@ -186,7 +190,7 @@ func intervalAdvice(f arrow.Field) string {
 
 func isHugeInt(f arrow.Field) bool { return reader.MarkOf(f) == "HUGEINT" }
 
-// anyValues reports whether a test holds for a column, or for a column inside it.
+// anyValues reports whether test returns true for a column, or for any column nested in it.
 func anyValues(col arrow.Array, test func(arrow.Array) bool) bool {
 	return test(col) || slices.ContainsFunc(col.Data().Children(), func(data arrow.ArrayData) bool {
 		child := array.MakeFromData(data)
@@ -195,7 +199,7 @@ func anyValues(col arrow.Array, test func(arrow.Array) bool) bool {
 	})
 }
 
-// anyRow reports whether a test holds for a value that is not NULL.
+// anyRow reports whether test returns true for any non-NULL value of a column.
 func anyRow[T any](col arrow.Array, values []T, test func(T) bool) bool {
 	for i, v := range values {
 		if test(v) && col.IsValid(i) {
@@ -211,7 +215,7 @@ func hasTooManyDigits(col arrow.Array) bool {
 	return ok && anyRow(c, c.Values(), func(v decimal128.Num) bool { return v.Greater(most) || v.Less(most.Negate()) })
 }
 
-// anyFloat reports whether a test holds for a float of a column.
+// anyFloat reports whether test returns true for any floating-point value of a column.
 func anyFloat(col arrow.Array, test func(float64) bool) bool {
 	if c, ok := col.(*array.Float64); ok {
 		return anyRow(c, c.Float64Values(), test)
@@ -234,7 +238,7 @@ func hasNonFinite(col arrow.Array) bool {
 }
 
 func hasEmptyText(col arrow.Array) bool {
-	c, ok := col.(interface{ ValueOffsets() []int32 }) // of texts or bytes
+	c, ok := col.(interface{ ValueOffsets() []int32 }) // arrays of text or bytes have this method
 	if !ok || col.Len() == 0 {
 		return false
 	}
@@ -276,9 +280,9 @@ var unitNames = map[arrow.TimeUnit]string{
 	arrow.Second: "seconds", arrow.Millisecond: "milliseconds", arrow.Microsecond: "microseconds", arrow.Nanosecond: "nanoseconds",
 }
 
-// LostOnReading describes what a query loses when it reads a field of a file. The text is meant to follow the
-// column's name, and is "" if nothing is lost. The field may also be the Arrow field that a Parquet file's writer
-// has recorded.
+// LostOnReading describes the information that is lost when a query reads a field of a file. The text is meant to
+// follow the column's name, and is "" if nothing is lost. For a Parquet file, f may also be a field of the Arrow
+// schema that the writer has recorded in the footer.
 func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 	AnyField(f, func(f arrow.Field) bool {
 		unit, _ := f.Type.(arrow.TemporalWithUnit)
@@ -304,13 +308,13 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 // InMicroseconds is the text that LostOnReading returns for the loss of nanoseconds.
 const InMicroseconds = "is stored in nanoseconds, and read in microseconds"
 
-// LosesNanoseconds reports whether a field has nanoseconds, and DuckDB's type for it has none.
+// LosesNanoseconds reports whether a field stores nanoseconds that its DuckDB type can't hold.
 func LosesNanoseconds(f arrow.Field) bool {
 	unit, ok := f.Type.(arrow.TemporalWithUnit)
 	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", reader.TimestampTZ}, TypeName(f.Type))
 }
 
-// IsWideDecimal reports whether a field has decimals with more digits than DuckDB's.
+// IsWideDecimal reports whether a field is a decimal with more digits than DuckDB supports.
 func IsWideDecimal(f arrow.Field) bool {
 	t, ok := f.Type.(arrow.DecimalType)
 	return ok && t.GetPrecision() > maxDecimalDigits

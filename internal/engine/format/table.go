@@ -38,8 +38,9 @@ type table struct {
 	first, last [][]string
 	rows        int
 
-	drawn          layout // the layout of the rows drawn last; nil before the first
-	shown, omitted int    // the number of rows shown and omitted so far
+	// drawn is the layout of the rows that were drawn last. It is nil until the first rows are drawn.
+	drawn          layout
+	shown, omitted int // the number of rows shown and omitted so far
 }
 
 // NewTable makes an encoder that draws a table when it is closed. To fit the terminal it cuts long
@@ -98,8 +99,8 @@ func printable(v []byte) string {
 	return b.String()
 }
 
-// flush draws the rows so far. If there are already too many rows before the first drawing, it leaves the drawing
-// to Close.
+// flush draws the rows that have arrived so far. If nothing has been drawn yet and there are already more than
+// MaxRows rows, it does nothing, and Close draws the table.
 func (t *table) flush() error {
 	if len(t.first) == 0 || t.drawn == nil && t.rows > t.MaxRows {
 		return nil
@@ -147,7 +148,7 @@ func (t *table) Close() error {
 	return err
 }
 
-// grouped writes a count with commas between its thousands.
+// grouped formats a count with commas as thousands separators.
 func grouped(n int) string {
 	if n < 1000 {
 		return strconv.Itoa(n)
@@ -164,14 +165,15 @@ type shownColumn struct {
 	numeric bool
 }
 
-// layout cuts the widest columns first, and then leaves out columns in the middle.
+// layout chooses which columns are drawn, and their widths. If the table is too wide, it narrows the widest
+// columns first, and then leaves out columns in the middle.
 func (t *table) layout(names []string) (l layout) {
 	rows, total := slices.Concat([][]string{names}, t.first, t.last), 1
 	for k, f := range t.fields {
 		id := f.Type.ID()
 		c := shownColumn{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
 		if i := slices.IndexFunc(t.drawn, func(d shownColumn) bool { return d.index == k }); i >= 0 {
-			c.width = t.drawn[i].width // later rows only widen a column
+			c.width = t.drawn[i].width // never make a column narrower than it was drawn before
 		}
 		for _, r := range rows {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))

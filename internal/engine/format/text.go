@@ -28,9 +28,9 @@ func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 	})
 }
 
-// Encode writes a whole input in a format, and counts the input as read. Text that is already in the wanted format
-// is copied unchanged, with a line end between parts. If lines are wanted, any text is copied in that way. With
-// o.Header, CSV begins with the column names, if they are known.
+// Encode writes a whole input in the wanted format, and adds the input to the attempt's progress. Text that is
+// already in that format is copied unchanged, with a line end between parts. If the wanted format is lines, any
+// text is copied in that way. If o.Header is set, CSV begins with the column names, provided that they are known.
 func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, o EncoderOptions, to io.Writer) error {
 	if passesAsText(in, want) {
 		_, err := copyText(ctx, a, in, want, o.Header, to)
@@ -72,7 +72,7 @@ const copyBytes = 128 << 10
 
 var copyBuffers = sync.Pool{New: func() any { return new([copyBytes]byte) }}
 
-// copyText writes the text of all parts, and reports whether its last line lacks an end.
+// copyText writes the text of all parts, and reports whether the last line lacks a line end.
 func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) (unfinished bool, err error) {
 	dialect, err := DialectOf(in)
 	if err != nil {
@@ -89,7 +89,8 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 	if in.Format != want {
 		dialect, _ = DialectOf(processor.Input{Format: want})
 	}
-	dialect.Skip, dialect.Header = 0, false // parts begin with a record
+	// There is nothing to skip, because each part's text begins with a record.
+	dialect.Skip, dialect.Header = 0, false
 	j.counter = NewCounter(*dialect)
 	for _, part := range in.Parts {
 		if err := j.add(ctx, part); err != nil {
@@ -99,8 +100,8 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 	return j.unfinished, j.flush(true)
 }
 
-// headerOf returns the names of the fields in CSV text. All parts have the same fields: if files differ, the
-// planner rewrites them, and a stream passes them separately.
+// headerOf returns the field names of an input of CSV text. It looks only at the first part, because all parts
+// have the same fields. If files differ, the planner has them rewritten, and a stream passes each one separately.
 func headerOf(in processor.Input) []string {
 	if len(in.Parts) > 0 && in.Parts[0].Fields != nil {
 		return in.Parts[0].Fields
@@ -114,8 +115,8 @@ type joiner struct {
 	counter    *Counter
 	count      func(records, bytes int64)
 	newline    byte
-	text       []byte // not yet written; it always has room for two bytes
-	unfinished bool   // the last line so far has no end
+	text       []byte // the text that is not written yet; always has room for two more bytes
+	unfinished bool   // whether the last line so far lacks a line end
 }
 
 // add appends a part. If the part is not empty, add first ends any unfinished line.
@@ -156,8 +157,8 @@ func (j *joiner) flush(last bool) (err error) {
 	return err
 }
 
-// Open opens the text of a part, and returns its offset in the decompressed file, or -1. The text
-// begins after a byte order mark, a header, or a record that belongs to the previous part.
+// Open opens the text of a part. It also returns the text's offset in the decompressed file, or -1 if that is
+// unknown. The text excludes any byte order mark, any header, and any record that belongs to the previous part.
 func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start int64, err error) {
 	if text, err = part.Open(ctx); err != nil {
 		return nil, 0, err

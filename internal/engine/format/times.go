@@ -11,7 +11,8 @@ import (
 
 const secondsPerDay = 24 * 60 * 60
 
-// times makes the appender of dates, times and intervals, as DuckDB writes them; nil for other types.
+// times returns the appender for a column of dates, times or intervals, or nil for any other type. The values are
+// formatted as in DuckDB.
 func times(col arrow.Array) appender {
 	at := Times(col)
 	switch c := col.(type) {
@@ -55,13 +56,14 @@ func orInfinity[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite
 	}
 }
 
-// timestamps makes an appender that shows times in a zone, with their offset. The empty name
-// means no zone and no offset.
+// timestamps returns an appender that formats times in the named zone, with their UTC offset. If zoneName is
+// empty, the times have no zone, and are written without an offset.
 func timestamps(at func(int) time.Time, zoneName string) appender {
 	if zoneName == "" {
 		return func(b []byte, i int) []byte { return appendTimestamp(b, at(i)) }
 	}
-	zone, err := (&arrow.TimestampType{TimeZone: zoneName}).GetZone() // a name or an offset
+	// The zone may be given by name or as an offset. GetZone accepts both.
+	zone, err := (&arrow.TimestampType{TimeZone: zoneName}).GetZone()
 	if err != nil {
 		zone = time.UTC
 	}
@@ -74,7 +76,7 @@ func timestamps(at func(int) time.Time, zoneName string) appender {
 			sign, offset = '-', -offset
 		}
 		b = appendClock(append(b, sign), int64(offset), 0)
-		for range 2 { // seconds and minutes are optional
+		for range 2 { // drop the offset's seconds, and then its minutes, if they are zero
 			if string(b[len(b)-3:]) == ":00" {
 				b = b[:len(b)-3]
 			}
@@ -138,7 +140,8 @@ func appendInterval(b []byte, months, days int32, micros int64) []byte {
 	return appendClock(b, micros/1e6, micros%1e6*1000)
 }
 
-// appendCount appends a part of an interval and a space, unless the part is zero.
+// appendCount appends one part of an interval, such as "3 days", followed by a space. It appends nothing if n is
+// zero.
 func appendCount(b []byte, n int32, unit string) []byte {
 	if n == 0 {
 		return b

@@ -31,7 +31,8 @@ func unmarkedType(f arrow.Field) string { return TypeName(f.Type) }
 // opaqueTypes are DuckDB's names of the extension types that it exports with arrow_lossless_conversion.
 var opaqueTypes = map[string]string{"hugeint": "HUGEINT", "uhugeint": "UHUGEINT", "bignum": "BIGNUM", "bit": "BIT", "time_tz": "TIME WITH TIME ZONE"}
 
-// typeName calls inner for the types of the fields in a nested type.
+// typeName returns DuckDB's name for an Arrow type. For a nested type, it calls inner to get the type name of each
+// child field.
 func typeName(t arrow.DataType, inner func(arrow.Field) string) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:

@@ -17,7 +17,8 @@ import (
 // Unlike a finite job, a stream can't restart with different columns. So the notes in this file tell the user
 // which --types to pass.
 
-// MaxAdvisedBytes limits the value of --types in a note, so that the note is never clipped.
+// MaxAdvisedBytes limits the length of the --types value that a note suggests, so that the note is never
+// truncated.
 const MaxAdvisedBytes = 600
 
 // AdvisedType returns the type to suggest in a note. If the type's text is too long, it suggests JSON, which can
@@ -53,7 +54,7 @@ func (r Request) noteNewHeaders(in processor.Input) {
 	}
 }
 
-// reasonIn is like Reason. For a stream, it adds advice if a value doesn't fit a declared type.
+// reasonIn is like Reason, but adds advice if a stream reads a value that doesn't fit a declared type.
 func reasonIn(in processor.Input, bad reader.Bad) string {
 	reason := Reason(bad, in.Format)
 	misfits, _ := errors.AsType[reader.Misfits](bad.Err)

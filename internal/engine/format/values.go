@@ -25,8 +25,8 @@ const (
 	rawJSON              // for strings that are JSON already
 )
 
-// fieldText returns the appender for a field's values. Unlike the function text, it also handles the marked types
-// that Arrow lacks.
+// fieldText returns the appender for a field's values. Unlike the function text, it also handles DuckDB types that
+// Arrow lacks, which it recognizes by the mark in the field's metadata.
 func fieldText(col arrow.Array, f arrow.Field, s style) appender {
 	if c, ok := col.(*array.Struct); ok && s == asJSON {
 		former, _ := f.Metadata.GetValue(PythonKey)
@@ -82,7 +82,7 @@ func text(col arrow.Array, s style) appender {
 	return a
 }
 
-// numbers makes the appender of numbers and booleans; nil for other types.
+// numbers returns the appender for a column of numbers or booleans, or nil for any other type.
 func numbers(col arrow.Array, s style) appender {
 	if integer := Integers(col); integer != nil {
 		return func(b []byte, i int) []byte { return strconv.AppendInt(b, integer(i), 10) }
@@ -129,7 +129,7 @@ func decimals(c *array.Decimal128) appender {
 // AppendJSONFloat appends a number as JSON. NaN and the infinities become null.
 func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, asJSON) }
 
-// AppendJSONFloat32 is AppendJSONFloat with only the digits that a FLOAT needs.
+// AppendJSONFloat32 is like AppendJSONFloat, but writes only as many digits as a 32-bit float needs.
 func AppendJSONFloat32(b []byte, f float64) []byte { return appendFloat(b, f, 32, asJSON) }
 
 // appendFloat appends the shortest text that reads back as f, as DuckDB does.
@@ -151,7 +151,7 @@ func appendFloat(b []byte, f float64, bits int, s style) []byte {
 	return strconv.AppendFloat(b, f, 'f', -1, bits)
 }
 
-// AppendJSONBytes appends bytes as a JSON string that a cast to BLOB reads back.
+// AppendJSONBytes appends bytes as a JSON string. Casting that string to BLOB gives the same bytes again.
 func AppendJSONBytes(b, v []byte) []byte { return append(appendBlob(append(b, '"'), v, `\\x`), '"') }
 
 // appendBlob appends bytes as DuckDB does: printable ones as they are, and others in hexadecimal.
@@ -167,7 +167,7 @@ func appendBlob(b, value []byte, escape string) []byte {
 	return b
 }
 
-// ParseBlob replaces each \xFF in a text with its byte.
+// ParseBlob replaces each escape sequence of the form \xFF by the byte that it stands for.
 func ParseBlob(text []byte) []byte {
 	blob := make([]byte, 0, len(text))
 	for i := 0; i < len(text); i++ {

@@ -11,9 +11,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A variant is one of several ways to store a SQL type. For example, text can be stored as a category. Polars
-// needs the same variant in all files of a folder. So in the columns of workpb.ExistingFiles, a type may end with
-// the name of a variant.
+// A variant is one of several ways to store a SQL type. For example, text can be stored as plain strings or as a
+// categorical column. Polars needs the same variant in all files of a folder. So a column type in
+// workpb.ExistingFiles may have the name of a variant appended to it.
 
 const (
 	asCategory = " as a category"
@@ -24,8 +24,9 @@ const (
 // inUnit returns the variant name for timestamps that have a time zone and the given unit.
 func inUnit(unit arrow.TimeUnit) string { return " in " + unitNames[unit] }
 
-// VariantOf returns the variant of a file's column, given the stored field and the Arrow field that the writer has
-// recorded. It returns "" if Millrace would store the column in the same way.
+// VariantOf returns the name of the variant (the way of storing a type) that a file uses for a column. It takes
+// the field as it is stored, and the Arrow field that the file's writer has recorded. It returns "" if Millrace
+// would store the column in the same way.
 func VariantOf(stored, recorded arrow.Field, file pb.Format) string {
 	isEnum := slices.ContainsFunc(recorded.Metadata.Keys(), func(key string) bool { return strings.HasPrefix(key, "_PL_ENUM") })
 	switch {
@@ -49,7 +50,8 @@ func isCategory(f arrow.Field) bool {
 	return ok && TypeName(t.ValueType) == "VARCHAR" && reader.MarkOf(f) == ""
 }
 
-// existingFields returns the fields for the columns of a folder's files, and the names of the categories among them.
+// existingFields returns an Arrow field for each column of a folder's existing files. It also returns the names of
+// the categorical columns.
 func existingFields(existing *workpb.ExistingFiles) (fields []arrow.Field, categories []string) {
 	fields = SchemaOf(existing.GetColumns()).Fields()
 	for i, c := range existing.GetColumns() {

@@ -16,14 +16,15 @@ import (
 // SampleKey is the column that holds a WebDataset sample's key: the base name that the sample's files share.
 const SampleKey = "__key__"
 
-// IsShardMetadata reports whether a shard's member is metadata, which readers skip. The first part of the member's
-// name decides that.
+// IsShardMetadata reports whether a file in a WebDataset shard is metadata, which readers skip. That depends on
+// the first element of the file's path, such as __MACOSX.
 func IsShardMetadata(name string) bool {
 	top, _, _ := strings.Cut(name, "/")
 	return top == "__MACOSX" || strings.HasPrefix(top, "__") && strings.HasSuffix(top, "__")
 }
 
-// shardEncoder writes a WebDataset shard. Each value that is not NULL becomes the member KEY.COLUMN.
+// shardEncoder writes a WebDataset shard, which is a tar archive. Each non-NULL value becomes a file named
+// KEY.COLUMN in the archive.
 type shardEncoder struct {
 	to   *tar.Writer
 	seen map[string]bool // the keys of the first samples, to detect duplicates
@@ -73,7 +74,8 @@ func (e *shardEncoder) Write(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// begin checks that a reader will find a sample under its key.
+// begin starts a sample. It fails if the key is invalid or was already used, because a reader could then not find
+// the sample.
 func (e *shardEncoder) begin(key string) error {
 	switch {
 	case !fs.ValidPath(key) || strings.Contains(path.Base(key), ".") || strings.Contains(key, "\x00"):
@@ -86,7 +88,7 @@ func (e *shardEncoder) begin(key string) error {
 	return nil
 }
 
-// add writes e.text as a member.
+// add writes e.text as a file in the archive.
 func (e *shardEncoder) add(key, extension string) error {
 	if extension == "" || strings.ContainsAny(extension, "/\x00") {
 		return processor.Fatal("the column %.200q can't be a file's extension: rename it with AS", extension)

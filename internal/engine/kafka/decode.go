@@ -29,13 +29,13 @@ import (
 const (
 	// prefixBytes is the length of a message's prefix: a zero byte, and the schema's ID.
 	prefixBytes = 5
-	// maxIndexes limits the nesting of a Protobuf message's type.
+	// maxIndexes limits how deeply a message's type may be nested in its Protobuf file.
 	maxIndexes = 32
 	// maxKnown is how many schemas a Decoder remembers.
 	maxKnown = 1000
-	// replicaLag is how long it may take until a registry knows the schema of a new message.
+	// replicaLag is how long a registry may take to learn the schema of a message that was just written.
 	replicaLag = 5 * time.Second
-	// The subjects of a topic have these suffixes.
+	// A topic's subjects in the registry are named after the topic, with these suffixes.
 	valueSubject, keySubject = "-value", "-key"
 )
 
@@ -54,8 +54,8 @@ func (f fault) Error() string { return string(f) }
 
 func faultf(format string, args ...any) error { return fault(fmt.Sprintf(format, args...)) }
 
-// Decoder converts messages with a schema registry's prefix to JSON. A nil *Decoder leaves messages unchanged. A
-// Decoder is not safe for concurrent use.
+// Decoder converts messages to JSON, if they start with the ID of a schema in a schema registry. A nil *Decoder
+// leaves messages unchanged. A Decoder is not safe for concurrent use.
 type Decoder struct {
 	*Registry
 	// Note is called if a message's schema lacks a field, and the topic's latest schema has a default or a former
@@ -67,7 +67,7 @@ type Decoder struct {
 
 	known   map[int]*registered     // by ID
 	missing map[int]time.Time       // when the registry last reported each ID as unknown
-	checked map[*schema.Schema]bool // see Note
+	checked map[*schema.Schema]bool // the schemas that noteUnresolved has already checked
 	keyed   map[string]bool         // whether the registry has a subject for each topic's keys
 }
 
@@ -106,14 +106,14 @@ type Decoded struct {
 	// Text is the record. It is valid until the next message is decoded. If Fault is set, Text is the message's
 	// raw value.
 	Text []byte
-	// Fault says why the message is a bad record; usually empty.
+	// Fault says why the message is a bad record. It is empty for a good message.
 	Fault string
 	// Schema is the schema of the message's value, if it has one.
 	Schema *schema.Schema
 }
 
-// Decode is like Value, but decodes the message with its schema from the registry. If the envelope includes the
-// key column, Decode also replaces m.Key with the key's text.
+// Decode is like Value, but decodes the message with its schema from the registry. If envelope lists the key
+// column, Decode also replaces m.Key with the decoded key.
 func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, as reader.Format, envelope []string) (got Decoded, isRecord bool, err error) {
 	if d == nil || len(m.Value) == 0 || m.Attrs.IsControl() {
 		got.Text, isRecord = Value(m, as, envelope)
@@ -157,7 +157,7 @@ func (d *Decoder) value(ctx context.Context, m *kgo.Record) (text []byte, _ *sch
 // noteUnresolved compares a message's schema with the topic's latest schema; see Decoder.Note. It ignores errors,
 // because the message can be read without the comparison.
 func (d *Decoder) noteUnresolved(ctx context.Context, m *kgo.Record, s *schema.Schema) {
-	const most = 500 // bytes
+	const most = 500 // the maximum length of the list of fields, in bytes
 	latest, _ := d.latestSchemas(ctx, m.Topic, []string{s.Name})
 	if len(latest) == 0 {
 		return
@@ -203,7 +203,8 @@ func (d *Decoder) key(ctx context.Context, m *kgo.Record) ([]byte, error) {
 	return text, nil
 }
 
-// latest returns the last version of a subject, unless it has none or the user may not read it.
+// latest returns the schema ID of a subject's latest version. The result has is false if the subject has no
+// versions, or if the user may not read it.
 func (d *Decoder) latest(ctx context.Context, subject string) (id int, has bool, err error) {
 	s, err := d.byVersion(ctx, subject, latestVersion)
 	if denied, _ := errors.AsType[refusal](err); err == errNotRegistered || denied.status == http.StatusForbidden {
@@ -213,8 +214,8 @@ func (d *Decoder) latest(ctx context.Context, subject string) (id int, has bool,
 }
 
 // Schemas returns the schemas that determine a topic's columns. The latest schema of the topic's subject comes
-// first, followed by the schemas of the sample messages, newest first. If a sample message has no schema, the
-// result bad says why.
+// first, followed by the schemas of the sample messages, newest first. If a sample message has no usable schema,
+// the first of the two errors says why.
 func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, bad, err error) {
 	var names []string // the names of the Protobuf types in the sample
 	for _, m := range slices.Backward(sample) {
@@ -231,8 +232,9 @@ func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Recor
 	return append(latest, schemas...), bad, err
 }
 
-// latestSchemas returns the latest schema of a topic's values, if any. For Protobuf, it returns a schema for each
-// of the named message types that exists. Without names, it returns the schema of the main type.
+// latestSchemas returns the latest schema of a topic's values, if there is one. A Protobuf schema can define
+// several message types, so the result then has one schema for each type in names that exists. If names is empty,
+// it has the schema of the main type.
 func (d *Decoder) latestSchemas(ctx context.Context, topic string, names []string) (schemas []*schema.Schema, _ error) {
 	id, has, err := d.latest(ctx, topic+valueSubject)
 	if !has {
@@ -256,7 +258,8 @@ func (d *Decoder) latestSchemas(ctx context.Context, topic string, names []strin
 	return schemas, nil
 }
 
-// schemaOf returns the schema of a value or a key, and the bytes after its prefix.
+// schemaOf returns the schema of a message's value or key. It also returns the payload, which follows the schema's
+// ID.
 func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Time) (*schema.Schema, []byte, error) {
 	// Reject negative IDs here. A registry treats one as a wrong URL, and its answer would look like an outage.
 	if len(message) < prefixBytes || message[0] != 0 || idOf(message) > math.MaxInt32 {
@@ -286,8 +289,8 @@ func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Tim
 	return r.messages[name], data, nil
 }
 
-// lookUp returns the schema with an ID. The argument used is when the schema was used. If that was recently,
-// lookUp waits up to replicaLag for the registry to learn the schema.
+// lookUp returns the schema with the given ID. The argument used is the time of the message that refers to the
+// schema. If the message is recent, lookUp waits up to replicaLag for the registry to learn the schema.
 func (d *Decoder) lookUp(ctx context.Context, id int, used time.Time) (*registered, error) {
 	if r := d.known[id]; r != nil {
 		return r, nil

@@ -19,14 +19,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The size of a fetch starts at the first limit and doubles up to the second. It starts small because many batches
-// need only a few messages. Compressed messages can take far more memory than this.
+// The size of a fetch starts at firstFetchBytes, and doubles up to mostFetchBytes. It starts small because many
+// batches need only a few messages. Compressed messages can take far more memory than these sizes.
 const firstFetchBytes, mostFetchBytes = 32 << 10, 512 << 10
 
 // errNoProgress means that a broker's response had none of the wanted offsets.
 var errNoProgress = errors.New("the broker sends no messages")
 
-// Open returns a client for Read. It needs no probe, because Read reports all errors.
+// Open returns a client for use with Read. Unlike Connect, it doesn't test the connection first, because Read
+// reports all errors.
 func Open(rules *network.Rules, to *pb.Kafka) (*kgo.Client, error) {
 	return cluster{rules, to}.client()
 }
@@ -142,7 +143,7 @@ func (f *fetcher) ask(ctx context.Context) (*kmsg.FetchResponseTopicPartition, e
 	return &answer.Topics[0].Partitions[0], nil
 }
 
-// findGap returns why the partition lacks the next offset.
+// findGap returns an error that explains why the next offset is missing from the partition.
 func (f *fetcher) findGap(ctx context.Context) error {
 	starts, err := kadm.NewClient(f.client).ListStartOffsets(ctx, f.of.Topic)
 	start, _ := starts.Lookup(f.of.Topic, f.of.Number)

@@ -32,11 +32,12 @@ func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kg
 	if err := c.probe(ctx); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(to.GetBrokers(), ", "), err)
 	}
-	// The login works, so a broker that hangs up from now on is restarting.
+	// The probe has shown that the login works. So if a broker hangs up from now on, assume that it is restarting,
+	// and retry.
 	return c.client(append(more, kgo.AlwaysRetryEOF())...)
 }
 
-// NoTopic returns the failure of a job that reads a topic which doesn't exist.
+// NoTopic returns the error for a job whose input topic doesn't exist.
 func NoTopic(of *pb.Kafka) error {
 	return processor.Fatal("the brokers have no topic %s: check its name", strings.Join(of.GetTopics(), " or no topic "))
 }
@@ -59,8 +60,8 @@ func (c cluster) client(more ...kgo.Opt) (*kgo.Client, error) {
 	return client, nil
 }
 
-// probe reports the errors that a client would silently retry forever: no broker answers, the login is wrong, or
-// an advertised broker is not allowed.
+// probe tests the connection, to detect errors that a client would silently retry forever: no broker answers, the
+// login is wrong, or an advertised broker is not allowed.
 func (c cluster) probe(ctx context.Context) error {
 	client, err := c.client()
 	if err != nil {

@@ -49,7 +49,8 @@ func TestBrokersMustBeAllowed(t *testing.T) {
 	}
 }
 
-// A hostile job combines addresses that are each allowed. None of them gets a connection.
+// A hostile job combines brokers and token endpoints that are each allowed, but don't belong together. Every such
+// combination must be refused.
 func TestSecretsStayWithTheirAddresses(t *testing.T) {
 	t.Setenv("SECRET", "hunter2")
 	rules, err := network.Parse([]string{

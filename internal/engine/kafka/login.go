@@ -24,8 +24,8 @@ import (
 // Name returns the name of the SASL mechanism.
 func (c cluster) Name() string { return jobspec.MechanismOf(c.spec) }
 
-// Authenticate logs in to one broker with that broker's password, or with a token from its endpoint. The client calls
-// it again before a session expires.
+// Authenticate logs in to one broker, with that broker's password or with an OAuth token. The client calls
+// Authenticate again before a session expires.
 func (c cluster) Authenticate(ctx context.Context, address string) (sasl.Session, []byte, error) {
 	access, err := c.access(address)
 	if err != nil {
@@ -68,9 +68,9 @@ func isFailure(err error) bool {
 	return is
 }
 
-// explainLogin turns the error of a first request into a failure with advice, if a setting is at fault. A broker
-// that hangs up may just be restarting, so explainLogin blames a setting only if a response from the broker proves
-// it wrong. Other errors stay retryable.
+// explainLogin takes the error of the first request to a broker. If one of the job's settings caused the error, it
+// returns a failure with advice. A broker that hangs up may just be restarting, so a setting is blamed only if a
+// response from the broker proves the setting wrong. Other errors stay retryable.
 func (c cluster) explainLogin(ctx context.Context, access network.Access, err error) error {
 	address, withTLS := access.Address(), c.usesTLS(access)
 	switch err = access.Explain(err); {
@@ -98,7 +98,7 @@ func (c cluster) explainLogin(ctx context.Context, access network.Access, err er
 	return err
 }
 
-// checkOffered compares the job's login with the mechanisms of a broker.
+// checkOffered checks the job's login settings against the SASL mechanisms that a broker offers.
 func (c cluster) checkOffered(address string, offered []string) error {
 	switch hasUser := c.spec.GetUser() != ""; {
 	case hasUser && len(offered) == 0:
@@ -143,5 +143,5 @@ func Denied(err error, right string) error {
 	return err
 }
 
-// DeniedReading is Denied for a topic that a job reads.
+// DeniedReading is like Denied, for the permission to read a topic.
 func DeniedReading(err error, topic string) error { return Denied(err, "Read on the topic "+topic) }

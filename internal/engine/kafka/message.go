@@ -15,8 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Value returns the text of a message's record. Transaction markers are not records, and neither are empty CSV or
-// JSON messages. A tombstone becomes an empty record if the envelope includes the tombstone column.
+// Value returns the text of the record in a message. Transaction markers are not records, and neither are empty
+// CSV or JSON messages. A tombstone (a message without a value) becomes an empty record if envelope lists the
+// tombstone column.
 func Value(m *kgo.Record, as reader.Format, envelope []string) (text []byte, isRecord bool) {
 	switch {
 	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(envelope, format.KafkaTombstone):
@@ -28,7 +29,8 @@ func Value(m *kgo.Record, as reader.Format, envelope []string) (text []byte, isR
 	}
 	text = bytes.Trim(m.Value, "\r\n")
 	if as == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
-		text = OneLine(text) // programs expect JSON lines
+		// Put the value on one line, because programs expect JSON lines.
+		text = OneLine(text)
 	}
 	return text, len(text) > 0
 }
@@ -38,7 +40,8 @@ func OneLine(text []byte) []byte {
 	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))
 }
 
-// AppendEnvelope appends a JSON object with some of the columns that describe a message.
+// AppendEnvelope appends a JSON object with the given metadata columns of a message, such as its key and its
+// offset.
 func AppendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
 	to = append(to, '{')
 	for _, name := range columns {
@@ -70,7 +73,8 @@ func appendName(to []byte, name string) []byte {
 	return append(appendString(to, []byte(name)), ':')
 }
 
-// appendTime appends a message's time. It appends null if the time is missing or in a wrong unit.
+// appendTime appends a message's timestamp. It appends null if the timestamp is missing, or is so large that the
+// producer must have used a wrong unit.
 func appendTime(to []byte, at time.Time) []byte {
 	if year := at.Year(); year < 1970 || year > 9999 {
 		return append(to, "null"...)

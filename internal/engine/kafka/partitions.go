@@ -24,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// noID is the ID of all topics before Kafka 2.8.
+// noID is the ID that every topic has on brokers older than Kafka 2.8.
 const noID = "00000000000000000000000000000000"
 
 // ID formats a topic's ID for Partition.topic_id.
@@ -33,7 +33,8 @@ func ID(id [16]byte) string { return hex.EncodeToString(id[:]) }
 // Name returns a partition's name for users, such as clicks/0.
 func Name(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
 
-// Key identifies a partition, whatever the brokers are called. It is the Name, a slash, and the topic's ID.
+// Key identifies a partition independently of the brokers' addresses. It consists of the partition's Name, a
+// slash, and the topic's ID.
 func Key(p *workpb.Partition) string { return Name(p.GetTopic(), p.GetNumber()) + "/" + p.GetTopicId() }
 
 // ParseKey reverses Key.
@@ -43,8 +44,8 @@ func ParseKey(key string) (topic string, number int32, id string) {
 	return topic, int32(n), path.Base(rest)
 }
 
-// List returns the partitions that a job reads, in order. Each partition's range ends before its first open
-// transaction.
+// List returns the partitions that a job reads, in order. Each partition's range of offsets ends before the first
+// transaction that is still open.
 func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb.Partition, err error) {
 	defer func() {
 		if err != nil {
@@ -62,7 +63,8 @@ func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb
 	if err = cmp.Or(err, startsErr, endsErr, Choose(of, starts), Choose(of, ends)); err != nil {
 		return nil, err
 	}
-	if !maps.Equal(ids, idsAfter) { // a topic was recreated, so the offsets may be from the old or the new one
+	// A topic was recreated in the meantime, so the offsets may belong to either the old or the new topic.
+	if !maps.Equal(ids, idsAfter) {
 		return nil, errors.New("a topic was made again meanwhile")
 	}
 	starts.Each(func(o kadm.ListedOffset) {
@@ -127,10 +129,11 @@ func describe(ctx context.Context, client *kgo.Client, names ...string) (map[str
 	return topics, nil
 }
 
-// Offsets has the next offset of each partition, by its Key.
+// Offsets maps each partition's Key to the next offset to read.
 type Offsets map[string]int64
 
-// Since returns the offset of each partition's first message after a time, or else its end.
+// Since returns the offset of each partition's first message after the given time. If a partition has no such
+// message, its end offset is used.
 func Since(ctx context.Context, client *kgo.Client, of *pb.Kafka, list []*workpb.Partition, at time.Time) (Offsets, error) {
 	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, max(at.UnixMilli(), 0), of.GetTopics()...)
 	if err = cmp.Or(err, Choose(of, first)); err != nil {
@@ -143,8 +146,8 @@ func Since(ctx context.Context, client *kgo.Client, of *pb.Kafka, list []*workpb
 	return offsets, nil
 }
 
-// Knows reports whether o has offsets for a partition's topic. The first result requires the same name and ID, and
-// the second only the same name.
+// Knows reports whether o has offsets for a partition's topic. The first result is true if o knows a topic with
+// the same name and ID. The second is true if o knows a topic with the same name, whatever its ID.
 func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	for key := range o {
 		if known, _, id := ParseKey(key); known == p.Topic {
@@ -156,8 +159,8 @@ func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	return false, name
 }
 
-// CheckTopics fails if o has offsets for other topics, but for none of the named ones. The named topics might then
-// repeat messages that were already read. It ignores keys that don't identify a partition.
+// CheckTopics fails if o has offsets for some topics, but for none of the given names. Reading the named topics
+// might then repeat messages that were already read. Keys of o that don't identify a partition are ignored.
 func (o Offsets) CheckTopics(names []string) error {
 	var other string
 	for key := range o {
@@ -173,7 +176,8 @@ func (o Offsets) CheckTopics(names []string) error {
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.TopicsDiffer.New("topic", other))
 }
 
-// Resume returns the offset at which a listed partition continues, and the gap before it, if there is one.
+// Resume returns the offset at which to continue reading a partition. If unread messages have been deleted, it
+// also returns a Gap that describes them.
 func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
 	switch at, known := o[Key(p)]; {
 	case !known:
@@ -183,7 +187,9 @@ func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
 		return p.From, nil
 	case at < p.From:
 		return p.From, &Gap{Partition: p, From: at, To: p.From}
-	case at > p.To && p.TopicId == noID: // without topic IDs, this is the only sign of a recreated topic
+	// The saved offset is past the partition's end. If the broker has no topic IDs, this is the only sign that the
+	// topic was recreated.
+	case at > p.To && p.TopicId == noID:
 		return p.From, &Gap{Partition: p}
 	case at > p.To:
 		return p.To, &Gap{Partition: p}
@@ -199,7 +205,7 @@ type Gap struct {
 	From, To int64
 }
 
-// Cause returns the note of a job that fails at the gap.
+// Cause returns the note to show if a job fails because of the gap.
 func (g *Gap) Cause() *pb.Note {
 	if g.To == 0 {
 		return note.TopicReplaced.New("topic", g.Partition.Topic)
@@ -207,7 +213,7 @@ func (g *Gap) Cause() *pb.Note {
 	return note.MessagesGone.New("first", fmt.Sprint(g.From), "last", fmt.Sprint(g.To-1), "partition", Name(g.Partition.Topic, g.Partition.Number))
 }
 
-// Skipped returns the note of a job that continues after the gap.
+// Skipped returns the note to show if a job skips the gap and continues.
 func (g *Gap) Skipped() *pb.Note {
 	if g.To == 0 {
 		return note.SkippedMessages.New("messages", "any unread messages of the earlier topic "+g.Partition.Topic)

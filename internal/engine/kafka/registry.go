@@ -17,9 +17,10 @@ import (
 )
 
 const (
-	// maxSchemaBytes limits a registry's answer, and the text of a schema together with its references.
+	// maxSchemaBytes limits the size of a registry's response. It also limits the total size of a schema and the
+	// schemas that it references.
 	maxSchemaBytes = 8 << 20
-	// maxReferences limits the schemas that one schema needs, directly or through others.
+	// maxReferences limits how many schemas one schema may reference, directly or indirectly.
 	maxReferences = 200
 	// latestVersion stands for the last version of a subject.
 	latestVersion = -1
@@ -29,7 +30,7 @@ const (
 // exist.
 var errNotRegistered = errors.New("the registry doesn't have it")
 
-// Outage is the error of a registry that gives no usable answer. It says nothing about any message.
+// Outage is the error for a registry that gives no usable answer. It doesn't mean that any message is bad.
 type Outage struct {
 	Address string // host:port
 	Reason  string
@@ -39,8 +40,8 @@ func (o *Outage) Error() string {
 	return fmt.Sprintf("the schema registry at %s is not available: %.300s", o.Address, o.Reason)
 }
 
-// Registry is a client of a schema registry. Its errors are an *Outage, or a *processor.Failure if a retry can't
-// help.
+// Registry is a client of a schema registry. Its methods fail with an *Outage if a retry may help, and with a
+// *processor.Failure otherwise.
 type Registry struct {
 	// Waiting is called when an outage starts, and then once a minute. If it is set, requests wait until the
 	// outage ends.
@@ -62,7 +63,8 @@ func NewRegistry(rules *network.Rules, location string) (*Registry, error) {
 	if _, err := rules.Access(network.Registry, r.address); err != nil {
 		return nil, err
 	}
-	to.User = nil // net/http would log in without a password
+	// Remove the user from the URL, or net/http would log in with an empty password.
+	to.User = nil
 	r.client, err = sr.NewClient(sr.URLs(to.String()), sr.UserAgent("millrace"), sr.HTTPClient(&http.Client{Transport: registryTransport{r}}))
 	return r, err
 }
@@ -128,8 +130,8 @@ type refusal struct {
 
 func (r refusal) Unwrap() error { return r.error }
 
-// classify converts the error of a request. Only a registry's own error code shows that a schema is missing,
-// because a proxy in front of a stopped registry may answer 404 too.
+// classify converts a request's error to one of this package's errors. A schema counts as missing only if the
+// response has the registry's own error code, because a proxy in front of a stopped registry may answer 404 too.
 func (r *Registry) classify(err error) error {
 	const subjectMissing, schemaMissing = 40401, 40403
 	failure, isFinal := errors.AsType[*processor.Failure](err)
@@ -221,8 +223,9 @@ func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []sche
 	return sources, err
 }
 
-// Register returns the prefix for a topic's messages with the given Avro schema. It registers the schema only if
-// the topic's subject lacks it, so a user with read-only access can use an existing schema.
+// Register returns the prefix that a topic's messages need in order to refer to the given Avro schema. It
+// registers the schema only if the topic's subject lacks it, so a user with read-only access can use an existing
+// schema.
 func (r *Registry) Register(ctx context.Context, topic, avro string) (prefix []byte, err error) {
 	subject, s := topic+valueSubject, sr.SubjectSchema{}
 	err = r.ask(ctx, func() (err error) {

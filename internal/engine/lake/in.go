@@ -53,7 +53,7 @@ func (s storage) listFiles(_ context.Context, folder, after string, yield func(E
 			continue
 		}
 		switch info, err := s.roots.Stat(filepath.Join(folder, e.Name())); {
-		case errors.Is(err, fs.ErrNotExist): // it was just removed
+		case errors.Is(err, fs.ErrNotExist): // the file was removed after it was listed
 		case err != nil:
 			return err
 		case !info.IsDir() && !yield(Entry{Name: e.Name(), Size: info.Size(), Modified: info.ModTime()}):
@@ -114,10 +114,11 @@ type file struct {
 // Size implements Opened.
 func (f file) Size() int64 { return f.size }
 
-// blockBytes is the minimum size of a read request. Most files of a log are smaller, and so take only one request.
+// blockBytes is the minimum size of a read request. Most files of a table's log are smaller, and so take only one
+// request.
 const blockBytes = 4 << 20
 
-// object is an open object. It keeps the block of its latest read.
+// object is an open object in a bucket. It caches the block of bytes that it has read last.
 type object struct {
 	bucket.Object
 	ctx  context.Context
@@ -210,7 +211,7 @@ func draftOf(path string) string {
 	return location.Join(location.Dir(path), "."+location.Base(path)+"."+rand.Text()+".tmp")
 }
 
-// write writes a local file under another name, and then publishes it.
+// write writes a local file under a temporary name, and then calls publish to give the file its final name.
 func (s storage) write(path string, content []byte, publish func(from, to string) error) error {
 	if s.roots.Origin() != nil {
 		return errAtOrigin
@@ -223,7 +224,8 @@ func (s storage) write(path string, content []byte, publish func(from, to string
 	if err != nil {
 		return err
 	}
-	defer func() { _ = s.roots.Remove(draft) }() // a leftover draft does no harm
+	// Ignore the error, because a leftover temporary file does no harm.
+	defer func() { _ = s.roots.Remove(draft) }()
 	_, err = file.Write(content)
 	if err = cmp.Or(err, file.Sync(), file.Close()); err != nil {
 		return err

@@ -17,16 +17,16 @@ type Table interface {
 	Snapshot(ctx context.Context, at At) (*Snapshot, error)
 	// Files yields a snapshot's data files. The order is the same at each call.
 	Files(ctx context.Context, s *Snapshot) iter.Seq2[*File, error]
-	// Appended yields the files with the rows that were appended after a version, up to a snapshot. Files from a
-	// compaction are not included. It fails if rows were updated or deleted, or if an intermediate version is
-	// gone.
+	// Appended yields the files that hold the rows appended after the given version, up to and including snapshot
+	// s. Files from a compaction are not included. It fails if rows were updated or deleted in between, or if one
+	// of the versions in between is gone.
 	Appended(ctx context.Context, after int64, s *Snapshot) iter.Seq2[*File, error]
 }
 
 // At chooses a snapshot. The zero value is the current one.
 type At struct {
 	Version *int64    // Delta's version, or Iceberg's snapshot ID
-	Time    time.Time // the last snapshot that was committed at or before this time
+	Time    time.Time // selects the last snapshot that was committed at or before this time
 }
 
 // Snapshot is one version of a table.
@@ -36,10 +36,11 @@ type Snapshot struct {
 	Version int64  // Delta's version, or Iceberg's snapshot ID; -1 for an Iceberg table without snapshots
 	Time    time.Time
 	Columns []Field
-	// PartitionBy names the columns whose value is the same in all rows of a newly written file.
+	// PartitionBy names the partition columns. In a newly written file, each of them has the same value in all
+	// rows.
 	PartitionBy []string
-	// Checksum is the checksum of Delta's commit, or 0. It is needed because a table that is restored from a
-	// backup reuses version numbers.
+	// Checksum is the checksum of the Delta commit that made this version, or 0. It is needed because a table that
+	// is restored from a backup reuses version numbers.
 	Checksum uint64
 }
 
@@ -52,7 +53,8 @@ type Field struct {
 	Required bool
 	// ID is the Parquet field ID. It is 0 if files are matched by name alone.
 	ID int32
-	// Stored lists the names that the field may have in a file without field IDs. Default: Name.
+	// Stored lists the names that the field may have in a file without field IDs. If Stored is empty, Name is
+	// used.
 	Stored []string
 }
 
@@ -61,22 +63,23 @@ type File struct {
 	Path string // absolute, and below the snapshot's folder
 	Size int64  // in bytes
 	Rows int64  // including deleted rows; -1 if unknown
-	// Values holds the values of the columns that come from the log instead of the file, keyed by their names in
-	// the snapshot. Each value is text that DuckDB casts to the column's type, or nil for NULL.
+	// Values holds the columns whose value comes from the log instead of the file, such as partition columns. The
+	// keys are the columns' names in the snapshot. Each value is text that DuckDB casts to the column's type, or
+	// nil for NULL.
 	Values map[string]*string
 	// Bounds has the statistics of top-level columns, by their names in the snapshot.
 	Bounds  map[string]Bounds
 	Deletes []Deletes
 }
 
-// Bounds encloses the values of a column in a file. The range may be wider than the actual values, but never
-// narrower.
+// Bounds is a range that contains all values of a column in a file. The range may be wider than the actual values,
+// but never narrower.
 type Bounds struct {
 	Min, Max *string // text that DuckDB casts to the column's type; nil if unknown
 	Nulls    int64   // -1 if unknown
 }
 
-// Deletes says where the numbers of a file's deleted rows are stored. Rows count from 0.
+// Deletes says where to find the list of a file's deleted rows. Rows are numbered from 0.
 type Deletes struct {
 	Kind           DeletesKind
 	Path           string // absolute, and below the snapshot's folder; empty if Inline is set
@@ -101,12 +104,12 @@ const (
 // Committer is a table that jobs can write to.
 type Committer interface {
 	Table
-	// CheckWritable returns an error if a snapshot has a feature that a commit would have to maintain or enforce,
-	// and that Millrace doesn't support.
+	// CheckWritable returns an error if the table has a feature that Millrace doesn't support, and that a writer
+	// would have to maintain or enforce.
 	CheckWritable(s *Snapshot) error
 	// Committed returns the last epoch that a writer has committed, or -1.
 	Committed(ctx context.Context, writer string) (int64, error)
-	// Undone reports whether the table was rolled back to before a writer's last commit, although the table still
+	// Undone reports whether a rollback of the table has undone a writer's last commit, although the table still
 	// records that commit's epoch. It reports false if the log no longer shows that commit.
 	Undone(ctx context.Context, writer string) (bool, error)
 	// NewFolder returns the folder for the files of a table that doesn't exist yet. It creates no table.
@@ -120,12 +123,14 @@ type Committer interface {
 // Change is one commit.
 type Change struct {
 	Writer string // the job or the bookmark
-	Epoch  int64  // increases with each commit of the writer, unless After is set
-	// After, if not nil, makes the commit conditional: the writer's last committed epoch must equal *After, where
-	// -1 means none. So of all changes with the same After, at most one is committed, and Committed tells which.
+	Epoch  int64  // increases with each of the writer's commits, except when After is set
+	// After, if not nil, makes the commit conditional: it succeeds only if the writer's last committed epoch
+	// equals *After. The value -1 means that the writer has not committed yet. So if several changes have the same
+	// After, at most one of them is committed, and Committed tells which.
 	After *int64
 	// Base is the snapshot that the files were written for. The commit fails if the table's columns or
-	// partitioning have changed since, or if it removes files and another writer has changed their partitions.
+	// partitioning have changed since that snapshot. A commit that removes files also fails if another writer has
+	// changed the partitions of those files.
 	Base *Snapshot
 	// Folder, Columns and PartitionBy describe the table if the commit creates it. The folder comes from
 	// NewFolder. The data files already contain the columns' field IDs, so an Iceberg table must get exactly these
@@ -140,7 +145,8 @@ type Change struct {
 	Replaces Replaces
 }
 
-// IsSettled reports whether a commit must do nothing, given the last epoch that its writer has committed, or -1.
+// IsSettled reports whether committing the change must do nothing, because the change is already committed or is
+// out of date. The argument last is the last epoch that the change's writer has committed, or -1.
 func (c *Change) IsSettled(last int64) bool {
 	if c.After != nil {
 		return last != *c.After

@@ -26,7 +26,9 @@ func (f *File) statistics(test *workpb.Condition) workpb.Statistics {
 	}
 	s.Least, s.Most = compare(b.Min, test, -1), compare(b.Max, test, 1)
 	if typ := test.GetColumn().GetType(); test.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
-		s.Most = 1 // bounds may omit NaN, which is the greatest number in SQL
+		// The upper bound may omit NaN, which is the greatest number in SQL. So assume that the file has greater
+		// values.
+		s.Most = 1
 	}
 	return s
 }
@@ -73,7 +75,8 @@ func number(text string) *big.Rat {
 	return n
 }
 
-// stored returns the number that DuckDB stores for a value, as in Condition.value; nil if it is unknown.
+// stored converts the text of a value to the number that DuckDB stores for it, such as days since 1970 for a DATE.
+// Condition.value uses the same representation. It returns nil if it can't convert the value.
 func stored(text, typ string) *big.Rat {
 	const secondsPerDay = 24 * 60 * 60
 	var width, scale int64

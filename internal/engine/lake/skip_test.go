@@ -22,9 +22,10 @@ func TestBoundsRuleOutOnlyWhatTheyCan(t *testing.T) {
 		{"DATE", "0044-03-15 (BC)", "infinity", "<", "-800000", true},
 		{"TIMESTAMP", "1970-01-01 00:00:00.000001", "1970-01-01T00:00:01", "<", "1", false},
 		{"TIMESTAMP WITH TIME ZONE", "1970-01-01 01:00:00+01", "1970-01-01 00:00:01+00:00", "=", "0", true},
-		{"TIMESTAMP WITH TIME ZONE", "1970-01-01 00:00:00", "1970-01-01 00:00:00", ">", "0", true}, // the zone is unknown
+		// The bounds have no time zone, so they can't rule out the file.
+		{"TIMESTAMP WITH TIME ZONE", "1970-01-01 00:00:00", "1970-01-01 00:00:00", ">", "0", true},
 		{"FLOAT", "0.1", "0.1", "=", "0.10000000149011612", true},
-		{"DOUBLE", "1", "2", ">", "3", true}, // a row may be NaN
+		{"DOUBLE", "1", "2", ">", "3", true}, // a row may be NaN, which is greater than 3
 		{"DOUBLE", "1", "2", "=", "NaN", true},
 		{"DOUBLE", "1", "2", "=", "3", false},
 		{"VARCHAR", "a", "z", "=", "é", false},

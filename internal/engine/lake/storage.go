@@ -10,8 +10,8 @@ import (
 // Storage holds the files of tables, on a file system or in a bucket. Paths are absolute paths or URLs.
 // It is safe for concurrent use.
 type Storage interface {
-	// List yields, in any order, the files directly in a folder whose names sort after `after`. It yields nothing
-	// if the folder doesn't exist.
+	// List yields the files that lie directly in a folder, in any order. It skips names that don't sort after the
+	// argument after. It yields nothing if the folder doesn't exist.
 	List(ctx context.Context, folder, after string) iter.Seq2[Entry, error]
 	// Open opens a file. If there is none, the error matches fs.ErrNotExist.
 	Open(ctx context.Context, path string) (Opened, error)

@@ -8,8 +8,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// Within returns the absolute form of a path that a log or a manifest names, and refuses it unless it is below
-// the table's folder. A relative path starts at that folder. It decodes no escapes, and follows no links.
+// Within takes a path from a table's log or manifest, and returns its absolute form. It fails unless the path is
+// below the table's folder. A relative path starts at that folder. Within decodes no escapes, and follows no
+// links.
 func Within(folder, path string) (string, error) {
 	folder, found := Canonical(folder), Canonical(path)
 	if !location.IsAbs(found) {
@@ -24,8 +25,8 @@ func Within(folder, path string) (string, error) {
 	return found, nil
 }
 
-// Canonical converts a location to Millrace's spelling. Other engines write file:/data, s3a://bucket/data or
-// abfss://container@account.dfs.core.windows.net/data.
+// Canonical converts a location to the spelling that Millrace uses. Other engines use spellings such as
+// file:/data, s3a://bucket/data or abfss://container@account.dfs.core.windows.net/data.
 func Canonical(path string) string {
 	if rest, isFile := strings.CutPrefix(path, "file:/"); isFile {
 		return location.Clean("/" + strings.TrimPrefix(rest, "/localhost/"))

@@ -21,9 +21,11 @@ type Access struct {
 	cert, key, ca string // PEM files
 	tokenURL      string // the only token endpoint whose tokens may be sent to this address
 	givesTokens   bool   // this address is the token endpoint of another address
-	cleartext     bool   // the owner of the secrets lets jobs send them without TLS
+	cleartext     bool   // whether the owner of the secrets lets jobs send them without TLS
 	readable      bool   // jobs may read the tables of a database
-	variables     string // the prefix of the environment variables that set the fields; empty on a worker
+	// variables is the prefix of the environment variables from which the other fields were read. It is empty on a
+	// worker.
+	variables string
 }
 
 // Address returns the HOST:PORT, or the path of the Unix socket.
@@ -52,7 +54,8 @@ func (a Access) CheckReading() error {
 // HasPassword reports whether the address has a password.
 func (a Access) HasPassword() bool { return a.password != "" }
 
-// Password returns the address's password, for a connection with or without TLS.
+// Password returns the address's password. It fails if there is none, or if withTLS is false and the password may
+// not be sent unencrypted.
 func (a Access) Password(withTLS bool) (string, error) {
 	if a.password == "" {
 		return "", processor.Unable("there is no password for %s: %s", a.address, a.PasswordRemedy())
@@ -113,8 +116,8 @@ func (a Access) TLS() (*tls.Config, error) {
 		if err != nil {
 			return nil, processor.Unable("read the client certificate for %s: %v: give it and its key in PEM format, without a passphrase", a.address, err)
 		}
-		// Offer the certificate even if the server lists other issuers, so that the server's error says what is
-		// wrong.
+		// Offer the certificate even if its issuer is not among those that the server accepts. The server's error
+		// then says what is wrong.
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
 	return config, nil

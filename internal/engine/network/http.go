@@ -56,7 +56,8 @@ func (c *Client) Do(request *http.Request) (*http.Response, error) {
 	}
 	answer, err := client.Do(request)
 	if of, is := errors.AsType[*url.Error](err); is {
-		c.CloseIdleConnections() // the next request reads the certificates again
+		// Drop the connections, so that the next request reads the certificates again.
+		c.CloseIdleConnections()
 		return nil, access.Explain(of.Err)
 	}
 	return answer, err

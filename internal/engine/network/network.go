@@ -25,8 +25,8 @@ type Rules struct {
 	allowed map[string]Access // by address
 }
 
-// Service is a kind of server. In a process that runs its own user's job, it selects the
-// environment variables MILLRACE_<service>_PASSWORD, _CERT, _KEY and _CA.
+// Service is a kind of server, such as Kafka. A process that runs its own user's job reads the service's
+// credentials from the environment variables MILLRACE_<service>_PASSWORD, _CERT, _KEY and _CA.
 type Service string
 
 // The services.
@@ -39,8 +39,9 @@ const (
 	Webhook  Service = "WEBHOOK"
 )
 
-// Parse reads entries of the form ADDRESS[=VARIABLE][?PARAMETERS]. An address is HOST:PORT, the path of a
-// Unix socket, or *. The environment variable holds the address's password. Entries for one address add up.
+// Parse reads entries of the form ADDRESS[=VARIABLE][?PARAMETERS]. ADDRESS is HOST:PORT, the path of a Unix
+// socket, or *. VARIABLE names the environment variable that holds the address's password. Several entries for the
+// same address are merged.
 func Parse(entries []string) (*Rules, error) {
 	r := &Rules{allowed: map[string]Access{}}
 	for _, entry := range entries {
@@ -89,8 +90,8 @@ func (r *Rules) add(address, rule, parameters string) error {
 	return nil
 }
 
-// complete checks an address's TLS files. If the address has a token endpoint, it reserves that endpoint's
-// password for token requests.
+// complete checks an address's TLS files. If the address has an OAuth token endpoint, complete also marks the
+// endpoint, so that the endpoint's password is used only for token requests.
 func (r *Rules) complete(a Access) error {
 	if _, err := a.TLS(); err != nil || a.tokenURL == "" {
 		return err
@@ -127,15 +128,18 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 	if _, all := r.allowed[anyAddress]; !named && (!all || isSocket(address)) {
 		return Access{}, processor.Unable("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
 	}
-	if a.givesTokens && service != OAuth { // with the secret, a job could request tokens by another route
+	// Withhold a token endpoint's secret from other services. Otherwise a job could use one of them to request
+	// tokens for itself.
+	if a.givesTokens && service != OAuth {
 		a = Access{ca: a.ca}
 	}
 	a.address = address
 	return a, nil
 }
 
-// ownAccess returns an address's credentials from the service's environment variables. A rule for the address in
-// MILLRACE_ALLOW_CONNECT takes precedence, because a job with two servers of one kind needs a secret for each.
+// ownAccess returns an address's credentials from the service's environment variables. If MILLRACE_ALLOW_CONNECT
+// has a rule for the address, that rule takes precedence. This lets a job use different secrets for two servers of
+// the same kind.
 func ownAccess(service Service, address string) (Access, error) {
 	var entries []string
 	if list := os.Getenv("MILLRACE_ALLOW_CONNECT"); strings.Contains(list, address) {

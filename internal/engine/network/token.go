@@ -93,7 +93,7 @@ func (r *Rules) Token(ctx context.Context, g Grant) (string, error) {
 	return fresh.text, nil
 }
 
-// ForgetTokens drops the tokens of a grant, after a server has refused one.
+// ForgetTokens removes a grant's tokens from the cache. Call it after a server has refused one of them.
 func ForgetTokens(g Grant) {
 	tokens.Lock()
 	defer tokens.Unlock()
@@ -136,7 +136,7 @@ func explainRefusal(refusal *oauth2.RetrieveError, key tokenKey, endpoint Access
 	return processor.Unable("get a token for %s: %s: check token_url, the client ID, the scope and the secret; %s", key.ClientID, answer, endpoint.PasswordRemedy())
 }
 
-// transport lets a library use a Client.
+// transport adapts a Client to http.RoundTripper, for the OAuth library.
 type transport struct{ *Client }
 
 // RoundTrip implements http.RoundTripper.

@@ -16,27 +16,28 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Transactions don't commit in the order in which they take their IDs and timestamps. So an incremental job first
-// records the greatest value of its cursor column, and then the open transactions. Only those transactions can
-// still commit smaller values. The job's reader waits for them to end, and takes its snapshot afterwards.
+// Transactions don't commit in the order in which they take their serial numbers and timestamps. So an incremental
+// job first records the greatest value of its cursor column, and then lists the open transactions. Only those
+// transactions can still commit smaller values. The job's reader waits for them to end, and takes its snapshot
+// afterwards.
 
 // writersDeadline limits the wait for open transactions. Tests shorten it.
 var writersDeadline = time.Minute
 
-// presentOf has an entry for each type that a cursor column may have. For a time type, the entry is SQL for the
-// current time, in the latest time zone on earth if the type has no zone. A cursor value in the future would hide
-// all new rows until that time.
+// presentOf has an entry for each type that a cursor column may have. For a time type, the entry is the SQL for
+// the current time. If the type has no zone, that SQL uses the time zone that is furthest ahead. The current time
+// is needed to detect a cursor value in the future, which would hide all new rows until then.
 var presentOf = map[uint32]string{
 	pgtype.Int2OID: "", pgtype.Int4OID: "", pgtype.Int8OID: "", pgtype.TimestamptzOID: "now()",
 	pgtype.TimestampOID: "now() AT TIME ZONE INTERVAL '14 hours'", pgtype.DateOID: "now() AT TIME ZONE INTERVAL '14 hours'",
 }
 
-// candidate is a column that may be a cursor.
+// candidate is a column that could serve as the cursor of an incremental job.
 type candidate struct {
 	Name     string
 	NotNull  bool
 	Serial   bool
-	InOrder  bool // its sequence gives ascending numbers to all sessions
+	InOrder  bool // whether the column's sequence hands out ascending numbers across all sessions
 	Identity string
 }
 
@@ -110,7 +111,8 @@ func (t *Table) checkSequence(ctx context.Context, cursor *workpb.Cursor) error 
 	return err
 }
 
-// chooseCursor returns the column that the URL names, or else the only serial one.
+// chooseCursor returns the cursor column that the URL names. If the URL names none, it returns the table's only
+// serial column.
 func (t *Table) chooseCursor(ctx context.Context) (candidate, error) {
 	rows, _ := t.conn.Query(ctx, `
 		SELECT attname, attnotnull, seqrelid IS NOT NULL, coalesce(seqincrement > 0 AND seqcache = 1 AND NOT seqcycle, false),
@@ -138,7 +140,8 @@ func (t *Table) chooseCursor(ctx context.Context) (candidate, error) {
 	return candidate{}, processor.Fatal("%s has no column %q for the cursor; it has %.500s", t.Name(), t.Cursor, strings.Join(names, ", "))
 }
 
-// Compare compares the end of a cursor's range with its start: -1, 0 or 1. Neither may be empty.
+// Compare returns -1, 0 or 1 if the end of a cursor's range is less than, equal to or greater than its start. Both
+// ends must be set.
 func (t *Table) Compare(ctx context.Context, cursor *workpb.Cursor) (order int, err error) {
 	c := t.columns[slices.IndexFunc(t.columns, func(c *column) bool { return c.stored == cursor.GetColumn() })]
 	// The column's DuckDB type name is valid in PostgreSQL too.
@@ -155,8 +158,9 @@ type writer struct {
 	Process int // 0 for a prepared transaction (two-phase commit)
 }
 
-// A transaction that has taken a serial number holds a lock on the sequence or the table. A transaction that has
-// only read the clock may hold any lock, or only the lock on its own ID.
+// These queries list the open transactions that may still add rows. For a serial cursor, it is enough to list
+// those that hold a lock on the sequence or the table. For a time cursor, all transactions are listed, because
+// reading the clock takes no lock.
 const (
 	serialWriters = `SELECT DISTINCT virtualtransaction, coalesce(pid, 0) FROM pg_locks
 		WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -200,7 +204,8 @@ func (t *Table) awaitWriters(ctx context.Context, cursor *workpb.Cursor, tell fu
 		}
 		var now []writer
 		now, err = t.writers(ctx, cursor)
-		// A running transaction may have been prepared in the meantime, and then shows up under another ID.
+		// Keep waiting for new prepared transactions too. One of the running transactions may have been prepared
+		// in the meantime, and then shows up under another ID.
 		mayBePrepared := slices.ContainsFunc(open, func(w writer) bool { return w.Process != 0 })
 		open = slices.DeleteFunc(now, func(w writer) bool { return !slices.Contains(open, w) && (w.Process != 0 || !mayBePrepared) })
 	}

@@ -1,8 +1,9 @@
 // Package pg connects to PostgreSQL, and reads its tables, views and queries as Arrow records. Package
 // sink/postgres writes to them.
 //
-// A snapshot ends with its connection, and no lease lasts for a whole job. So one batch reads a whole table. That
-// batch shares its snapshot between several connections, and a retry starts over with a new snapshot.
+// A single batch reads a whole table. Several batches couldn't share a snapshot, because a snapshot ends with its
+// connection, and no lease lasts for a whole job. The batch shares its snapshot between several connections, and a
+// retry starts over with a new snapshot.
 package pg
 
 import (
@@ -23,17 +24,18 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// connectTimeout applies unless the URL has its own.
+// connectTimeout applies unless the URL sets a timeout.
 const connectTimeout = 10 * time.Second
 
-// Connect opens a connection for writing, in a time zone.
+// Connect opens a connection for writing, and sets the session's time zone.
 func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*pgx.Conn, error) {
 	config, err := configOf(rules, url, false)
 	if err != nil {
 		return nil, err
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
-	config.RuntimeParams["timezone"] = zone // connection poolers pass this startup parameter on
+	// Set the zone as a startup parameter, because connection poolers pass this one on to the server.
+	config.RuntimeParams["timezone"] = zone
 	return connect(ctx, rules, config)
 }
 
@@ -41,7 +43,8 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 	config = config.Copy()
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
 	config.RuntimeParams["client_encoding"] = "UTF8"
-	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
+	// Avoid prepared statements, because connection poolers don't support them.
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
 		if rules != nil && lacksTLS(err) {
@@ -49,9 +52,10 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 		}
 		return nil, Describe("connect to PostgreSQL", err)
 	}
-	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
+	// Turn on keepalives. Otherwise, if a worker's machine dies, its locks would stay for hours.
 	_, _ = conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
-	// Fix the output formats. With other settings, a value's text could be read back as a different value.
+	// Set the text formats of values explicitly. With other settings, a value's text could be read back as a
+	// different value.
 	if _, err := conn.Exec(ctx, "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; SET array_nulls = on"); err != nil {
 		conn.Close(context.Background())
 		return nil, Describe("connect to PostgreSQL", err)
@@ -73,15 +77,16 @@ func IsFatal(err *pgconn.PgError) bool { return slices.Contains(fatalClasses, Cl
 // ClassOf returns the first two characters of an error's SQLSTATE.
 func ClassOf(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
 
-// Describe describes an error on one line, and makes it fatal if a retry can't help. The argument what names the
-// action that failed.
+// Describe returns the error with a one-line message, and makes it fatal if a retry can't help. The argument what
+// names the action that failed.
 func Describe(what string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
 	}
 	switch of, is := errors.AsType[*pgconn.PgError](err); {
 	case !is || !IsFatal(of):
-		lines := slices.Compact(strings.Split(err.Error(), "\n")) // the driver tries each host with and without TLS
+		// Drop repeated lines. The driver reports two attempts for each host, one with TLS and one without.
+		lines := slices.Compact(strings.Split(err.Error(), "\n"))
 		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(strings.Join(lines, " ")), " "))
 	case of.Code == "28P01":
 		return processor.Fatal("%s: %s: set PGPASSWORD or use ~/.pgpass; a worker needs --allow-connect HOST:PORT=VARIABLE", what, of.Message)
@@ -92,8 +97,8 @@ func Describe(what string, err error) error {
 	}
 }
 
-// Match returns the index of a name in a list. Without an exact match, it returns the index of the only name that
-// matches when case is ignored. It returns -1 if nothing matches.
+// Match returns the index of a name in a list. If there is no exact match, it ignores case, and then requires that
+// only one name matches. It returns -1 if nothing matches.
 func Match(names []string, name string) (int, error) {
 	if at := slices.Index(names, name); at >= 0 {
 		return at, nil

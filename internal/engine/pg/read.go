@@ -26,7 +26,7 @@ import (
 const (
 	// maxConnections limits the load that one job puts on a database.
 	maxConnections = 8
-	// rangePages is the number of pages that one query reads. They usually have 8 KiB each.
+	// rangePages is the number of table pages that one query reads. A page usually has 8 KiB.
 	rangePages = 2048
 	// A record batch ends after batchRows rows, or batchBytes bytes.
 	batchRows, batchBytes = 32 << 10, 4 << 20
@@ -87,7 +87,9 @@ type scan struct {
 func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb.PostgresRead) (err error) {
 	mayLock, pages := s.layout(ctx)
 	start := begin
-	if mayLock { // lock before taking the snapshot, in which a table rewritten later would look empty
+	// Lock the table before taking the snapshot. If the table were rewritten after the snapshot, it would look
+	// empty.
+	if mayLock {
 		start += "; LOCK TABLE " + s.from + " IN ACCESS SHARE MODE"
 	}
 	if _, err := s.conn.Exec(ctx, start); err != nil {
@@ -113,9 +115,10 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	return s.checkPartitions(ctx)
 }
 
-// checkPartitions fails if an existing table was attached as a partition after the snapshot was taken. A reader's
-// locks can't prevent that, and only the ranges that are read afterwards would include the new partition's rows.
-// The check works because pg_partition_tree ignores the snapshot, whereas pg_class respects it.
+// checkPartitions fails if an existing table was attached as a partition after the snapshot was taken. The
+// reader's locks can't prevent that. The result would be incomplete, because only the page ranges that are read
+// afterwards include the new partition's rows. The check compares pg_partition_tree, which ignores the snapshot,
+// with pg_class, which respects it.
 func (s *scan) checkPartitions(ctx context.Context) error {
 	var attached bool
 	err := s.conn.QueryRow(ctx, `
@@ -127,8 +130,8 @@ func (s *scan) checkPartitions(ctx context.Context) error {
 }
 
 // layout reports whether the user may lock the table. If the table can be read in ranges of pages, it also returns
-// the number of pages in the largest partition. That requires PostgreSQL 14, and rows that are stored in the
-// database's own heap.
+// the number of pages in the largest partition. Reading in ranges requires PostgreSQL 14 or later, and a table
+// that is stored in the database's own heap.
 func (t *Table) layout(ctx context.Context) (mayLock bool, pages int64) {
 	if t.Query != "" {
 		return false, 0
@@ -142,7 +145,8 @@ func (t *Table) layout(ctx context.Context) (mayLock bool, pages int64) {
 			FROM pg_class p LEFT JOIN pg_am am ON am.oid = p.relam
 			WHERE p.oid IN (SELECT relid FROM pg_partition_tree(c.oid) WHERE isleaf UNION SELECT c.oid WHERE c.relkind <> 'p'))
 		FROM pg_class c WHERE c.oid = $1::regclass`, t.from).Scan(&mayLock, &pages)
-	if !mayLock { // parallel reading needs the lock; see scan.help
+	// Report no pages, so that one query reads all rows. Parallel reading needs the lock; see scan.help.
+	if !mayLock {
 		return false, 0
 	}
 	return true, pages
@@ -164,7 +168,7 @@ func (s *scan) preferIndex(ctx context.Context) error {
 // snapshotID matches the name of an exported snapshot.
 var snapshotID = regexp.MustCompile(`^[0-9A-F-]+$`)
 
-// readAll reads all ranges, with more connections if there are several.
+// readAll reads all page ranges. If there are several ranges, it opens additional connections.
 func (s *scan) readAll(ctx context.Context) error {
 	all, ctx := errgroup.WithContext(ctx)
 	joining, stopJoining := context.WithCancel(ctx)
@@ -185,9 +189,9 @@ func (s *scan) readAll(ctx context.Context) error {
 	return all.Wait()
 }
 
-// help reads ranges on an additional connection. If that connection can't join the snapshot, the other connections
-// do its work. It doesn't wait for its table lock, because that could deadlock: it could queue behind an ALTER
-// TABLE that is waiting for the first connection.
+// help reads page ranges on an additional connection. If that connection can't join the snapshot, the other
+// connections do its work. The connection doesn't wait for its table lock, to avoid a deadlock: it might queue
+// behind an ALTER TABLE, which in turn waits for the first connection.
 func (s *scan) help(ctx, joining context.Context, snapshot string) error {
 	conn, err := connect(joining, s.rules, s.config)
 	if err != nil {

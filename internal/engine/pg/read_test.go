@@ -82,8 +82,8 @@ func (d database) open(parameters string) *Table {
 	return t
 }
 
-// sum reads a table, and returns the number of rows and the sum of their first column. It calls between after the
-// snapshot is taken, and before any row is read.
+// sum reads a table, and returns the number of rows and the sum of their first column. If the function between is
+// not nil, sum calls it each time a record batch arrives, with the batch's index.
 func (d database) sum(t *Table, cursor *workpb.Cursor, tell func(*pb.Note), between func(batch int)) (string, error) {
 	defer t.Close()
 	rows, sum, n := 0, 0, 0
@@ -122,7 +122,8 @@ const large = `
 func oneSnapshot(d database) {
 	d.exec(large)
 	got, err := d.sum(d.open("table=t"), nil, nil, func(batch int) {
-		if batch == 0 { // each connection now stops at its first record batch
+		// Change the table while both connections are paused at their first record batch.
+		if batch == 0 {
 			d.exec("UPDATE t SET id = id + 10000 WHERE id % 2 = 0; DELETE FROM t WHERE id % 3 = 0")
 			d.await("SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT \"id\"%ctid%' HAVING count(*) = 2")
 		}
@@ -156,8 +157,8 @@ func attachedPartition(d database) {
 	}
 }
 
-// waitingAlter makes an ALTER TABLE wait for the first connection's lock, before a second connection asks for its
-// lock.
+// waitingAlter tests a possible deadlock. An ALTER TABLE is waiting for the first connection's lock when a second
+// connection asks for its own lock.
 func waitingAlter(d database) {
 	d.exec(large)
 	t, other, done := d.open("table=t"), d.connect(), make(chan error, 1)
@@ -218,7 +219,8 @@ func lateCommits(d database) {
 
 		writersDeadline = time.Hour
 		younger := d.connect()
-		younger.exec("BEGIN; INSERT INTO t VALUES (100)") // the job doesn't wait for it
+		// This transaction starts after the cursor was taken, so the job must not wait for it.
+		younger.exec("BEGIN; INSERT INTO t VALUES (100)")
 		got, err = d.sum(d.open(test.parameters), cursor, func(n *pb.Note) {
 			if _, err := late.conn.Exec(d.Context(), test.after); err != nil || !note.WaitingForTransactions.Is(n) {
 				d.Error(err, n)
@@ -245,8 +247,8 @@ func rowAboveSequence(d database) {
 	_, err := d.open("table=t").FindCursor(d.Context())
 	d.want("", err, "setval('public.t_id_seq', 999)")
 
-	// Permission to read the table is enough. The cursor's identity includes the server's ID, because OIDs repeat
-	// between servers.
+	// A user who may only read the table can still get the cursor. The cursor's identity includes the server's ID,
+	// because different servers can have the same OIDs.
 	var server string
 	check(d.T, d.conn.QueryRow(d.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&server))
 	cursor, err := d.open("table=t&user=guest&password=a").FindCursor(d.Context())

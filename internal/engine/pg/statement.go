@@ -12,8 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// statement is the SELECT that reads what a job needs from a table. It doesn't put text from the plan into the
-// SQL: the plan's values become parameters, and its names are only matched against the table's own names.
+// statement is the SELECT that reads a job's rows and columns from a table. No text from the plan goes into the
+// SQL. The plan's values are passed as parameters, and the plan's column names are only used to look up the
+// table's own names.
 type statement struct {
 	table      *Table
 	selected   []int // the indexes of the selected columns
@@ -47,12 +48,12 @@ func (t *Table) newStatement(wanted *workpb.PostgresRead) *statement {
 // limit adds a condition for one end of a cursor's range. It does nothing if the value is empty.
 func (s *statement) limit(cursor *workpb.Cursor, operator, value string) {
 	if value != "" {
-		// With type 0, the parameter gets the column's type.
+		// Pass 0 as the parameter's type, so that PostgreSQL infers the column's type for it.
 		s.conditions = append(s.conditions, quote(cursor.GetColumn())+" "+operator+" "+s.parameter(0, value))
 	}
 }
 
-// parameter adds a value, and returns its SQL.
+// parameter adds a value as a query parameter, and returns the SQL that refers to it, such as $1.
 func (s *statement) parameter(typ uint32, value string) string {
 	s.values, s.types = append(s.values, []byte(value)), append(s.types, typ)
 	return "$" + strconv.Itoa(len(s.values))
@@ -67,8 +68,8 @@ func (s *statement) sql(more ...string) string {
 	return query
 }
 
-// condition returns SQL that is true for all rows that pass a condition, and maybe for others. It is empty if it
-// would be true for all rows.
+// condition translates a condition to SQL. The SQL is true for all rows that pass the condition, and may be true
+// for other rows too. The result is "" if the SQL would be true for all rows.
 func (s *statement) condition(c *workpb.Condition) string {
 	operator := c.GetOperator()
 	if operator != "AND" && operator != "OR" {
@@ -91,7 +92,9 @@ func (s *statement) condition(c *workpb.Condition) string {
 // test is like condition, for a test of a single column.
 func (s *statement) test(test *workpb.Condition) string {
 	at := slices.IndexFunc(s.table.columns, func(c *column) bool { return c.name == test.GetColumn().GetName() })
-	if at < 0 || s.table.columns[at].kind == &asText { // a composite value may be neither NULL nor NOT NULL
+	// Don't push down a test on a column that is read as text. It may have a composite type, for which IS NULL and
+	// IS NOT NULL can both be false.
+	if at < 0 || s.table.columns[at].kind == &asText {
 		return ""
 	}
 	c, operator := s.table.columns[at], test.GetOperator()
@@ -100,7 +103,8 @@ func (s *statement) test(test *workpb.Condition) string {
 		return quote(c.stored) + " " + operator
 	case c.parameter == 0, c.Dimensions > 0, !slices.Contains([]string{"=", "<>", "<", "<=", ">", ">="}, operator):
 		return ""
-	case c.parameter == pgtype.TextOID && (operator != "=" || !s.table.canEncode(test.GetValue())): // collations may differ
+	// For text, push down only equality, because PostgreSQL's collation may differ from DuckDB's.
+	case c.parameter == pgtype.TextOID && (operator != "=" || !s.table.canEncode(test.GetValue())):
 		return ""
 	}
 	value, ok := c.literal(test.GetValue())

@@ -28,10 +28,12 @@ type Table struct {
 	columns []*column
 }
 
-// Open connects to the database, and finds the columns. If rules is not nil, Open refuses queries, and the address
-// must allow reading. The caller closes the table.
+// Open connects to the database, and finds the table's columns. If rules is not nil, as on a worker, the input
+// must not be a query, and the rules must allow reading from the address. The caller closes the table.
 func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (*Table, error) {
-	if rules != nil && in.Query != "" { // even in a read-only transaction, a query can lock tables or end other sessions
+	// A worker runs no user's query. Even in a read-only transaction, a query can lock tables or end other
+	// sessions.
+	if rules != nil && in.Query != "" {
 		return nil, processor.Fatal("a cluster runs no query in PostgreSQL: create a view, and name it with ?table=, or use millrace run")
 	}
 	config, err := configOf(rules, in.URL, true)
@@ -55,7 +57,7 @@ func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (
 // Close closes the connection. Methods that take no context still work afterwards.
 func (t *Table) Close() { t.conn.Close(context.Background()) }
 
-// failed describes an error of reading.
+// failed converts an error that occurred while reading the table to an error for the user.
 func (t *Table) failed(err error) error {
 	const missingTable, writesInReadOnly = "42P01", "25006"
 	switch of, _ := errors.AsType[*pgconn.PgError](err); {
@@ -70,7 +72,7 @@ func (t *Table) failed(err error) error {
 
 func (t *Table) find(ctx context.Context) error {
 	if t.Query != "" {
-		t.from = "(" + t.Query + "\n) AS query" // the query may end in a comment
+		t.from = "(" + t.Query + "\n) AS query" // the newline ends any comment at the end of the query
 		return nil
 	}
 	name, err := Find(ctx, t.conn, t.Table)
@@ -78,13 +80,14 @@ func (t *Table) find(ctx context.Context) error {
 	return err
 }
 
-// describe asks for the columns, without reading a row.
+// describe asks the database for the table's columns, without reading a row.
 func (t *Table) describe(ctx context.Context) ([]*column, error) {
 	described, err := t.conn.PgConn().Prepare(ctx, "", "SELECT * FROM "+t.from, nil)
 	if err != nil {
 		return nil, err
 	}
-	if len(described.ParamOIDs) > 0 { // a $1 in the query would receive the value of one of our filters
+	// Refuse a query with parameters. Its $1 would receive the value of one of the filters that are pushed down.
+	if len(described.ParamOIDs) > 0 {
 		return nil, processor.Fatal("%s has the parameter $1, which nothing sets: write its value into the query", t.Name())
 	}
 	var types, modifiers, tables, numbers []int64
@@ -109,7 +112,8 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 		return nil, processor.Fatal("%s has no columns", t.Name())
 	}
 	columns := make([]*column, len(names))
-	for i, name := range reader.Distinct(names) { // PostgreSQL's names are case-sensitive, and a query may repeat a name
+	// Make the names distinct. In PostgreSQL, two names may differ only in case, and a query may repeat a name.
+	for i, name := range reader.Distinct(names) {
 		columns[i] = newColumn(name, described.Fields[i].Name, found[i])
 		if t.Query != "" {
 			columns[i].stored = "column " + strconv.Itoa(i+1)
@@ -118,7 +122,7 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 	return columns, nil
 }
 
-// relation returns the SQL after FROM, in which each column has its stored name.
+// relation returns the SQL that follows FROM. In that relation, each column has the name in column.stored.
 func (t *Table) relation() string {
 	if t.Query == "" {
 		return t.from
@@ -139,8 +143,8 @@ func (t *Table) Columns() []*workpb.Column {
 	return columns
 }
 
-// ChangeOf describes a column that is read as text instead of its own type. The text is meant to follow the words
-// "The column …". It is "" for other columns.
+// ChangeOf returns an explanation if the column with this index is read as text instead of its own type, and ""
+// otherwise. The explanation is meant to follow the words "The column …".
 func (t *Table) ChangeOf(index int) string {
 	switch c := t.columns[index]; {
 	case c.kind != &asText:
@@ -156,10 +160,11 @@ func (t *Table) ChangeOf(index int) string {
 // plannedSize matches the estimate in the first line of a plan.
 var plannedSize = regexp.MustCompile(`rows=(\d+) width=(\d+)`)
 
-// EstimateBytes returns the database's guess of the size of all values; 0 if it has none.
+// EstimateBytes returns the database's estimate of the total size of the table's values, or 0 if there is no
+// estimate.
 func (t *Table) EstimateBytes(ctx context.Context) int64 {
 	const most = 1 << 50
-	// Ignore errors. If one matters for the job, the reader reports it.
+	// Ignore errors. If an error matters for the job, it will occur again when the table is read.
 	plan, _ := t.explain(ctx, &statement{}, "SELECT * FROM "+t.from)
 	found := plannedSize.FindStringSubmatch(plan)
 	if found == nil {

@@ -33,17 +33,18 @@ type kind struct {
 	typ  string // the type in DuckDB
 	size int    // the size of each value, in bytes; 0 if it varies
 	add  func(to array.Builder, value []byte) error
-	// cast is the type to which the database converts the values; empty for none.
+	// cast is the type to which the database must convert the values before sending them. It is empty if no cast
+	// is needed.
 	cast string
 	// parameter is the type of the constants in a filter that is pushed down to the database. It is 0 if filters
 	// on this type can't be pushed down.
 	parameter uint32
-	// literal converts the value of a workpb.Condition to a constant of that type. It fails if PostgreSQL can't
-	// represent the value.
+	// literal converts the value of a workpb.Condition to a constant of the type in the field parameter. It
+	// returns false if PostgreSQL can't represent the value.
 	literal func(value string) (_ string, ok bool)
 }
 
-// asText is the kind of all types that have no kind of their own.
+// asText reads values as text. It is the fallback for all types that have no kind of their own.
 var asText = kind{typ: "VARCHAR", add: addText, cast: "text"}
 
 var kinds = map[uint32]*kind{
@@ -95,10 +96,12 @@ var kinds = map[uint32]*kind{
 
 // storedType is a column's type in the database.
 type storedType struct {
-	Name       string
-	Element    uint32 // the type's OID; for an array, that of its elements
-	Modifier   int32  // for money, the modifier of a numeric that can hold it
-	Dimensions int    // as declared by the table; 0 unless the type is an array
+	Name    string
+	Element uint32 // the OID of the type, or of the element type for an array
+	// Modifier is PostgreSQL's type modifier. For money, it is the modifier of a numeric type that can hold the
+	// values.
+	Modifier   int32
+	Dimensions int // as declared by the table; 0 unless the type is an array
 }
 
 // column is a column of a Table.
@@ -111,7 +114,8 @@ type column struct {
 func newColumn(name, stored string, t storedType) *column {
 	c := &column{storedType: t, kind: kinds[t.Element], name: name, stored: stored}
 	if (t.Element == numericOID || t.Element == moneyOID) && t.Modifier >= 4 {
-		precision, scale := int(t.Modifier-4)>>16, (int(t.Modifier-4)&0x7ff^0x400)-0x400 // the scale has 11 bits, with a sign
+		// Unpack the type modifier. The scale is a signed 11-bit number in the low bits.
+		precision, scale := int(t.Modifier-4)>>16, (int(t.Modifier-4)&0x7ff^0x400)-0x400
 		if precision, scale = max(precision-min(scale, 0), scale), max(scale, 0); precision <= maxDigits {
 			c.kind = &kind{typ: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), add: decimalAdder(precision, scale), cast: "numeric"}
 		}
@@ -124,7 +128,7 @@ func newColumn(name, stored string, t storedType) *column {
 
 func (c *column) typ() string { return c.kind.typ + strings.Repeat("[]", c.Dimensions) }
 
-// selected returns the column's SQL in a SELECT, and the wire format in which its values arrive.
+// selected returns the expression that selects the column, and the wire format in which the values arrive.
 func (c *column) selected() (sql string, format int16) {
 	switch {
 	case c.kind == &asText && c.Dimensions == 0: // use the text format, as psql does
@@ -139,7 +143,7 @@ func (c *column) selected() (sql string, format int16) {
 
 var errMalformed = errors.New("a malformed value")
 
-// appendValue adds a value of the column. NULL is nil.
+// appendValue decodes one value of the column, and appends it to the builder. A nil value means NULL.
 func (c *column) appendValue(to array.Builder, value []byte) error {
 	if c.Dimensions > 0 && value != nil {
 		return c.appendArray(to.(*array.ListBuilder), value)
@@ -178,7 +182,8 @@ func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 	return c.appendDimension(to, bounds, &rest)
 }
 
-// appendDimension adds one list, and takes its elements from the start of rest.
+// appendDimension appends one dimension of an array as a list. It consumes the list's elements from the start of
+// rest.
 func (c *column) appendDimension(to array.Builder, bounds []byte, rest *[]byte) (err error) {
 	if len(bounds) == 0 {
 		if len(*rest) < 4 || int(int32Of(*rest)) > len(*rest)-4 {
@@ -213,8 +218,8 @@ func addText(to array.Builder, v []byte) error {
 	return nil
 }
 
-// Both systems represent infinity as the largest integer. For -infinity, PostgreSQL uses the smallest integer, and
-// DuckDB the second smallest.
+// PostgreSQL and DuckDB both represent an infinite date or timestamp as the largest integer. For -infinity,
+// PostgreSQL uses the smallest integer, and DuckDB the second smallest.
 
 func addDate(to array.Builder, v []byte) error {
 	days := max(int32Of(v), -math.MaxInt32)

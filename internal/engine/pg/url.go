@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// urlParameters are the settings that a client's URL may have. None of them reads a file.
+// urlParameters are the settings that a client's URL may have. None of these settings makes the driver read a
+// file.
 var urlParameters = []string{
 	"host", "port", "user", "dbname", "sslmode", "channel_binding", "connect_timeout", "target_session_attrs", "application_name", "search_path",
 }
@@ -26,8 +27,8 @@ func CheckURL(rules *network.Rules, url string) error {
 	return err
 }
 
-// configOf parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
-// psql. With rules, the password comes only from the rule for its address.
+// configOf parses a job's database URL. If rules is nil, the PG* variables and ~/.pgpass apply as in psql.
+// Otherwise the password comes only from the rule for the database's address.
 func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, error) {
 	if rules == nil {
 		config, err := pgx.ParseConfig(text)
@@ -36,8 +37,10 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 		}
 		return config, nil
 	}
-	_, parameters, _ := strings.Cut(text, "?")                                    // package url refuses URLs with several hosts
-	query, badQuery := url.ParseQuery(strings.ReplaceAll(parameters, "+", "%2B")) // PostgreSQL doesn't read + as a space
+	// Split the URL by hand, because package url refuses URLs with several hosts.
+	_, parameters, _ := strings.Cut(text, "?")
+	// Escape each +, because PostgreSQL doesn't read it as a space.
+	query, badQuery := url.ParseQuery(strings.ReplaceAll(parameters, "+", "%2B"))
 	config, err := pgx.ParseConfigWithOptions(text, pgx.ParseConfigOptions{ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: urlParameters}})
 	if cmp.Or(badQuery, err) != nil {
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
@@ -46,9 +49,9 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 	return config, applyRules(rules, config, reads)
 }
 
-// applyRules checks every host that the driver may try, and sets the hosts' common password and their
-// certificates. It drops the connection attempts that would send the password without TLS, unless the operator
-// allows them.
+// applyRules checks that the rules allow every host that the driver may try. It sets each host's certificates, and
+// the password, which must be the same for all hosts. It drops the connection attempts that would send the
+// password without TLS, unless the operator allows them.
 func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
@@ -66,7 +69,9 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 			return err
 		}
 		password, _ := access.Password(true)
-		if password == "" && !access.HasCertificates() { // the certificate in PGSSLCERT is a credential too, so don't use it
+		// The rules give this address no credentials. So don't send the certificate from the worker's PGSSLCERT
+		// either.
+		if password == "" && !access.HasCertificates() {
 			config.SSLCertMode = "disable"
 		}
 		if i == 0 {

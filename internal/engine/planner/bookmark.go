@@ -21,8 +21,8 @@ import (
 
 func (p *planner) usesBookmark() bool { return p.spec.GetIncremental() || p.streamHasBookmark() }
 
-// realSpec returns the job as the user wrote it. In a dry run, that is the job before it was changed to print its
-// commands.
+// realSpec returns the job as the user wrote it. In a dry run, that differs from the job being planned, which has
+// been changed to only print its commands.
 func (p *planner) realSpec() *pb.JobSpec { return cmp.Or(p.deps.DryRunOf, p.job.GetSpec()) }
 
 func (p *planner) bookmarks() sink.Bookmarks {
@@ -79,7 +79,7 @@ func (p *planner) draftBookmark(ctx context.Context) error {
 	return p.bookmark.Save(ctx)
 }
 
-// commitNow commits the bookmark without any rows.
+// commitNow commits the bookmark during planning, without writing any rows to the output.
 func (p *planner) commitNow(ctx context.Context) error {
 	if p.planOnly || p.deps.DryRun {
 		return nil
@@ -122,7 +122,8 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	d := p.bookmark
 	d.NothingNew, d.ReplacesResult, d.ChangeStages = true, false, nil
 	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
-	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == "" // the first run with rows creates it
+	// The output table may not exist yet, because only a run with rows creates it.
+	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == ""
 	if (d.HasEdits() || p.changedQuery || adopts) && !lacksTable {
 		err = p.commitNow(ctx)
 	} else if d.Head == nil {

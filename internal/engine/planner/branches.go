@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stage passes its output straight to the next one if nothing else reads it. Otherwise the output
-// is kept as a stored table, and each reader begins a new branch of the plan.
+// A stage passes its output straight to the next stage if nothing else reads it. Otherwise the output is stored as
+// a table, and each stage that reads this table begins a new branch of the plan.
 
 // output describes the records of a node that has been planned.
 type output struct {
@@ -24,28 +24,29 @@ type output struct {
 	bytes int64
 	// text is the format in which programs get the records. It is unspecified if the records were never text.
 	text pb.Format
-	// columns are nil until the output is kept.
+	// columns is nil until the output has been stored as a table.
 	columns []*workpb.Column
 	// oneBatch means that a single batch produces all records. The field spreadAnswer has the same meaning as in
 	// builder.
 	oneBatch, spreadAnswer bool
 }
 
-// storedName returns the name of a stage's stored table.
+// storedName returns the name of the table in which a stage's output is stored.
 func (n *node) storedName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
 
-// asTable is a dummy stage that represents the readers of a kept output. Like a query, those readers need records
-// in their true types.
+// asTable is a dummy SQL stage that stands for the readers of an output that is stored as a table. Like a query,
+// those readers need records with their true types.
 var asTable = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.Table}}
 
-// The result of a single-batch merge is estimated at 1/mergeShrinks of its input's size, and at most mergedBytes.
+// These constants estimate the size of the result of a merge that runs as one batch. The estimate is
+// 1/mergeShrinks of the input's size, but at most mergedBytes.
 const (
 	mergeShrinks = 10
 	mergedBytes  = 1 << 20
 )
 
-// addNodes adds a list of stages. The argument after is the stage that reads the last one, or nil if the sink
-// does.
+// addNodes adds a list of the user's stages to the plan. The argument after is the stage that reads the output of
+// the list's last stage, or nil if the sink reads that output.
 func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) error {
 	for i, n := range nodes {
 		next := after
@@ -90,7 +91,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 			return err
 		}
 	}
-	// Such a stage replaces all values, so no column passes through.
+	// A program or a function replaces all values, unless it is a Python step that keeps its records. So no
+	// earlier column passes through it.
 	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) {
 		b.passages, b.passageSteps = nil, nil
 	}
@@ -134,11 +136,13 @@ func (b *builder) sizeOf(n *node) int64 {
 	return estimate(b.plan.GetFragments())
 }
 
-// turnTo makes the output of the node in the current flow, in the form that the node reader needs.
+// turnTo prepares the builder for the next node, reader, by making the output of its input node the current flow.
+// If that needs a new branch, turnTo first stores the output of the last node.
 func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 	switch last := b.last; {
-	case last.columns != nil: // it is already kept
-	case last == b.graph.source && (b.database != nil || len(b.stages) > 0): // see copyDatabases
+	case last.columns != nil: // the last output is already stored
+	// There is no output to store. The stages so far only copy PostgreSQL tables; see copyDatabases.
+	case last == b.graph.source && (b.database != nil || len(b.stages) > 0):
 	case in == last && (last.readers == 1 || last.stage == nil):
 		b.name = reader.name
 		return nil
@@ -151,7 +155,8 @@ func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
 	return b.branch(ctx, in, reader.stage)
 }
 
-// branch begins a stage that reads the source, a table or a kept output. The argument reader is nil for the sink.
+// branch begins a stage that reads the source, a table, or the stored output of an earlier stage. The argument
+// reader is the user's stage that needs this input, or nil for the sink.
 func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error {
 	text := in.text
 	switch {
@@ -173,7 +178,9 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 	default:
 		read := &workpb.Read{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: workpb.ReadMode_READ_MODE_FORWARD}
 		b.begin(b.partitioned(read), records(in.columns))
-		if in.oneBatch && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
+		// Read the output in one batch if one batch wrote it, and it is small or there is only one machine. An
+		// exchange would not help then.
+		if in.oneBatch && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) {
 			b.collect("")
 		}
 		b.spreadAnswer = in.spreadAnswer
@@ -190,8 +197,8 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 	return nil
 }
 
-// copyAll adds a query that passes on all records unchanged. If carry is set, the records are meant for other
-// queries. Otherwise they are meant for programs, functions or the sink.
+// copyAll adds a query that passes on all records unchanged. Set carry if other queries will read the records.
+// Leave it false if a program, a function or the sink will read them.
 func (b *builder) copyAll(carry bool) (err error) {
 	step := &workpb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
 	seen := step.Result
@@ -204,7 +211,7 @@ func (b *builder) copyAll(carry bool) (err error) {
 	return nil
 }
 
-// keep ends the current branch, and makes the flow the stored table of a node.
+// keep ends the current branch, and stores its output as a table, so that later stages can read node n.
 func (b *builder) keep(ctx context.Context, n *node) error {
 	if b.name = n.name; b.flow.isText() {
 		n.text = b.flow.format

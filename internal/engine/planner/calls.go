@@ -17,8 +17,8 @@ import (
 )
 
 // A function may take a long time for each record, so its batches must be able to begin and end at any record.
-// They can if the function reads the source directly. Otherwise the function's input is stored, and a new stage
-// uses those records as its positions.
+// That is possible if the function reads the source directly. Otherwise the function's input is stored, and a new
+// stage reads it with one position per record.
 
 // caller describes a step that calls the user's code.
 type caller struct {
@@ -30,15 +30,15 @@ type caller struct {
 	shared, timed bool
 	// program means that each call runs a program. Such a step doesn't share its stage with other calls.
 	program bool
-	// numbered means that a record's position must be the number of records before it, however large the
-	// source is. Blank lines, comments and unreadable records count.
+	// numbered means that a record's position must equal the number of records before it, even if that requires
+	// counting a large source. Blank lines, comments and unreadable records are counted too.
 	numbered bool
 	// oneCall has the same meaning as in workpb.Calls.
 	oneCall bool
 }
 
-// prepareCalls makes the current stage ready for a step that calls the user's code. The flow must already
-// be that step's input, and the step must be added next.
+// prepareCalls makes the current stage ready for a step that calls the user's code. The steps so far must already
+// produce that step's input, and the caller must add the step next.
 func (b *builder) prepareCalls(how caller) error {
 	b.open()
 	if b.spec.GetFollow() != nil {
@@ -77,9 +77,12 @@ func (b *builder) readsSourceDirectly() bool {
 	format := b.plan.GetFormat()
 	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *workpb.Fragment) bool {
 		switch format {
-		case pb.Format_FORMAT_CSV: // inline records have no offsets, and a header or a comment has a position too
+		// A worker may not find inline CSV records by position: they have no offsets, and a header or a comment
+		// takes a position too.
+		case pb.Format_FORMAT_CSV:
 			return f.Place() == "" && (!b.flow.source || len(b.spec.GetSource().GetLists()) == 0)
-		case pb.Format_FORMAT_JSON: // only their own reader can count inline records
+		// Inline JSON records can be counted only by the step that reads them, so no other step may come first.
+		case pb.Format_FORMAT_JSON:
 			return f.Place() == "" && !b.flow.source
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
@@ -99,16 +102,18 @@ func (b *builder) joinsCalls(how caller) bool {
 	return sameKind && b.admitsLimits() && !b.wantsOwnLeases(how)
 }
 
-// wantsOwnLeases reports whether a Python function should run as a separate stage of a pipeline. A separate stage
-// fills its calls completely, and holds no GPU or cores while the earlier steps run. Also, a failure in one stage
-// doesn't repeat the paid calls of the other.
+// wantsOwnLeases reports whether a Python function should run as a separate stage of a pipeline. In a separate
+// stage, each call gets its full number of records, and the function holds no GPU or cores while the earlier steps
+// run. Also, a failure in one stage then doesn't repeat the other stage's calls, which may cost money.
 func (b *builder) wantsOwnLeases(how caller) bool {
 	s, sum := b.last.stage, needs.Of(b.current)
 	if s.GetPython() == "" || sum.Warm == 0 {
 		return false
 	}
 	isPaid := b.hasRate() || jobspec.LimitsOf(b.spec, s).GetRate() != nil
-	if sum.GPUs > 0 && s.GetGpus() > 0 { // see linkPipelines
+	// Both need GPUs. A pipeline has at most one stage with GPUs (see linkPipelines), so separate them only for a
+	// rate limit.
+	if sum.GPUs > 0 && s.GetGpus() > 0 {
 		return isPaid
 	}
 	hasNeeds := sum.GPUs > 0 || s.GetGpus() > 0 || max(sum.CPUs, int(s.GetCpus())) > 1
@@ -116,9 +121,9 @@ func (b *builder) wantsOwnLeases(how caller) bool {
 	return mayBePaid || hasNeeds || how.records > 1
 }
 
-// storesResults reports whether a step of the current stage computes its results with one Python call per record.
-// A step that adds a column to the format files doesn't count, because storing its results would read the content
-// of each file.
+// storesResults reports whether a step of the current stage computes its results with one Python call per record,
+// so that they are worth storing. It is false for a step that adds a column to a source of the format "files",
+// because storing those records would read the content of each file.
 func (b *builder) storesResults(step *workpb.Step) bool {
 	options := step.GetPython().GetOptions()
 	if step.GetPython() == nil || options.GetBatches() || options.GetFilter() {
@@ -130,17 +135,17 @@ func (b *builder) storesResults(step *workpb.Step) bool {
 // hasRate reports whether a step of the current stage has a rate limit.
 func (b *builder) hasRate() bool { return b.limits().OfBatches(b.current).GetRate() != nil }
 
-// manyShards is the number of WebDataset shards that keeps all slots busy with one shard per batch. From this
-// number on, a function reads the shards directly, because a stored copy of their samples might not fit on any
-// disk.
+// manyShards is enough WebDataset shards to keep all slots busy with one shard per batch. With at least this many
+// shards, a function reads them directly, because a stored copy of their samples might not fit on any disk.
 const manyShards = 32
 
-// mayStoreInput reports whether the flow may be stored as the input of a new stage.
+// mayStoreInput reports whether the output of the steps so far may be stored, to become the input of a new stage.
 func (b *builder) mayStoreInput(how caller) bool {
 	switch {
 	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
 		return false
-	case !jobspec.Forwards(b.last.stage.GetExchange()): // the user has chosen the batches
+	// The user has chosen how this input is divided into batches, and a new stage would change that.
+	case !jobspec.Forwards(b.last.stage.GetExchange()):
 		return false
 	case b.keepsItems():
 		return false
@@ -155,11 +160,13 @@ func (b *builder) mayStoreInput(how caller) bool {
 	return !programGetsFiles
 }
 
-// beginOverRecords ends the current stage, and begins one whose positions are its records.
+// beginOverRecords ends the current stage. It begins a new stage that reads the old stage's output, with one
+// position per record.
 func (b *builder) beginOverRecords() error {
 	switch {
 	case len(b.current.GetSteps()) > 0:
-	case b.flow.source && b.flow.format == pb.Format_FORMAT_ARROW: // a query would change its types
+	// Copy an Arrow source with a read step, because a query would change its types.
+	case b.flow.source && b.flow.format == pb.Format_FORMAT_ARROW:
 		b.read(b.flow.columns)
 	default:
 		if err := b.copyAll(false); err != nil {
@@ -174,7 +181,7 @@ func (b *builder) beginOverRecords() error {
 	return nil
 }
 
-// forwarded returns a read of the latest stage, in which each record goes to one batch.
+// forwarded returns a Read of the latest stage's output that sends each record to exactly one batch.
 func (b *builder) forwarded() *workpb.Read {
 	return &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 }
@@ -191,8 +198,8 @@ func (b *builder) isCrowded() bool {
 	return b.current.GetCalls().GetShared() || usersCode && manySlots
 }
 
-// leaveCrowdedStage begins a new stage if the current one is crowded. Otherwise each of the many concurrent
-// batches would need its own instance of DuckDB, or write its own file.
+// leaveCrowdedStage begins a new stage if a machine may run far more batches of the current stage than it has
+// cores. Otherwise each of those concurrent batches would need its own instance of DuckDB, or write its own file.
 func (b *builder) leaveCrowdedStage() {
 	keepsBatches := b.isOneBatch() || b.keepsItems() || b.spec.GetFollow() != nil
 	if b.isCrowded() && !keepsBatches && len(b.flow.columns) > 0 {
@@ -201,16 +208,18 @@ func (b *builder) leaveCrowdedStage() {
 	}
 }
 
-// mayEndEarly reports whether a stage can end when it has enough records. A stage over partitions can't.
+// mayEndEarly reports whether a stage can stop as soon as it has produced enough records. A stage that reads
+// partitions can't.
 func mayEndEarly(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// limitCalls makes a function's calls stop once the following query has enough records for its LIMIT. It handles
-// the case in which the columns of those records are unknown.
+// limitCalls makes a function's calls stop once the following query has enough records for its LIMIT. It is used
+// when the function's result columns are unknown.
 func (b *builder) limitCalls(d *derive.Derivation) {
 	switch {
-	case b.flow.framed != nil && d.Limited: // the stage counts lines, but a record may span several lines
+	// The calls can't stop early here, because the stage counts lines, but a record may span several lines.
+	case b.flow.framed != nil && d.Limited:
 		b.addNote(note.LimitWaits.New())
 	case b.current.GetCalls() == nil && !runsRowByRow(b.current), !mayEndEarly(b.current):
 	case d.FirstRecords != nil:
@@ -220,12 +229,13 @@ func (b *builder) limitCalls(d *derive.Derivation) {
 	}
 }
 
-// The planner counts the records of a text of up to countedBytes, which takes milliseconds. For calls with a fixed
-// number of records, it counts up to countedBytesForSize. Without a count, batches are cut by bytes, and each
-// would end with an undersized call.
+// The planner counts the records of a text source if the source has at most countedBytes. That takes milliseconds.
+// If each call gets a fixed number of records, the limit is countedBytesForSize instead. Without a count, batches
+// are cut by bytes, and each batch would end with a call that is not full.
 const countedBytes, countedBytesForSize = 4 << 20, 64 << 20
 
-// measureCalls prepares the source's text for the stages that call the user's code on it.
+// measureCalls counts or estimates the records of a text source, so that the stages that call the user's code can
+// cut their batches by records.
 func (b *builder) measureCalls(ctx context.Context) error {
 	var all []*workpb.Calls
 	exact := int64(countedBytes)
@@ -245,7 +255,7 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	}
 	if b.numbered {
 		exact = math.MaxInt64
-	} else if b.assumesObjects() { // counting would open all objects
+	} else if b.assumesObjects() { // don't count exactly, which would open all objects
 		exact = 0
 	}
 	perRecord, err := b.reader().Number(ctx, fragments, exact)

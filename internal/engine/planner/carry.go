@@ -14,22 +14,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// coverage says how much of an incremental job's input a node's records represent. A stage may do anything with
-// records that represent all input. It may read records from only the new input in two cases: it is known to
-// process each record or batch independently, or its state is carried from run to run.
+// coverage says whether a node's records represent all input of an incremental job, or only the input that is new
+// in this run. Any stage may read records that represent all input. A stage may read records of only the new input
+// in two cases: it is known to process each record or batch independently, or its state is carried over from run
+// to run.
 type coverage int
 
 const (
-	// noInput is for tables, for stages over tables alone, and for all nodes of a job that isn't incremental.
+	// noInput means that the records don't depend on an incremental input. It applies to side tables, to stages
+	// that read only side tables, and to all nodes of a job that isn't incremental.
 	noInput coverage = iota
-	// newInput records come from this run's input, and are added to the records of earlier runs.
+	// newInput means that the records come from this run's input. They are added to the records of earlier runs.
 	newInput
-	// allInput records are computed from totals, and replace the records of earlier runs.
+	// allInput means that the records are computed from the totals of all runs. They replace the records of
+	// earlier runs.
 	allInput
 )
 
-// cover determines a stage's coverage from the nodes that it reads. The node with the new records becomes the
-// stage's input, even if it is not the largest.
+// cover sets a stage's coverage (new input, all input or none), based on the nodes that the stage reads. If one of
+// those nodes has the new records, it becomes the stage's input, even if it is not the largest.
 func (b *builder) cover(n *node) error {
 	if b.increment == nil {
 		return nil
@@ -94,8 +97,8 @@ func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) erro
 	return b.addCarried(ctx, d, c)
 }
 
-// ignoresOrder reports whether the order of the current stage's records is irrelevant, because they go to a
-// PostgreSQL table without a key. With a key, order matters: the last row wins.
+// ignoresOrder reports whether the order of the current stage's records is irrelevant. That is the case if they go
+// to a PostgreSQL table without a key. With a key, order matters, because the last row wins.
 func (b *builder) ignoresOrder() bool {
 	return b.next == nil && b.spec.GetSink().GetPostgres() != nil && len(b.tableKey()) == 0
 }
@@ -107,8 +110,9 @@ func (p *planner) tableKey() []string {
 	return nil
 }
 
-// addCarried adds a query's partials, and a stage that combines them with the state of earlier runs. Two more
-// stages read the combined result: the first stores the next state, and the second computes the answer.
+// addCarried adds a query whose state is carried over from run to run. It adds the query's partial aggregation,
+// and a stage that combines the partial results with the state of earlier runs. Two more stages read the combined
+// result: the first stores the next state, and the second computes the answer.
 func (b *builder) addCarried(ctx context.Context, d *derive.Derivation, c *derive.Carried) error {
 	part := fmt.Sprint(carriedPart, len(b.carried)+1)
 	earlier, err := b.continueState(ctx, d, c)
@@ -153,7 +157,7 @@ func collecting(stage uint32) *workpb.StagePlan {
 	}
 }
 
-// checkTotalsSink refuses an output in which a run's totals would not replace all earlier ones.
+// checkTotalsSink fails unless the output lets this run's totals replace all totals of earlier runs.
 func (b *builder) checkTotalsSink(to *pb.Sink) error {
 	needsKey := func(problem string) error { return refusal(note.TotalsNeedKey.New("problem", problem)) }
 	switch {

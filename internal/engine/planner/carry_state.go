@@ -20,11 +20,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// carriedPart is the part of a bookmark that describes the carried queries. The state of each query is in a part
-// with this name plus the query's number.
+// carriedPart names the part of a bookmark that describes the queries whose state is carried over from run to run.
+// Each query's state is in a separate part, whose name is carriedPart plus the query's number.
 const carriedPart = "carried"
 
-// carriesEntry is the entry of a definition that says what the runs carry. It is absent until a run has read input.
+// carriesEntry is the entry in a bookmark's definition that says which state is carried over between runs. The
+// other constants are its possible values. The entry is absent until a run has read input.
 const carriesEntry, carriesNothing, carriesKeys, carriesTotals = "carries", "nothing", "keys", "totals"
 
 func (p *planner) carriedSoFar() string { return p.bookmark.Head.GetDefinition()[carriesEntry] }
@@ -39,7 +40,8 @@ func carriedDiffers(reason string, args ...any) error {
 
 const otherQuery = "the query groups, filters or aggregates its input in another way than in earlier runs"
 
-// continueState checks that the state of earlier runs means the same as this run's, and returns its columns.
+// continueState checks that the state saved by earlier runs has the same meaning as this run's state. It returns
+// the columns of the saved state.
 func (b *builder) continueState(ctx context.Context, d *derive.Derivation, c *derive.Carried) ([]*workpb.Column, error) {
 	now, typed, err := b.describeState(ctx, d, c)
 	if err != nil {
@@ -55,7 +57,8 @@ func (b *builder) continueState(ctx context.Context, d *derive.Derivation, c *de
 	switch earlier := all[len(b.carried)-1]; {
 	case b.changedQuery && b.bookmark.GetRetry():
 		return nil, processor.Fatal("a later run has changed the query, so this job can't add to its result: put the records into a new input file")
-	case b.changedQuery && earlier.GetDigest() != now.GetDigest(): // check both, because types and paths also change the digest
+	// A different digest alone doesn't mean a different query, because types and paths also change the digest.
+	case b.changedQuery && earlier.GetDigest() != now.GetDigest():
 		return nil, carriedDiffers(otherQuery)
 	case earlier.GetTimeZone() != "" && earlier.GetTimeZone() != b.timeZone():
 		return nil, carriedDiffers("earlier runs had --time-zone %s, and this one has %s", earlier.GetTimeZone(), b.timeZone())
@@ -68,15 +71,18 @@ func (p *planner) timeZone() string {
 	return strings.TrimPrefix(cmp.Or(p.spec.GetTimeZone(), "UTC"), "Etc/")
 }
 
-// describeState describes the state of the current stage's query. The result typed has the same meaning as in
-// derive.Dependence.
+// describeState returns the bookmark's description of the state that the current stage's query carries over
+// between runs. The result typed names the numeric input columns for which a wider type may change the query's
+// answer.
 func (b *builder) describeState(ctx context.Context, d *derive.Derivation, c *derive.Carried) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
 	on, stages := &derive.Dependence{}, []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
 	err := on.Add(ctx, b.queries, c.Source, d.BatchColumns, bound.Copied)
 	for _, n := range b.last.ancestors() {
 		stages = append(stages, proto.CloneOf(n.stage))
 		keepDefinition(lastOf(stages))
-		if query := n.derived; query != nil && n.covers == newInput { // only computed columns: the next query accounts for the copied ones
+		// For an earlier query, consider only the columns that it computes. The columns that it merely copies are
+		// accounted for by the next query.
+		if query := n.derived; query != nil && n.covers == newInput {
 			err = cmp.Or(err, on.Add(ctx, b.queries, query.Whole, query.BatchColumns, bound.Computed))
 		}
 	}
@@ -103,8 +109,9 @@ func (n *node) ancestors() []*node {
 	return all[1:]
 }
 
-// checkStateTypes checks that the state's types match those of earlier runs. It allows two changes. A number may
-// get a wider type if the result doesn't depend on its type. A column that had no values may get any type.
+// checkStateTypes checks that the state's column types match those of earlier runs. It allows two changes. A
+// numeric column may get a wider type, if the query's result doesn't depend on that type. A column that had no
+// values may get any type.
 func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed []string) error {
 	if old, names := format.NamesOf(earlier.GetInputs()), format.NamesOf(now.GetInputs()); !slices.EqualFunc(old, names, sqlname.Equal) {
 		return carriedDiffers("earlier runs used the columns %.300q, and this one uses %.300q", strings.Join(old, ", "), strings.Join(names, ", "))
@@ -125,7 +132,9 @@ func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed [
 	}
 	for i, c := range now.GetState() {
 		old := earlier.GetState()[i].GetType()
-		mayBeTableKey := derive.IsKey(c) && len(b.tableKey()) > 0 // as text, 1.0 and 1 are different keys
+		// Don't widen a column that may be part of the output table's key. As text, 1.0 and 1 would be different
+		// keys.
+		mayBeTableKey := derive.IsKey(c) && len(b.tableKey()) > 0
 		if converts := wasEmpty || derive.Widens(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
 			return carriedDiffers("they have a value as %.60s, and this job computes it as %.60s", old, c.GetType())
 		}
@@ -133,7 +142,8 @@ func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed [
 	return nil
 }
 
-// draftCarried puts what an incremental job carries into its bookmark, once the stages have their numbers.
+// draftCarried records in the bookmark's draft which state an incremental job carries over between runs. Call it
+// once the stages have their final numbers.
 func (b *builder) draftCarried() error {
 	if b.increment == nil {
 		return nil
@@ -160,5 +170,6 @@ func (b *builder) draftCarried() error {
 	if !d.ReplacesResult {
 		return nil
 	}
-	return cmp.Or(b.checkTimeZone(), b.checkTotalsSink(b.spec.GetSink())) // a different time zone counts as a changed query
+	// Check the time zone too, because a different zone counts as a changed query.
+	return cmp.Or(b.checkTimeZone(), b.checkTotalsSink(b.spec.GetSink()))
 }

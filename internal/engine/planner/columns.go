@@ -34,7 +34,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		}
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()[:1]
-	case pb.Format_FORMAT_FILES: // its columns are fixed
+	case pb.Format_FORMAT_FILES: // this format always has the same columns
 	default:
 		err = p.uniteShapes(ctx)
 	}
@@ -59,7 +59,8 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 // uniteShapes finds DuckDB's types for the columns of files with a schema.
 func (p *planner) uniteShapes(ctx context.Context) error {
 	err := p.openSQL(ctx)
-	if err != nil || p.lake != nil { // a table's log has its columns
+	// A lake table needs no more work here, because its log already gives the columns.
+	if err != nil || p.lake != nil {
 		return err
 	}
 	var tables [][]*workpb.Column
@@ -87,13 +88,16 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 		if united != nil && c.GetWideDecimals() {
 			united.WideDecimals = true
 		}
-		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType { // DuckDB would round the other files' numbers
+		// Use DOUBLE, because reading the other files' numbers as FLOAT would round them.
+		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType {
 			united.Type = "DOUBLE"
 		}
 		if united.GetType() == "DOUBLE" && (strings.HasSuffix(own, "BIGINT") || strings.HasPrefix(own, "DECIMAL")) {
 			united.Rounds = true
 		}
-		if reader.ParseNested(own).Kind != "" && mayRound(own, united.GetType()) { // the reader checks only flat columns
+		// Warn about rounding inside a nested column now, because the reader detects rounding only in flat
+		// columns.
+		if reader.ParseNested(own).Kind != "" && mayRound(own, united.GetType()) {
 			p.source.Note(note.ChangedOnRead.New("column", c.GetName(),
 				"change", fmt.Sprintf("is %.200s in some files, and is read as %.200s, which rounds numbers with many digits", own, united.GetType())))
 		}
@@ -123,10 +127,12 @@ func mayRound(from, to string) bool {
 	return false
 }
 
-// describeParquet returns the columns of Parquet files. It has DuckDB read one file of each shape, unless the
-// columns are already known.
+// describeParquet returns the columns of Parquet files. Unless the columns are already known, it asks DuckDB to
+// read one file for each distinct schema.
 func (p *planner) describeParquet(ctx context.Context) ([]*workpb.Column, error) {
-	if p.deps.Warm != nil { // the batches need a new instance: the planner's can't read the files
+	// Start a DuckDB instance for the batches now. They can't reuse the planner's instance, which may not read the
+	// files.
+	if p.deps.Warm != nil {
 		p.deps.Warm()
 	}
 	if shapes := p.sniffed.Shapes; len(shapes) == 1 && shapes[0].Plain {
@@ -139,8 +145,8 @@ func (p *planner) describeParquet(ctx context.Context) ([]*workpb.Column, error)
 	return columns, cmp.Or(err, p.checkUniqueNames(columns))
 }
 
-// checkUniqueNames refuses a column that DuckDB has renamed because its name is not unique. If the files have
-// different columns, that column would be read as NULL.
+// checkUniqueNames fails if DuckDB has renamed a column because a file has two columns with that name. If the
+// files don't all have the same columns, the renamed column would be read as NULL.
 func (p *planner) checkUniqueNames(columns []*workpb.Column) error {
 	for _, c := range columns {
 		if p.plan.GetMixed() && format.Find(p.sniffed.Columns, c.GetName()) == nil {
@@ -150,8 +156,8 @@ func (p *planner) checkUniqueNames(columns []*workpb.Column) error {
 	return nil
 }
 
-// recorded returns a type that Millrace has recorded in the files. It returns "" unless all files record the same
-// type.
+// recorded returns a column type that Millrace has recorded in the files' metadata. The function typeIn extracts
+// that type from one file's schema. The result is "" unless all files record the same type.
 func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 	for i, shape := range p.sniffed.Shapes {
 		if i > 0 && typeIn(shape) != typ {
@@ -162,8 +168,8 @@ func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 	return typ
 }
 
-// noteLosses adds notes about information in the Parquet or Arrow inputs that the result will lose. It covers the
-// source and the tables.
+// noteLosses adds a note if the result will lose information that a Parquet or Arrow input has. It checks the
+// source and all side tables.
 func (b *builder) noteLosses(result pb.Format) {
 	inputs := []*planner{b.planner}
 	for _, t := range b.tables {
@@ -173,7 +179,7 @@ func (b *builder) noteLosses(result pb.Format) {
 		if in == nil || in.sniffed == nil {
 			continue
 		}
-		if in.columns == nil { // no query reads it
+		if in.columns == nil { // skip an input that no query reads
 			in.noteRetyped()
 		}
 		kept := slices.DeleteFunc(format.NamesOf(in.columns), func(name string) bool {
@@ -219,7 +225,7 @@ func lossOf(shapes []*source.Shape, name, zone string) string {
 	return ""
 }
 
-// metadataOf lists the keys of the metadata of some columns, and of their files.
+// metadataOf lists the metadata keys that are set on the given columns, or on the files themselves.
 func metadataOf(shapes []*source.Shape, columns []string) string {
 	const most = 10
 	var listed []string
@@ -258,7 +264,8 @@ func (p *planner) readJSON(ctx context.Context) error {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
 	p.adopt(columns)
-	for _, c := range p.plan.GetColumns() { // only streams need Empty; for other jobs, see checksMembers
+	// Keep the flag Empty only for streams. Other jobs handle empty columns differently; see checksMembers.
+	for _, c := range p.plan.GetColumns() {
 		c.Empty = c.GetEmpty() && p.spec.GetFollow() != nil
 	}
 	return nil
@@ -287,14 +294,16 @@ func guessedColumns(columns []reader.Column) []*workpb.Column {
 	return list
 }
 
-// retype replaces detected types with the job's declared types. If this job replaces another, a column without a
-// declared type keeps its type from that job.
+// retype replaces detected types with the types that the job declares. If this job replaces an earlier job, the
+// other columns keep the types that they had in the earlier job.
 func (p *planner) retype(ctx context.Context) error {
 	if p.before.GetFormat() == p.plan.GetFormat() {
 		p.keepFields()
 		for _, c := range p.plan.Columns {
 			i := slices.IndexFunc(p.before.GetColumns(), func(had *workpb.Column) bool { return had.GetName() == c.GetName() })
-			followsSchema := c.GetOfSchema() && p.changedQuery // the new query may name a new field of a STRUCT
+			// If the query has changed, keep the type from the current schema, because the query may use a new
+			// field of a STRUCT.
+			followsSchema := c.GetOfSchema() && p.changedQuery
 			if i >= 0 && c.GetType() != "" && !followsSchema {
 				had := p.before.GetColumns()[i]
 				c.Type, c.TimeFormat, c.OrderGuessed = had.GetType(), had.TimeFormat, had.GetOrderGuessed()
@@ -313,8 +322,11 @@ func (p *planner) retype(ctx context.Context) error {
 				c.GetName(), jobspec.ShortName(p.plan.GetFormat()))
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
-		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
-		case p.plan.GetFormat() == pb.Format_FORMAT_JSON, p.followsHeaders(): // later records may have the column
+		// Ignore the unknown column. The declared types apply to all tables, so the column may belong to another
+		// table.
+		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes():
+		// Add the column although the sample lacks it, because later records may have it.
+		case p.plan.GetFormat() == pb.Format_FORMAT_JSON, p.followsHeaders():
 			p.plan.Columns = append(p.plan.Columns, c)
 		default:
 			return processor.Fatal("source.types: there is no column %s", c.GetName())

@@ -52,7 +52,8 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 // usesContent reports whether a stage may use the column content. A Python step reads it on demand.
 func (b *builder) usesContent(s *pb.Stage) bool {
 	switch {
-	case s.GetCommand() != "": // text has no place for bytes
+	// A program gets the content only if it reads Arrow, because text formats can't hold raw bytes.
+	case s.GetCommand() != "":
 		return commandOptions(s.GetCommandOptions(), b.flow.format).GetInputFormat() == pb.Format_FORMAT_ARROW
 	case s.GetFunction() != "":
 		info, _ := b.function(s.GetFunction())

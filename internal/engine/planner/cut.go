@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cut returns the cut that the job's batching asks for.
+// cut returns the rule for cutting the source into batches, according to the job's batching options.
 func (p *planner) cut() *workpb.Cut {
 	batching := p.spec.GetBatch()
 	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
@@ -25,8 +25,9 @@ func (p *planner) cut() *workpb.Cut {
 	return cut
 }
 
-// settleCut finalizes how a stage's input is cut. Code whose result depends on batch boundaries gets whole files,
-// unless the job sets a batch size. If the cut differs from what the job asked for, the stage's reason says why.
+// settleCut finalizes how a stage's input is cut into batches. If the stage's result depends on batch boundaries,
+// each batch gets whole files, unless the job sets a batch size. If the cut differs from what the job asked for,
+// settleCut explains why in the stage's Reason.
 func (b *builder) settleCut(stage *workpb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.bounds != boundsHidden
@@ -49,16 +50,18 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 	stage.Reason = join(reason, stage.GetReason())
 }
 
-// keepsBatchesWhole reports whether ending a batch of the source early would change the result.
+// keepsBatchesWhole reports whether the source's batches must run to their end, because ending one early would
+// change the result.
 func (b *builder) keepsBatchesWhole() bool {
 	filePerInput := jobspec.HasFilePerInput(b.spec)
 	return b.bounds == boundsMatter || filePerInput && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 }
 
-// smallSource is the largest source that is always one batch, in bytes or positions.
+// smallSource is the size, in bytes or positions, up to which a source is never cut into several batches.
 const smallSource = 64 << 10
 
-// isSmall reports whether the unread source is one batch, so that a query needs no merge.
+// isSmall reports whether no step has read the source yet, and the source is small enough for one batch. A query
+// over it then needs no merge.
 func (b *builder) isSmall() bool {
 	fragments := b.plan.GetFragments()
 	return b.mayBeOneBatch() && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource
@@ -79,7 +82,7 @@ func plural(n int64, what string) string {
 	return fmt.Sprintf("%d %ss", n, what)
 }
 
-// hasOneRecord reports whether each batch of a stage is one line, row or value.
+// hasOneRecord reports whether each batch of a stage consists of exactly one line, row or value.
 func hasOneRecord(stage *workpb.StagePlan) bool {
 	return stage.GetByItem() && stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_RECORDS && stage.GetCut().GetSize() == 1
 }

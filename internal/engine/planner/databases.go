@@ -25,7 +25,7 @@ import (
 // table's only reader is a query that reads nothing else, the query runs in that batch. Otherwise the batch copies
 // the rows, and later stages divide the copy.
 
-// listDatabase is listTables for a table in PostgreSQL.
+// listDatabase is like listTables, but for a table in PostgreSQL.
 func (p *planner) listDatabase(ctx context.Context, t *workpb.Table) error {
 	if p.spec.GetFollow() != nil {
 		return processor.Fatal("a stream can't join a table in PostgreSQL: save it to a file with a second job, since a stream reloads a joined file when it changes")
@@ -39,7 +39,7 @@ func (p *planner) listDatabase(ctx context.Context, t *workpb.Table) error {
 	return nil
 }
 
-// readDatabase is readSource for a table in PostgreSQL.
+// readDatabase is like readSource, but for a table in PostgreSQL.
 func (p *planner) readDatabase(ctx context.Context) (err error) {
 	if err := p.checkDatabaseOptions(); err != nil {
 		return err
@@ -103,7 +103,8 @@ func (b *builder) copyDatabases(ctx context.Context) error {
 	return nil
 }
 
-// isSource reports whether a table is also the source of a job without an input.
+// isSource reports whether the planner has chosen this table as the job's source. That happens if the job names no
+// input of its own.
 func (p *planner) isSource(t *workpb.Table) bool { return t.GetName() == p.plan.GetTable().GetName() }
 
 // hasOneReader reports whether only one stage reads the source.
@@ -130,13 +131,14 @@ func (b *builder) copiesDatabase(d *derive.Derivation) bool {
 	return !slices.ContainsFunc(format.SchemaOf(b.columns).Fields(), mayChange)
 }
 
-// readOnce makes a stage that scans a PostgreSQL table one batch.
+// readOnce makes a stage that scans a PostgreSQL table run as a single batch.
 func readOnce(stage *workpb.StagePlan) {
 	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
 	stage.Reason = protocol.OneBatchLabel + "its connections to PostgreSQL share one snapshot"
 }
 
-// copyRows makes the current stage copy the table that it scans, and returns its number.
+// copyRows makes the current stage copy the table that it scans, and ends the stage. It returns the stage's
+// number.
 func (b *builder) copyRows(stage *workpb.StagePlan) uint32 {
 	readOnce(stage)
 	b.read(b.flow.columns)
@@ -153,11 +155,13 @@ func (b *builder) beginOverDatabase() {
 	}
 }
 
-// beginOverCopy begins a stage whose positions are the rows that an earlier stage has copied.
+// beginOverCopy begins a stage that reads the rows which an earlier stage has copied from PostgreSQL, with one
+// position per row.
 func (b *builder) beginOverCopy(stage uint32, columns []*workpb.Column) {
 	read := &workpb.Read{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.Read{read}}, records(columns))
-	b.spreadAnswer = b.cut().GetRule().IsLate() // a program gets the whole table, unless the job sets the size of batches
+	// Hide the batch boundaries, so that a program gets the whole table at once, unless the job sets a batch size.
+	b.spreadAnswer = b.cut().GetRule().IsLate()
 }
 
 // databases returns the planners of the PostgreSQL tables that the job reads.
@@ -186,7 +190,7 @@ func (b *builder) selectFromDatabases(ctx context.Context, d *derive.Derivation)
 	}
 	scans, _ := b.scansOf(ctx, d)
 	for _, of := range readers {
-		// Rows is nil if the table's scan wasn't found in the query's plan.
+		// Push nothing down if Rows is nil, which means that the table's scan wasn't found in the query's plan.
 		if selection := b.selectionOf(of, scans, d); selection.GetRows() != nil {
 			if !jobspec.MaxBadOf(b.spec).None() { // read all columns, because a dead letter shows its whole record
 				selection.Columns = format.NamesOf(of.columns)
@@ -196,7 +200,8 @@ func (b *builder) selectFromDatabases(ctx context.Context, d *derive.Derivation)
 	}
 }
 
-// finishDatabases notes what the job reads of its PostgreSQL tables, once all stages are added.
+// finishDatabases adds notes that say which rows and columns the job reads from its PostgreSQL tables. Call it
+// after all stages have been added.
 func (b *builder) finishDatabases() error {
 	for _, of := range b.databases() {
 		wanted := of.wantedRows()
@@ -232,9 +237,9 @@ func (b *builder) textColumnHint(query string) string {
 	return ""
 }
 
-// withoutDatabases removes the PostgreSQL tables from the side tables of a program or a function. It returns an
-// error for a PostgreSQL table that no query reads. The program can't get such a table, because each worker would
-// see its own snapshot.
+// withoutDatabases returns the side tables of a program or a function, without the PostgreSQL tables. A program
+// can't get such a table, because each worker would see its own snapshot. If no query reads the PostgreSQL table
+// either, it must have been meant for the program, so withoutDatabases fails.
 func (b *builder) withoutDatabases(named []*workpb.Table) (files []*workpb.Table, _ error) {
 	for _, t := range named {
 		switch {

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job's definition consists of the options that must stay the same between the runs of a bookmark. It includes
+// A job's definition is the set of options that must stay the same in all runs that share a bookmark. It includes
 // no folder names, so that a project can be moved. It also leaves out limits, variables, the content of code
 // files, and the input's options.
 
@@ -41,7 +41,9 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 		p.noteChangedCode(s)
 		keepDefinition(s)
 	}
-	asWritten := hashOf(spec) // a file that a command names may come and go
+	// Also hash the commands with their full paths. The loop below shortens a path only if its file exists, which
+	// may change between runs.
+	asWritten := hashOf(spec)
 	for _, s := range jobspec.Stages(spec) {
 		if s.GetCommand() != "" {
 			s.Processor = &pb.Stage_Command{Command: commandWord.ReplaceAllStringFunc(s.GetCommand(), p.withoutFolder)}
@@ -53,8 +55,8 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 // commandWord matches a word of a command that may name a file.
 var commandWord = regexp.MustCompile(`[^\s'"=<>|;&()]+`)
 
-// noteChangedCode tells the user of an incremental job that a stage's Python module or script was edited since the
-// last commit. It doesn't look at the files that those import.
+// noteChangedCode tells the user of an incremental job if a stage's Python module or script was edited since the
+// last commit. It doesn't check the files that the module or script imports.
 func (p *planner) noteChangedCode(s *pb.Stage) {
 	if !p.spec.GetIncremental() || p.bookmark.Repeats() {
 		return
@@ -95,7 +97,8 @@ func (p *planner) scriptVersion(path string) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// programUpload returns the file that the client has sent for the job's programs under a path, or nil.
+// programUpload returns the uploaded file with the given path, among the files that the client has sent for the
+// job's programs. It returns nil if there is none.
 func (p *planner) programUpload(path string) *pb.Upload {
 	for _, u := range p.job.GetUploads() {
 		if u.GetProgram() && (u.GetName() == path || u.GetPath() == path) {
@@ -105,8 +108,8 @@ func (p *planner) programUpload(path string) *pb.Upload {
 	return nil
 }
 
-// checkTimeZone is like checkDefinition, for the time zone. The zone often differs between a shell and cron, so it
-// is checked only if a query may depend on it.
+// checkTimeZone fails if the job's time zone differs from the zone of the earlier runs. The zone often differs
+// between a shell and cron, so it is checked only if a query may depend on it.
 func (p *planner) checkTimeZone() error {
 	hasZone := func(c *workpb.Column) bool {
 		isZoned := strings.Contains(c.GetType(), "TIME ZONE") || strings.Contains(c.GetType(), "TIMESTAMPTZ")
@@ -121,8 +124,9 @@ func (p *planner) checkTimeZone() error {
 	return p.define("the time zone (--time-zone)", p.timeZone())
 }
 
-// define sets an entry of the definition, given the equivalent spellings of its value. The entry counts as
-// unchanged if the earlier runs had any of these spellings.
+// define sets one entry of the job's definition in the bookmark, and fails if the entry has changed in a way that
+// isn't allowed. The arguments are the entry's name, and the equivalent spellings of its value. The entry counts
+// as unchanged if the earlier runs had any of these spellings.
 func (p *planner) define(what string, spellings ...string) error {
 	d := p.bookmark
 	earlier := strings.Fields(d.Head.GetDefinition()[what])
@@ -143,7 +147,8 @@ func (p *planner) define(what string, spellings ...string) error {
 	return nil
 }
 
-// keepDefinition reduces a stage to its definition. It removes the options that may change between runs.
+// keepDefinition removes from a stage the options that may change between runs. The remaining options are the
+// stage's definition.
 func keepDefinition(s *pb.Stage) {
 	s.Cpus, s.Gpus, s.Labels = 0, 0, nil
 	if path, name, ok := jobspec.SplitPython(s.GetPython()); ok {

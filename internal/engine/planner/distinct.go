@@ -13,9 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's DISTINCT splits the steps of the first stage in two. The steps before it compute each row's key and
-// time, and run on any slot. The keeper then drops the duplicate rows, and runs the remaining steps. Late rows are
-// dropped first, so that the keeper can forget the keys of closed windows.
+// In a stream, a DISTINCT splits the steps of the first stage into two groups. The steps before the DISTINCT
+// compute each row's key and time, and run on any slot. The keeper then drops the duplicate rows, and runs the
+// remaining steps. It drops late rows first, so that it can forget the keys of closed windows.
 
 // deduplicated is a builder's state for a stream's DISTINCT.
 type deduplicated struct {
@@ -24,7 +24,7 @@ type deduplicated struct {
 	before int // how many steps run before the keeper drops rows
 }
 
-// keyColumns returns the columns of the key and of its window.
+// keyColumns returns the two columns that hold a row's DISTINCT key and the row's window.
 func (d *deduplicated) keyColumns() []*workpb.Column { return d.Columns[len(d.Columns)-2:] }
 
 // addDistinct adds a stream's query if it is a DISTINCT over records.
@@ -77,8 +77,9 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	return nil
 }
 
-// addGroupTime adds the step that computes the time for a query's groups. After a DISTINCT, the new step replaces
-// all steps that follow the computation of the keys.
+// addGroupTime adds the step that computes each row's time and window, for a query that groups by window. If the
+// stream has a DISTINCT, the new step goes right after the steps that compute the DISTINCT's keys, and replaces
+// all later steps.
 func (b *builder) addGroupTime(w *derive.Window) {
 	if b.distinct == nil {
 		b.addTime(w)

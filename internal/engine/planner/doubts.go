@@ -14,22 +14,24 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// mostTypeNotes limits the notes about the types of single columns.
+// mostTypeNotes limits how many notes about the types of individual columns a plan gets.
 const mostTypeNotes = 3
 
-// noteGuess tells the user about a doubtful guess, and about the flag that settles it.
+// noteGuess tells the user about a doubtful guess, and names the flag that sets the value explicitly.
 func (p *planner) noteGuess(kind *note.Kind, values ...string) {
 	p.source.Note(kind.New(append(values, "table", p.flagTable())...))
 }
 
-// flag returns a format flag for the files that the planner describes.
+// flag returns the text of a command-line flag that sets a format option for this planner's files.
 func (p *planner) flag(name, value string) string {
 	return note.Flag(p.flagTable(), name, value)
 }
 
-// flagTable returns the table that a format flag must name; "" if a plain flag will do.
+// flagTable returns the name of the table that a suggested format flag must specify. It returns "" if the flag
+// needs no table name.
 func (p *planner) flagTable() string {
-	if p.defaults != nil { // a plain flag would apply to all tables
+	// Several tables share the options, so a flag without a table name would apply to all of them.
+	if p.defaults != nil {
 		return cmp.Or(p.tableName, p.plan.GetTable().GetName())
 	}
 	return p.tableName
@@ -40,8 +42,8 @@ func (p *planner) typeFlag(c *workpb.Column, typ string) string {
 	return p.flag("types", jobspec.SQLName(c.GetName())+" "+typ)
 }
 
-// noteDialect adds a note about the first doubtful guess among the preamble, the delimiter and the header. One
-// note is enough, because each guess depends on the previous ones.
+// noteDialect adds a note if the guess of the preamble, the delimiter or the header is doubtful. It reports only
+// the first doubtful guess, because each guess depends on the previous ones.
 func (f *csvFiles) noteDialect() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	name := f.nameOf(leader.fragment)
@@ -69,7 +71,8 @@ func (f *csvFiles) noteDialect() {
 	}
 }
 
-// noteColumns adds notes about doubtful guesses for the detected columns, unless the job's options settle them.
+// noteColumns adds notes about doubtful guesses for the detected columns, unless the job's options already remove
+// the doubt.
 func (p *planner) noteColumns() {
 	doubts, order, century := 0, false, false
 	for _, c := range p.plan.GetColumns() {
@@ -110,7 +113,7 @@ func (p *planner) noteOrder(c *workpb.Column, date string) bool {
 	return true
 }
 
-// noteCentury notes that a column's years have two digits. It returns false if they have four.
+// noteCentury adds a note if a column's years have only two digits. It returns false if they have four.
 func (p *planner) noteCentury(c *workpb.Column, date string) bool {
 	own := c.GetTimeFormat()
 	if !strings.Contains(own, "%y") {

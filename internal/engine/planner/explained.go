@@ -20,8 +20,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// explainRefusal adds the findings of format detection to the error of a query over text. They explain why a
-// column is missing, or why its type is text.
+// explainRefusal extends the error of a query over text with what format detection has found. The added text
+// explains why a column is missing, or why a column's type is text.
 func (b *builder) explainRefusal(ctx context.Context, query string, err error) error {
 	refused, ok := errors.AsType[*derive.Refusal](err)
 	if !ok {
@@ -54,7 +54,8 @@ func (p *planner) textSample(ctx context.Context) []fileStart {
 	return starts
 }
 
-// explainMissing names the option that may be wrong if a column is missing; "" if none is suspect.
+// explainMissing returns a hint about an option that may be wrong, for a query that uses a missing column. It
+// returns "" if no option is suspect.
 func (p *planner) explainMissing(ctx context.Context) string {
 	switch starts := p.textSample(ctx); {
 	case len(starts) == 0:
@@ -68,7 +69,8 @@ func (p *planner) explainMissing(ctx context.Context) string {
 	return ""
 }
 
-// explainHeader names the option that may be wrong if a CSV column is missing; "" if none is suspect.
+// explainHeader is the part of explainMissing that checks a CSV file's header and delimiter. It returns "" if no
+// option is suspect.
 func (p *planner) explainHeader(s fileStart) string {
 	csv, name := p.plan.GetCsv(), p.nameOf(s.fragment)
 	switch given := p.spec.GetSource().GetCsv(); {
@@ -89,16 +91,16 @@ func (p *planner) explainHeader(s fileStart) string {
 	return ""
 }
 
-// explainTableText is like explainText, for the planner of a table. The table's uploads are already closed at this
-// point.
+// explainTableText is like explainText, but for the planner of a side table. It reopens the table's uploads, which
+// were already closed.
 func (p *planner) explainTableText(ctx context.Context, t *workpb.Table, query string) string {
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	defer p.source.Uploads.Close()
 	return p.explainText(ctx, query)
 }
 
-// explainText says why a column is text, if the query names it and it has mostly numbers or times.
-// It returns "" if there is no such column.
+// explainText looks for a text column that the query uses, and whose values are mostly numbers or times. It
+// returns an explanation of why that column is text, or "" if there is no such column.
 func (p *planner) explainText(ctx context.Context, query string) string {
 	starts := p.textSample(ctx)
 	for _, c := range p.plan.GetColumns() {
@@ -159,12 +161,13 @@ func mayBeTimes(values []string) bool {
 
 // flaws describes the bad records of the sample.
 type flaws struct {
-	misfits []string // values that don't fit their column
-	place   string   // where the first misfit is, or else the first bad record
+	misfits []string // the values that don't fit their column's type
+	place   string   // the location of the first such value, or else of the first bad record
 	reason  error    // why the first bad record is bad
 }
 
-// decode reads a column from the starts of files. It returns the number of non-NULL values, and the flaws.
+// decode reads one column from the sampled starts of files. It returns the number of non-NULL values, and a
+// description of the bad records.
 func (p *planner) decode(starts []fileStart, column *workpb.Column) (values int, bad flaws) {
 	in := p.reader().Input(nil)
 	dialect, err := format.DialectOf(in)

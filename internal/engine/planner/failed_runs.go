@@ -16,8 +16,8 @@ import (
 // The ledger decides how a failed run of a program affects the job. This file supplies the information for that
 // decision, in StagePlan.runs.
 
-// runsOf describes the runs of a stage whose cut is settled. It returns nil if the stage has no program, or
-// if its programs get batches that may be halved.
+// runsOf describes how a stage runs its program, so that the ledger can handle a failed run. The stage's cut must
+// be final. runsOf returns nil if the stage has no program, or if the ledger may split a failed batch in half.
 func (b *builder) runsOf(index int) *workpb.Runs {
 	stage := b.stages[index]
 	cut, steps := stage.GetCut(), stage.GetSteps()
@@ -40,7 +40,8 @@ func isColdProgram(s *workpb.Step) bool {
 	return s.GetCommand() != nil && !s.GetCommand().GetOptions().GetWarm()
 }
 
-// combines reports whether a result of the node that was just added can depend on several items.
+// combines reports whether one result of the node that was just added can depend on several input items, as in an
+// aggregation.
 func (b *builder) combines(n *node) bool {
 	isOtherStage := func(read *node) bool { return read.stage != nil && read != b.input }
 	switch s := n.stage; {
@@ -49,15 +50,15 @@ func (b *builder) combines(n *node) bool {
 	case n.derived != nil && !n.derived.PerMicroBatch:
 		return n.derived.Kind != derive.Direct
 	case s.GetFunction() != "":
-		info, _ := b.function(s.GetFunction()) // addFunction has found it
+		info, _ := b.function(s.GetFunction()) // can't fail: addFunction has already found the function
 		return info.Keyed
 	default:
 		return s.GetPython() == "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && b.isOneBatch()
 	}
 }
 
-// wouldReplace reports whether the commit of a job with a program may delete existing data. That is the case if
-// the job overwrites, and its output is not empty.
+// wouldReplace reports whether a job that runs a program may delete existing data when it commits. That is the
+// case if the job overwrites its output, and the output is not empty.
 func (p *planner) wouldReplace(ctx context.Context) bool {
 	mode := jobspec.IfExistsOf(p.spec.GetSink())
 	overwrites := mode == pb.IfExists_IF_EXISTS_OVERWRITE || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS

@@ -25,14 +25,14 @@ func (p *planner) hasPathColumns() bool {
 	return p.spec.GetSource().GetFilename() || len(folderKeys(p.spec.GetSource(), p.allFiles())) > 0
 }
 
-// placeOf returns a Part that holds only what is needed for a file's path columns: filename and the folder
-// columns.
+// placeOf returns a minimal Part for a file. It has just enough information to compute the columns that come from
+// the file's path: filename and the folder columns.
 func placeOf(src *pb.Source, f *workpb.Fragment) processor.Part {
 	return processor.Part{Given: f.GetName(), Folders: source.Folders(src, f)}
 }
 
 // folderKeys returns the sorted column names in paths such as country=AT/year=2026/x.csv. As in DuckDB, it returns
-// no names unless all files have the same names.
+// nothing unless the paths of all files have the same column names.
 func folderKeys(src *pb.Source, fragments []*workpb.Fragment) (common []string) {
 	for i, f := range fragments {
 		var keys []string
@@ -63,7 +63,8 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 	return p.inheritFolderType(name, reader.FolderType(p.folderValues(name)))
 }
 
-// recordedFolderType returns the type that the files record for a column of their folders; "" if there is none.
+// recordedFolderType returns the type that the files' metadata records for a column that comes from folder names.
+// It returns "" if no usable type is recorded.
 func (p *planner) recordedFolderType(ctx context.Context, name string) string {
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
 		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*workpb.Column{{Name: name, Type: typ}}))
@@ -86,7 +87,8 @@ func (p *planner) folderValues(name string) (values []string) {
 	return slices.Compact(values)
 }
 
-// declareFolder gives a folder's column the job's type, if all its values fit that.
+// declareFolder records the type that the job declares for a folder column. It fails unless all of the column's
+// values fit that type.
 func (p *planner) declareFolder(ctx context.Context, c *workpb.Column) error {
 	if err := p.queries.CheckTexts(ctx, c, p.folderValues(c.GetName())); err != nil {
 		return processor.Fatal("source.types: in the names of folders, %s", strings.TrimPrefix(err.Error(), "Invalid Input Error: "))
@@ -95,8 +97,8 @@ func (p *planner) declareFolder(ctx context.Context, c *workpb.Column) error {
 	return nil
 }
 
-// keepsOwn reports whether the files have a column with this name, and that column takes precedence over a folder
-// of the same name. Folders take precedence only with an explicit hive_partitioning.
+// keepsOwn reports whether a column inside the files takes precedence over a folder column with the same name. It
+// is false if the files have no such column, or if the job sets hive_partitioning explicitly.
 func (p *planner) keepsOwn(name string) bool {
 	return !p.spec.GetSource().GetHivePartitioning() && format.Find(p.plan.GetColumns(), name) != nil
 }
@@ -119,8 +121,8 @@ func (p *planner) addFilename() error {
 	return nil
 }
 
-// addFolders adds the columns that come from folder names. A folder column that overrides a column of the files
-// takes that column's position.
+// addFolders adds the columns that come from folder names. If such a column overrides a column inside the files,
+// it also takes over that column's position.
 func (p *planner) addFolders(ctx context.Context) {
 	for _, name := range folderKeys(p.spec.GetSource(), p.allFiles()) {
 		folder := &workpb.Column{Name: name, Type: p.folderType(ctx, name)}
@@ -130,7 +132,8 @@ func (p *planner) addFolders(ctx context.Context) {
 			continue
 		case at < 0:
 			p.columns = append(p.columns, folder)
-		case at >= len(p.plan.Columns): // another folder has the same name, in a different case
+		// Skip this name, because an earlier folder column has the same name in a different case.
+		case at >= len(p.plan.Columns):
 			continue
 		default:
 			p.columns[at], p.plan.Columns[at] = folder, &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
@@ -139,14 +142,14 @@ func (p *planner) addFolders(ctx context.Context) {
 	}
 }
 
-// leaveOut drops the files whose name or folders fail a query's condition. It always keeps one file, which
-// provides the columns.
+// leaveOut drops the files that a query's condition rules out by their file name or folder columns. It always
+// keeps one file, which provides the columns.
 func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 	if p.spec.GetFollow() != nil {
-		return nil // a stream lists its files while it runs
+		return nil // a stream finds its files while it runs, so there are none to drop yet
 	}
 	if p.listed() != nil && format.Find(p.plan.GetColumns(), source.Content) == nil {
-		return nil // no file is opened anyway
+		return nil // the job opens no file, so dropping files would save nothing
 	}
 	var now int64
 	if d.ReadsClock {

@@ -31,8 +31,8 @@ import (
 // checkpoints is how many checkpoints a stream may have.
 const checkpoints = 1 << 40
 
-// timeColumns returns the last two columns of a windowed query's rows: the record's time, and its window's
-// start. Their names differ from those of the other columns.
+// timeColumns returns the last two columns of a windowed query's rows: the record's time, and the start of the
+// record's window. It chooses names that don't clash with the other columns.
 func timeColumns(others []*workpb.Column) (time, window *workpb.Column) {
 	names := reader.Distinct(append(format.NamesOf(others), "__time", "__window"))[len(others):]
 	return &workpb.Column{Name: names[0], Type: "BIGINT"}, &workpb.Column{Name: names[1], Type: "BIGINT"}
@@ -79,7 +79,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	return p.planStream(ctx, start)
 }
 
-// planStream makes the plan of a stream whose source is described.
+// planStream makes a stream's plan, once the format and the columns of its source are known.
 func (p *planner) planStream(ctx context.Context, start *Beginning) error {
 	b, err := p.build(ctx)
 	if err != nil {
@@ -135,7 +135,9 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	}
 	files := p.existingFiles(ctx, of)
 	p.noteUnfollowed(of, slices.Clone(files))
-	if of.GetKafka() == nil || of.GetHivePartitioning() { // messages have no folders, so their values would be NULL
+	// For Kafka, ignore the files unless the job asks for folder columns. Messages have no folders, so those
+	// columns would be NULL.
+	if of.GetKafka() == nil || of.GetHivePartitioning() {
 		p.followedFiles = files
 	}
 	if len(p.followedFiles) == 0 { // don't derive columns from the folders above the sample file
@@ -148,7 +150,8 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	}}
 	p.followsFiles = len(of.GetFiles()) > 0 && of.GetKafka() == nil
 	p.topics = of.GetKafka() != nil
-	p.source.AsLines = p.topics // a topic has no header
+	// A topic has no header, so don't look for one.
+	p.source.AsLines = p.topics
 	p.allowBadRecords()
 }
 
@@ -160,7 +163,7 @@ func (p *planner) allowBadRecords() {
 	}
 }
 
-// readSample is readSource for a stream. It refuses formats that can't be followed.
+// readSample is like readSource, but for a stream. It refuses formats that a stream can't read.
 func (p *planner) readSample(ctx context.Context) error {
 	if err := p.readSource(ctx); err != nil {
 		return err
@@ -195,7 +198,8 @@ func (b *builder) checkFollow() error {
 	return nil
 }
 
-// checkAlerts refuses the alert options if the webhook gets every row.
+// checkAlerts refuses the options for alerts if the job sends every row to its webhook, because they would have no
+// effect.
 func (b *builder) checkAlerts() error {
 	closesWindows := b.groups != nil && b.groups.Window != nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_CHANGES
 	if to := b.spec.GetSink().GetWebhook(); !closesWindows && (to.GetHold() != nil || to.GetRepeat() != nil) {
@@ -205,18 +209,20 @@ func (b *builder) checkAlerts() error {
 	return nil
 }
 
-// existingFiles lists the files that a stream has at its start.
+// existingFiles lists the input files that already exist when a stream starts.
 func (p *planner) existingFiles(ctx context.Context, of *pb.Source) (all []*workpb.Fragment) {
 	one := proto.CloneOf(of)
 	for _, entry := range of.GetFiles() {
 		one.Files = []string{entry}
-		files, _ := source.ListNames(ctx, one, p.source) // a pattern may match nothing yet
+		// Ignore errors, because a pattern may match nothing yet.
+		files, _ := source.ListNames(ctx, one, p.source)
 		all = append(all, files...)
 	}
 	return all
 }
 
-// followedFolders returns the columns of a stream's folders, and says which of their types are guessed.
+// followedFolders returns the columns that come from the folder names of a stream's input. It marks the columns
+// whose types are guessed.
 func (p *planner) followedFolders() (columns []*workpb.Column) {
 	for _, c := range p.folders {
 		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Guessed: format.Find(p.declaredFolders, c.GetName()) == nil})
@@ -236,13 +242,15 @@ func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 	}
 }
 
-// results returns the format of a stream's results. It converts the last stage's text to records,
-// unless the sink takes it unchanged.
+// results returns the format of a stream's results. If the last stage writes text, results adds steps that convert
+// the text to records, unless the sink takes it unchanged.
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
 	sendsMessages := jobspec.SendsMessages(b.spec.GetSink())
-	sendsRecords := sendsMessages && !b.flow.isText()                          // undeclared results are JSON lines already
-	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsRecords) { // it returns records, not text
+	// A function's undeclared results are already JSON lines, so they can be sent as messages without conversion.
+	sendsRecords := sendsMessages && !b.flow.isText()
+	// A Python function returns records and not text, so convert its results to a table.
+	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsRecords) {
 		err = b.table(ctx, nil)
 	} else {
 		err = b.fitPrinted(ctx)
@@ -260,8 +268,8 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	if err == nil && len(partitionBy) > 0 && len(b.flow.columns) > 0 {
 		_, err = sink.PartitionColumns(format.NamesOf(b.flow.columns), partitionBy)
 	}
-	// Check the columns now only for messages. A table is checked at the first commit, because a stream waits for
-	// its database.
+	// Check the result's columns now only if the sink sends messages. An output table is checked at the first
+	// commit instead, because a stream must be able to start while its database is down.
 	if err == nil && sendsMessages {
 		err = b.checkResultColumns(ctx)
 	}
@@ -270,7 +278,7 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 
 func lastOf[T any](list []T) T { return list[len(list)-1] }
 
-// streamStage returns the one stage that has the steps of all stages.
+// streamStage merges the steps of all stages into the single stage of a stream, and returns that stage.
 func (b *builder) streamStage() *workpb.StagePlan {
 	first, rest := b.stages[0], b.stages[1:]
 	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.probe}
@@ -309,20 +317,24 @@ func (b *builder) streamStage() *workpb.StagePlan {
 type followed struct {
 	groups *derive.Groups
 	window *workpb.Window
-	timed  int              // the number of steps in the first stage that produce rows
+	// timed is the number of steps in the first stage that produce the rows for the grouping query.
+	timed  int
 	kept   []*workpb.Column // the columns of the stream's state
 	beside []*workpb.Column // the virtual columns that the query reads
 
-	passages     []derive.Passage  // the latest stages that pass column values through unchanged
-	passageSteps []int             // the index of the step for each of the passages
-	probe        *workpb.TimeProbe // nil if no step drops records before the rows get their time
+	passages     []derive.Passage // the latest run of stages that pass column values through unchanged
+	passageSteps []int            // the index of the step for each of the passages
+	// probe reads the records' time before any step can drop them. It is nil if no step drops records before the
+	// time is computed.
+	probe *workpb.TimeProbe
 
-	distinct *deduplicated     // nil without a DISTINCT
-	clocked  []*workpb.SqlStep // the steps that read the clock, after the last stage with state
+	distinct *deduplicated // nil without a DISTINCT
+	// clocked are the steps that read the current time, and that come after the last stage with state.
+	clocked []*workpb.SqlStep
 }
 
-// stopClocks freezes the clock of all steps so far at the time of planning, because a replay must build the same
-// state.
+// stopClocks makes all steps so far see the time of planning as the current time, instead of the real time. These
+// steps feed the stream's state, and a replay must build the same state.
 func (b *builder) stopClocks() {
 	if len(b.clocked) > 0 {
 		b.addNote(note.StoppedClock.New())
@@ -349,7 +361,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
 			return b.queryError(s, err)
 		}
-	} else if b.flow.format != pb.Format_FORMAT_ARROW { // partials need records, but a program writes text
+	} else if b.flow.format != pb.Format_FORMAT_ARROW { // convert a program's text, because partials need records
 		if err := b.selectAll(ctx, b.flow.columns); err != nil {
 			return err
 		}
@@ -385,8 +397,8 @@ func (b *builder) writesChanges() bool {
 	return b.groups != nil && (results == pb.Results_RESULTS_CHANGES || b.groups.Window == nil && results != pb.Results_RESULTS_FINAL)
 }
 
-// checkGroupFilter calls checkFilter for the query that makes the groups. It treats the keys of partials, and all
-// columns of records, as values that never change.
+// checkGroupFilter calls checkFilter for a stream's grouping query. If the state holds partial aggregates, only
+// the group keys count as values that never change. If it holds records, all columns do.
 func (b *builder) checkGroupFilter(ctx context.Context, d *derive.Derivation) {
 	if keepsPartials(d) {
 		b.checkFilter(ctx, d, d.Merge, d.PartialColumns, slices.Repeat([]bool{true}, d.Groups.Keys))
@@ -395,8 +407,9 @@ func (b *builder) checkGroupFilter(ctx context.Context, d *derive.Derivation) {
 	}
 }
 
-// checkFilter warns if a query may drop a group that was already written to an output with keys. The argument
-// given has the same meaning as in derive.Lasting.
+// checkFilter warns if a query's filter may drop a group that was already written, which would leave a stale row
+// in an output with keys. The argument given marks the input columns whose values never change or vanish; see
+// derive.Lasting.
 func (b *builder) checkFilter(ctx context.Context, d *derive.Derivation, query string, columns []*workpb.Column, given []bool) {
 	if !b.replacesRows() {
 		return
@@ -411,7 +424,7 @@ func (b *builder) replacesRows() bool {
 	return b.writesChanges() && (len(b.tableKey()) > 0 || b.spec.GetSink().GetKafka().GetKey() != "")
 }
 
-// addWithin adds a query over the rows of whole windows.
+// addWithin adds a stream's query whose input is all the rows of a window.
 func (b *builder) addWithin(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
 	keyed, err := d.Within(ctx, b.queries, b.flow.window)
 	if err != nil {
@@ -420,7 +433,8 @@ func (b *builder) addWithin(ctx context.Context, s *pb.Stage, d *derive.Derivati
 	if err := b.answer(d.Whole, d.BatchColumns, d, ""); err != nil {
 		return err
 	}
-	keyed.Ranks = keyed.Groupings > 0 // an earlier stage has grouped the rows
+	// The input is already grouped, so any further grouping must wait for the window to close, as ranking does.
+	keyed.Ranks = keyed.Groupings > 0
 	return b.passWindow(keyed)
 }
 
@@ -435,12 +449,14 @@ func (b *builder) passWindow(keyed bound.Keyed) error {
 	return nil
 }
 
-// keepsPartials reports whether the state of a stream's query is partials. Otherwise it is records.
+// keepsPartials reports whether a stream's query keeps partial aggregates as its state. If not, it keeps the
+// records themselves.
 func keepsPartials(d *derive.Derivation) bool {
 	return d.Kind == derive.PartialMerge && (d.Groups.Window == nil || d.Groups.Window.Start != "")
 }
 
-// addState adds the steps from rows to the state, and from the state to results.
+// addState adds the steps that turn rows into a stream's state, and the steps that compute the results from that
+// state.
 func (b *builder) addState(d *derive.Derivation) error {
 	b.timed = len(b.open().GetSteps())
 	if keepsPartials(d) {
@@ -453,7 +469,8 @@ func (b *builder) addState(d *derive.Derivation) error {
 	return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 }
 
-// rows converts the source to records, with the virtual columns that a query reads.
+// rows adds the steps that convert a stream's source to records. The records include any virtual columns, such as
+// filename, that the query reads.
 func (b *builder) rows(ctx context.Context, query string, read []*workpb.Column) (err error) {
 	for _, c := range b.virtual() {
 		if format.Find(read, c.GetName()) != nil && format.Find(b.columns, c.GetName()) == nil {
@@ -467,15 +484,16 @@ func (b *builder) rows(ctx context.Context, query string, read []*workpb.Column)
 	if err := b.selectAll(ctx, b.flow.columns); err != nil {
 		return err
 	}
-	// Derive the members from the user's query. Only that query shows which fields it would miss.
+	// Use the user's query to decide which JSON objects must be checked for unknown fields. The step that was just
+	// added selects everything, so it doesn't show which fields the user would miss.
 	if step := lastOf(b.open().GetSteps()).GetSql(); len(step.GetMembers()) > 0 {
 		step.Members, err = derive.Members(ctx, b.queries, query, in)
 	}
 	return err
 }
 
-// narrow drops the columns that a windowed query doesn't read. It keeps them if late records are set aside,
-// because those need all their columns.
+// narrow drops the columns that a windowed query doesn't read. It keeps all columns if late records are set aside,
+// because those records must be complete.
 func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Derivation, error) {
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
 		return d, nil

@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each job of a stream makes one commit to its bookmark, without rows. The job's keeper then amends that commit.
+// A stream may be continued by a series of jobs. Each of these jobs makes one commit to the bookmark, without any
+// rows. The job's keeper then amends that commit as it runs.
 
 // streamHasBookmark reports whether the job is a stream that a later job can continue.
 func (p *planner) streamHasBookmark() bool {
@@ -35,7 +36,8 @@ func (p *planner) inheritName() {
 	}
 }
 
-// checkMode refuses a stream's bookmark for an incremental job, and the reverse. Neither reads the other's parts.
+// checkMode fails if an incremental job uses a stream's bookmark, or a stream uses an incremental job's bookmark.
+// The two kinds of job store different parts in a bookmark.
 func (p *planner) checkMode() error {
 	head, mode := p.bookmark.Head, "incremental"
 	wasStream := head.GetDefinition()[bookmark.StreamVersion] != ""
@@ -62,7 +64,9 @@ func (p *planner) continueStream(ctx context.Context) error {
 		return nil
 	case d.StartsOver && p.isUpdate():
 		return processor.Fatal("an update continues a stream, so it can't overwrite the output: leave out --overwrite, or cancel the stream and submit it again")
-	case d.Head == nil: // keep the generation: after an update, a new table or topic on the same server resumes at the same mark
+	// This is a new bookmark, but keep the generation of the replaced job. If an update switches to a new table or
+	// topic on the same server, the stream then resumes at the same mark.
+	case d.Head == nil:
 		d.Generation = cmp.Or(p.before.GetBookmark().GetGeneration(), d.Generation)
 		return nil
 	}
@@ -78,13 +82,14 @@ func (p *planner) continueStream(ctx context.Context) error {
 	return p.asOutage(err)
 }
 
-// followsHeaders reports whether a stream reads CSV files by their headers, so that each may have other columns.
+// followsHeaders reports whether a stream matches the columns of each CSV file by that file's header, so that the
+// files may have different columns.
 func (p *planner) followsHeaders() bool {
 	return p.followsFiles && p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.plan.GetCsv().GetHeader()
 }
 
-// keepFields gives an unchanged stream the columns of its earlier jobs. The records from which those columns were
-// detected may be gone.
+// keepFields gives a stream whose query is unchanged the input columns of its earlier jobs. They can't be detected
+// again, because the records that had them may be gone.
 func (p *planner) keepFields() {
 	mayHaveChanged := p.changedQuery || p.isUpdate() || p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
 	byName := p.before.GetFormat() == pb.Format_FORMAT_JSON || p.followsHeaders()
@@ -95,9 +100,9 @@ func (p *planner) keepFields() {
 	p.plan.Columns = proto.CloneOf(&workpb.Plan{Columns: p.before.GetColumns()}).Columns
 }
 
-// checkStreamState refuses to continue a stream that can't load its saved totals, because the input behind those
-// totals may be gone. Open windows need only recent input, so they are rebuilt instead. An update is allowed,
-// because it rereads the history by design.
+// checkStreamState refuses to continue a stream that can't load its saved totals, because the input from which
+// they were computed may be gone. If the state is only open windows, they are rebuilt instead, since they need
+// only recent input. An update of a running stream is always allowed, because it rereads the history by design.
 func (p *planner) checkStreamState(step *workpb.StreamStep) error {
 	if needsNoState := p.canLoad == nil || len(step.GetKept()) == 0; needsNoState || p.isUpdate() || p.canLoad(step) {
 		return nil
@@ -105,7 +110,9 @@ func (p *planner) checkStreamState(step *workpb.StreamStep) error {
 	const change = "the stream groups, filters or types its input in another way than in earlier runs"
 	hasGroups := len(step.GetMerge()) > 0
 	switch window := step.GetWindow(); {
-	case window == nil, hasGroups && window.GetStart() == "": // the totals after a DISTINCT span its windows
+	// The state is totals over all input. That includes groups after a DISTINCT, which span the DISTINCT's
+	// windows.
+	case window == nil, hasGroups && window.GetStart() == "":
 		return carriedDiffers(change)
 	case step.Since != nil:
 		return processor.Fatal("%s, so it must read the records of its open windows again: leave out --since for one run", change)

@@ -15,7 +15,7 @@ import (
 
 // node is the source, a table or a stage in the graph of a job file.
 type node struct {
-	// name is for messages. An unnamed stage uses its number.
+	// name identifies the node in messages. For an unnamed stage, it is the stage's number.
 	name  string
 	stage *pb.Stage     // nil for the source and for a table
 	table *workpb.Table // nil unless the node is a table of files
@@ -27,15 +27,17 @@ type node struct {
 	reads []*node
 	// derived is the derivation of the stage's query. It is set when the query is added to a finite job.
 	derived *derive.Derivation
-	// flowing is the query's step, if the query runs without waiting until the undeclared columns of its input are
-	// known.
+	// flowing is set if the stage is a query over undeclared results that doesn't wait until all their columns are
+	// known. It is the query's step.
 	flowing *workpb.SqlStep
 	covers  coverage
-	// lasting has the same meaning as in derive.Lasting. It is set for records that are computed from totals.
+	// lasting marks the columns whose values, once they appear in one run's result, appear in all later results;
+	// see derive.Lasting. It is set if the node's records are computed from totals.
 	lasting []bool
 	// readers counts the reads of the node by later stages.
 	readers int
-	// round and until are the stages of a repeat. The field until may be nil.
+	// round holds the stages of one round of a repeat, and until is the query that ends the repeat. The field
+	// until may be nil.
 	round []*node
 	until *node
 	output
@@ -60,7 +62,8 @@ type graph struct {
 	reads  func(query string) ([]string, error) // returns the names of a query's tables
 }
 
-// newGraph resolves the names that a job's stages read. The spec has passed jobspec.Check.
+// newGraph builds the graph of a job's stages, by resolving the names that each stage reads. The spec must have
+// passed jobspec.Check.
 func newGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string) ([]string, error)) (*graph, error) {
 	g := &graph{source: &node{name: jobspec.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil, reads: reads}
 	if spec.GetIncremental() {
@@ -93,7 +96,7 @@ func (g *graph) addAll(stages []*pb.Stage, previous *node, prefix string) (nodes
 	return nodes, nil
 }
 
-// add adds one stage, with its round if it repeats.
+// add adds one stage. If the stage is a repeat, it also adds the stages of its round.
 func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err error) {
 	n = &node{name: name, stage: s}
 	if err := g.connect(n, previous); err != nil {
@@ -114,7 +117,8 @@ func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err erro
 		}
 	}
 	g.branches, g.repeats = true, true
-	n.readers = 0 // the final state needs a reader of its own
+	// Forget the readers inside the round. The final state must have a reader after the repeat.
+	n.readers = 0
 	return n, checkRead(n.round)
 }
 
@@ -148,7 +152,8 @@ func (g *graph) connect(n, previous *node) error {
 	return nil
 }
 
-// namedBy returns the stages and tables that a stage's query names, and whether it names its input.
+// namedBy returns the stages and tables that a stage's query refers to by name. It also reports whether the query
+// reads the table `input`.
 func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
 	tables, err := g.reads(n.stage.GetSql())
 	for _, table := range tables {
@@ -169,7 +174,7 @@ func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
 	return named, readsInput, err
 }
 
-// checkRead checks that each stage of a list has a reader, except the last.
+// checkRead checks that every stage of a list, except the last, is read by some other stage.
 func checkRead(nodes []*node) error {
 	for _, n := range nodes[:max(len(nodes)-1, 0)] {
 		if n.readers == 0 {

@@ -26,7 +26,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// These are the parts of a bookmark that describe the input. Each job also keeps its own version of these parts,
+// These name the parts of a bookmark that describe the input. Each job also stores its own version of these parts,
 // under the same names.
 const filesPart, columnsPart = "files", "columns"
 
@@ -35,11 +35,11 @@ const settleTime = time.Minute
 
 // increment is the input of an incremental job.
 type increment struct {
-	// earlier holds only the format, the CSV options and the columns that earlier jobs have detected. They are
-	// needed because a few new files often reveal less than all files would: a field may be absent, or all prices
-	// may be whole numbers.
+	// earlier holds what earlier jobs have detected: the format, the CSV options and the columns. Its other fields
+	// are unset. It is needed because a few new files often reveal less than all files would. For example, a field
+	// may be absent, or all prices may be whole numbers.
 	earlier   *workpb.Plan
-	carried   *bookmarkpb.CarriedQueries // the queries that earlier runs have carried
+	carried   *bookmarkpb.CarriedQueries // the queries whose state earlier runs have saved
 	selection *bookmarkpb.FileSelection
 	listing   *growingListing // nil until the source is listed
 }
@@ -52,7 +52,8 @@ func (n *increment) selected() *bookmarkpb.FileSelection {
 	return n.selection
 }
 
-// openIncrement reads what an incremental job needs from earlier runs, or from its own first plan.
+// openIncrement reads the bookmark's data that an incremental job needs. It comes from earlier runs, or from the
+// job's own first plan if the job is being planned again.
 func (p *planner) openIncrement(ctx context.Context) (err error) {
 	if !p.spec.GetIncremental() {
 		return nil
@@ -67,9 +68,9 @@ func (p *planner) openIncrement(ctx context.Context) (err error) {
 	return cmp.Or(err, p.bookmark.Read(ctx, carriedPart, n.carried))
 }
 
-// growingTable finds the source of an incremental job whose query names its own inputs, and lists the source's
-// files. The source is the query's only table, or its only folder or pattern. Sizes are not used for this choice,
-// because they change from run to run.
+// growingTable finds the source of an incremental job that names its inputs in a query, and lists the source's
+// files. The source is the query's only table, or else the only table that is a folder or a pattern. Sizes are not
+// used for this choice, because they change from run to run.
 func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (found []*workpb.Table, _ error) {
 	n := p.increment
 	if kept := catalog.Named(tables, n.selection.GetTable()); len(kept) > 0 {
@@ -88,7 +89,8 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 		if l, err := p.lakes.find(ctx, t.GetSource(), options); err != nil {
 			return nil, err
 		} else if l != nil {
-			if len(l.Choices) == 0 || len(tables) == 1 { // a table that is pinned to one version doesn't grow
+			// Among several tables, one that is pinned to a version can't be the source, because it doesn't grow.
+			if len(l.Choices) == 0 || len(tables) == 1 {
 				t.Files, found = &workpb.Plan{}, append(found, t)
 			}
 			continue
@@ -122,8 +124,9 @@ func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error
 	return proto.CloneOf(&workpb.Plan{Fragments: p.increment.selection.GetFragments()}).GetFragments(), err
 }
 
-// checkNotTakenAgain refuses to retry the records of a file that a later run has read again from its start. The
-// readers detect that themselves, except for a file that may grow.
+// checkNotTakenAgain refuses a retry if a later run has read one of the retry's files again from the start,
+// because the records could be duplicated. It checks only files that may grow. For other files, the batches detect
+// this when they read them.
 func (p *planner) checkNotTakenAgain(ctx context.Context) error {
 	known, ids, own := &bookmarkpb.KnownFiles{}, map[uint64]bool{}, p.increment.selection
 	if err := p.bookmark.Read(ctx, filesPart, known); err != nil {
@@ -140,8 +143,8 @@ func (p *planner) checkNotTakenAgain(ctx context.Context) error {
 	return nil
 }
 
-// followRenames updates the paths of a retry's files if they were renamed, as by a log rotation. The files keep
-// their old names, which queries may read. The readers refuse a file that has been compressed since.
+// followRenames updates the paths of a retry's files if they were renamed, as by a log rotation. Queries still see
+// the old file names. If a file has been compressed in the meantime, the batch that reads it fails.
 func (p *planner) followRenames(ctx context.Context) error {
 	own := p.increment.selection
 	if len(p.deps.Uploads.Inputs()) > 0 || checkBeginnings(ctx, own, p.deps) == nil {
@@ -157,7 +160,8 @@ func (p *planner) followRenames(ctx context.Context) error {
 	for i, f := range own.GetFragments() {
 		f.Path = cmp.Or(paths[own.GetFiles()[i].GetId()], f.GetPath())
 	}
-	p.source.EarlierFormat = p.before.GetFormat() // a.csv.1 has lost its extension
+	// Keep the earlier format, because a rotated name such as a.csv.1 no longer shows it.
+	p.source.EarlierFormat = p.before.GetFormat()
 	return nil
 }
 
@@ -171,27 +175,30 @@ func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	}
 	d, err := bookmark.Continue(ctx, deps.Store, draft)
 	if errors.Is(err, bookmark.ErrMovedOn) || err == nil && d.Head.GetMarker().GetTag() == draft.GetMarker().GetTag() {
-		return nil // the commit will handle both cases
+		// Another job has committed to the bookmark, or this job has. The commit stage handles both cases.
+		return nil
 	}
 	own := &bookmarkpb.FileSelection{}
 	if err == nil {
 		err = d.Kept(ctx, filesPart, own)
 	}
 	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || own.GetTable() != "") }
-	if err != nil || slices.ContainsFunc(job.GetUploads(), mayBeInput) { // uploads can't change
+	// Skip the check if the input may be uploaded, because uploads can't change.
+	if err != nil || slices.ContainsFunc(job.GetUploads(), mayBeInput) {
 		return err
 	}
 	return checkBeginnings(ctx, own, deps)
 }
 
-// checkBeginnings fails unless each selected file still begins with the bytes that its job has planned.
+// checkBeginnings fails unless each selected file still begins with the same bytes as when the job was planned.
 func checkBeginnings(ctx context.Context, own *bookmarkpb.FileSelection, deps Deps) error {
 	return source.Options{Roots: deps.Roots}.ForEach(ctx, own.GetFragments(), func(i int) error {
 		return source.CheckBeginning(ctx, own.GetFragments()[i], own.GetFiles()[i], deps.Roots)
 	})
 }
 
-// leaveInput adds a note about input that needs a decision from the user, and marks the job as partial.
+// leaveInput reports input that the job leaves unread until the user decides what to do. It adds the note, and
+// marks the job as partial.
 func (p *planner) leaveInput(n *pb.Note) {
 	p.addNote(n)
 	p.plan.LeavesInput = true
@@ -249,7 +256,8 @@ func listArchivesWhole(ctx context.Context, src *pb.Source, o source.Options) (*
 }
 
 // checkInputsExist fails if a local input is missing, because a misspelled name or a lost mount would otherwise
-// look like success. A known file is allowed to be missing from its folder, which happens during a log rotation.
+// look like success. A file that earlier runs have read may be missing as long as its folder exists, which happens
+// during a log rotation.
 func (p *planner) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFiles) error {
 	for _, in := range l.Folders {
 		if location.IsURL(in.GetPath()) || len(p.deps.Uploads.Inputs()) > 0 {
@@ -315,14 +323,16 @@ func (l *growingListing) leaveOut(folder, what string, o source.Options) (err er
 	return nil
 }
 
-// isFinished reports whether a file is no longer being written. An object appears only when it is complete.
+// isFinished reports whether a file is no longer being written. An object in a bucket is always finished, because
+// it appears only when it is complete.
 func isFinished(f *workpb.Fragment) bool {
 	return source.IsObject(f) || time.Since(time.Unix(0, f.GetModifiedUnixNanos())).Abs() >= settleTime
 }
 
-// withoutUnfinishedArchives leaves out compressed files that are still being written: they have just changed, and
-// their uncompressed originals still exist. Once the original is gone, the compressed file counts as a renamed
-// file. A job with one output per input file doesn't wait, because it replaces an output when the input changes.
+// withoutUnfinishedArchives leaves out compressed files that are still being written. Such a file has just
+// changed, and its uncompressed original still exists. Once the original is gone, the compressed file counts as
+// the renamed original. A job with one output per input file leaves out nothing, because it replaces an output
+// when the input changes.
 func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListing) []*workpb.Fragment {
 	files := slices.Clone(l.files)
 	if p.hasFilePerInput() {

@@ -35,15 +35,16 @@ func (f *csvFiles) checkEarlierHeader() error {
 		f.nameOf(f.starts[f.table.Leader].fragment), first, !f.table.Header, f.table.Header)
 }
 
-// unitesWithEarlier reports whether CSV files get the columns of earlier jobs, by their names.
+// unitesWithEarlier reports whether the CSV files' columns are merged by name with the columns that earlier jobs
+// have found.
 func (p *planner) unitesWithEarlier() bool {
 	byName := p.spec.GetSource().GetUnionByName() && p.plan.GetCsv().GetHeader()
 	return byName && p.increment != nil && p.increment.earlier.GetCsv().GetHeader()
 }
 
-// inheritColumns widens the guessed column types of text so that they also hold the values of earlier jobs. JSON
-// also inherits the earlier jobs' fields and their order. So does CSV, if it is empty or its files are united by
-// name.
+// inheritColumns widens the guessed column types of a text input, so that they also hold the values of earlier
+// jobs. A JSON input also gets the earlier jobs' fields, in their order. A CSV input gets them only if it is
+// empty, or if its columns are matched by name.
 func (p *planner) inheritColumns() {
 	if p.increment == nil {
 		return
@@ -51,7 +52,8 @@ func (p *planner) inheritColumns() {
 	var inherited []*workpb.Column
 	for _, earlier := range p.increment.earlier.GetColumns() {
 		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
-		case !earlier.GetGuessed(): // the column comes from a folder name, or from a file's schema
+		// Skip a column that wasn't guessed. It comes from a folder name, or from a file's schema.
+		case !earlier.GetGuessed():
 		case c == nil:
 			inherited = append(inherited, proto.CloneOf(earlier))
 		case c.GetGuessed():
@@ -59,7 +61,8 @@ func (p *planner) inheritColumns() {
 			inherited = append(inherited, c)
 		}
 	}
-	// If the sample has no record, JSON detection returns a single column for the whole value.
+	// Detect a sample without any record. For such a sample, JSON detection returns a single column for the whole
+	// value.
 	onlyTombstones := p.topics && len(p.messages) == 0 && slices.ContainsFunc(p.plan.GetColumns(), (*workpb.Column).GetWhole)
 	switch f := p.plan.GetFormat(); {
 	case len(inherited) == 0:
@@ -73,7 +76,7 @@ func (p *planner) inheritColumns() {
 	}
 }
 
-// inheritType gives a column a type that also holds the values of earlier jobs.
+// inheritType widens a column's type, so that it also holds the values that earlier jobs have seen.
 func (p *planner) inheritType(c, earlier *workpb.Column) {
 	switch detected := p.detected[c]; {
 	case earlier.GetEmpty():
@@ -106,7 +109,8 @@ func (p *planner) earlierShape() (columns []*workpb.Column) {
 	return columns
 }
 
-// inheritShape unites the columns of Parquet or Arrow files with those of earlier jobs, which come first.
+// inheritShape merges the columns of Parquet or Arrow files with the columns that earlier jobs have found. The
+// earlier columns come first.
 func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) error {
 	own := p.plan.GetColumns()
 	var united []*workpb.Column
@@ -137,7 +141,8 @@ func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) er
 	return p.checkUniqueNames(own)
 }
 
-// isUntyped reports whether the job's Parquet or Arrow files have a column only with the type of NULL.
+// isUntyped reports whether a column has no real type, because all of the job's Parquet or Arrow files store it
+// with the type NULL.
 func (p *planner) isUntyped(c *workpb.Column) bool {
 	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
 }
@@ -165,7 +170,9 @@ func (p *planner) reportColumns() error {
 		}
 		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
 		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
-			if own.GetTimeFormat() != "" { // even with a declared type, the order of day and month is guessed
+			// Save a time column even if its type is declared, because the order of day and month is still a
+			// guess.
+			if own.GetTimeFormat() != "" {
 				guessed = append(guessed, proto.CloneOf(own))
 				lastOf(guessed).Guessed = true
 			}
@@ -186,7 +193,8 @@ func (p *planner) reportColumns() error {
 		}
 	}
 	next := &workpb.Plan{Format: p.plan.GetFormat(), Columns: guessed, Csv: p.plan.GetCsv()}
-	if len(p.detected) == 0 { // no file has a line
+	// All files are empty, so keep the CSV options of the earlier jobs.
+	if len(p.detected) == 0 {
 		next.Csv = p.increment.earlier.GetCsv()
 	}
 	if p.bookmark.Keep(columnsPart, p.increment.earlier); !proto.Equal(next, p.increment.earlier) {
@@ -195,8 +203,8 @@ func (p *planner) reportColumns() error {
 	return nil
 }
 
-// checkDateOrder refuses dates that contradict the order of day and month of earlier jobs, unless the job names
-// their format.
+// checkDateOrder fails if a column's dates have day and month in the opposite order from earlier jobs. It passes
+// if the job sets the date format explicitly.
 func (p *planner) checkDateOrder(c, earlier *workpb.Column) error {
 	own, old, csv := c.GetTimeFormat(), earlier.GetTimeFormat(), p.spec.GetSource().GetCsv()
 	isGiven := own == csv.GetDateFormat() || own == csv.GetTimestampFormat()
@@ -206,7 +214,8 @@ func (p *planner) checkDateOrder(c, earlier *workpb.Column) error {
 	return refusal(note.DateOrderChanged.New("column", c.GetName(), "format", own, "old", old, "unit", protocol.TimeUnit(own), "table", p.flagTable()))
 }
 
-// swapsDayAndMonth reports whether one time format begins with the day and the month, and another with the reverse.
+// swapsDayAndMonth reports whether one time format puts the day before the month, and the other puts the month
+// before the day.
 func swapsDayAndMonth(a, b string) bool {
 	const dayAndMonth = len("%d/%m")
 	if min(len(a), len(b)) < dayAndMonth || a[:dayAndMonth] == b[:dayAndMonth] {

@@ -15,10 +15,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cursorPart is the part of a bookmark that has the workpb.Cursor up to which a PostgreSQL table was read.
+// cursorPart names the part of a bookmark that records how far a PostgreSQL table has been read. It holds a
+// workpb.Cursor.
 const cursorPart = "cursor"
 
-// nextCursor returns the range of the source's PostgreSQL table that an incremental job reads.
+// nextCursor returns the range of cursor values that an incremental job reads from its PostgreSQL table.
 func (p *planner) nextCursor(ctx context.Context) (*workpb.Cursor, error) {
 	done := &workpb.Cursor{}
 	if p.bookmark.Repeats() {
@@ -68,7 +69,7 @@ func (p *planner) settleCursor(ctx context.Context, c *workpb.Cursor) (hasNew bo
 	return order > 0 || !c.GetSerial(), err
 }
 
-// checkCursorOutput refuses an output in which a cursor's rows would be duplicated.
+// checkCursorOutput fails if reading the table with this cursor would put duplicate rows into the job's output.
 func (p *planner) checkCursorOutput(c *workpb.Cursor) error {
 	to := p.realSpec().GetSink()
 	var table *pb.PostgresSink

@@ -14,12 +14,13 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// The input may be the output of another job. That job may replace its part files, with new totals or by an
-// overwrite. The new files have new names, so they would look like additional records. A new edition in the
-// folder's marker reveals such a replacement. Without a marker, the only sign is that all known parts of a folder
-// are gone.
+// An incremental job's input may be the output of another job. That job may replace its part files, by writing new
+// totals or by an overwrite. The new files have new names, so they would look like additional records. To reveal
+// such a replacement, the folder's marker has an edition, which changes each time. Without a marker, the only sign
+// is that all known part files of a folder are gone.
 
-// compareEditions handles the input folders whose files were replaced, and returns the editions for the next run.
+// compareEditions finds the input folders whose files another job has replaced since the last run, and handles
+// them. It returns the folders' current editions, for the next run to compare with.
 func (s *selector) compareEditions(ctx context.Context, compared *fileid.Comparison) (next []*bookmarkpb.InputEdition, _ error) {
 	editions := map[string][]string{}
 	for _, e := range s.known.GetEditions() {
@@ -58,8 +59,8 @@ func (s *selector) compareEditions(ctx context.Context, compared *fileid.Compari
 
 func isPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
 
-// outputsOf returns the folders that may be the job output that a file belongs to: the file's own folder, and the
-// folders above a partition folder.
+// outputsOf returns the folders that could be the output folder of the job that wrote a file. The first is the
+// file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
 func outputsOf(path string) []string {
 	folders := []string{location.Dir(path)}
 	for strings.Contains(location.Base(lastOf(folders)), "=") {
@@ -68,7 +69,8 @@ func outputsOf(path string) []string {
 	return folders
 }
 
-// newParts returns the part files with new names, keyed by each of the folders that outputsOf returns.
+// newParts returns the part files whose names are new, grouped by output folder. A file is listed under each
+// folder that outputsOf returns for it.
 func (s *selector) newParts() map[string][]*candidate {
 	parts := map[string][]*candidate{}
 	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path && isPart(c.Path) }) {
@@ -79,8 +81,8 @@ func (s *selector) newParts() map[string][]*candidate {
 	return parts
 }
 
-// readEditions returns the editions in each folder. It can't read them for uploaded files, whose folders are on
-// another machine.
+// readEditions reads the markers in each folder, and returns their editions. It returns no editions for uploaded
+// files, because their folders are on another machine.
 func (s *selector) readEditions(ctx context.Context, folders []string) ([][]string, error) {
 	editions := make([][]string, len(folders))
 	if len(s.deps.Uploads.Inputs()) > 0 {
@@ -95,8 +97,8 @@ func (s *selector) readEditions(ctx context.Context, folders []string) ([][]stri
 	})
 }
 
-// takeRebuilt decides what to do with the new files of a folder that was rebuilt. Only an upsert can read them
-// safely. Any other job needs --if-changed.
+// takeRebuilt decides what to do with the new files of a folder whose content another job has replaced. Only a job
+// that upserts can read them safely. Any other job needs --if-changed.
 func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 	kind, upserts := fileid.Changed, len(s.tableKey()) > 0 && !s.hasState()
 	switch {
@@ -111,8 +113,8 @@ func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 	return nil
 }
 
-// lostParts finds the folders that have no known marker, and whose known part files have all disappeared since the
-// last run. It returns one missing part for each such folder.
+// lostParts finds the folders without a known marker in which all known part files have disappeared since the last
+// run. It returns one missing part file for each such folder.
 func (s *selector) lostParts(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
 	lost, isMarked := map[string]string{}, func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {

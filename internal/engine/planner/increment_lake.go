@@ -18,11 +18,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// These parts of a bookmark hold the workpb.LakeSnapshot up to which a table was read, and that snapshot's
-// checksum.
+// These name the parts of a bookmark that record how far a lake table has been read: the last workpb.LakeSnapshot,
+// and that snapshot's checksum.
 const snapshotPart, checksumPart = "snapshot", "checksum"
 
-// listAppended is listLake for an incremental job. It returns the files that were appended since the bookmark's version.
+// listAppended is like listLake, but for an incremental job. It returns the files that were appended since the
+// bookmark's version.
 func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, []*lake.File, error) {
 	if p.bookmark.Repeats() {
 		return p.listAppendedAgain(ctx, l)
@@ -65,8 +66,8 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 	return s, files, nil
 }
 
-// checkHistory fails if a table's version now differs from the version with the same number that an earlier run
-// has read. It succeeds if that version is gone.
+// checkHistory checks that a table version that an earlier run has read still has the same checksum. It passes if
+// that version no longer exists.
 func checkHistory(ctx context.Context, l *source.Lake, version int64, checksum uint64) error {
 	if checksum == 0 {
 		return nil
@@ -85,7 +86,8 @@ func isFatal(err error) bool {
 	return ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL
 }
 
-// listAppendedAgain returns the files of the job's first plan.
+// listAppendedAgain is like listAppended, for a job that is being planned again. It returns the same files as in
+// the job's first plan.
 func (p *planner) listAppendedAgain(ctx context.Context, l *source.Lake) (*snapshot, []*lake.File, error) {
 	first := &workpb.LakeSnapshot{}
 	if err := p.bookmark.Kept(ctx, snapshotPart, first); err != nil {

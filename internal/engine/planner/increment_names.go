@@ -38,8 +38,8 @@ func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path stri
 	return nil
 }
 
-// findDirFolder finds the folder that {dir} is relative to. It stays the same as in the first run, even if a later
-// run names only subfolders.
+// findDirFolder finds the folder that the placeholder {dir} is relative to. That folder stays the same as in the
+// first run, even if a later run names only subfolders.
 func (s *selector) findDirFolder(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
 	common := sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(s.increment.listing.Real))))
 	folder := common

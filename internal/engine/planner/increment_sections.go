@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cutSections restricts each text file that is read record by record to its new, complete records. For that, it
-// first detects the dialect. The types are detected later, from the sections alone, because a half-written record
-// would distort them.
+// cutSections restricts each text file to the section that has its new, complete records. It applies only to files
+// that are read record by record. To find the records, it first detects the dialect. The column types are detected
+// later, from the sections alone, because a half-written record would distort them.
 func (s *selector) cutSections(ctx context.Context) error {
 	if s.hasResultPerFile() || s.programGetsFiles() {
 		return nil
@@ -46,7 +46,8 @@ func (s *selector) cutSections(ctx context.Context) error {
 	return err
 }
 
-// findDialect finds how the plan's files are written. It returns false unless they are text that can be cut.
+// findDialect detects the format and the dialect of the plan's files. It returns false unless they are text that
+// can be cut between records.
 func (p *planner) findDialect(ctx context.Context) (bool, error) {
 	sniffed, err := source.Sniff(ctx, p.spec.GetSource(), p.plan.GetFragments(), p.source)
 	if err != nil {
@@ -91,7 +92,9 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	} else if err != nil {
 		return err
 	}
-	if c.isSkipped() { // skip only up to the end of a record, so that the file can grow again
+	// Skip the changed file only up to the end of its last complete record, so that a later run can read what is
+	// appended.
+	if c.isSkipped() {
 		c.end = unread.To
 		return nil
 	}
@@ -108,15 +111,16 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 		c.action = reads
 	case c.waits():
 		c.action = leaves
-	case done > 0: // only a line end was added
+	// The file has grown by just a line end, so it has no new record.
+	case done > 0:
 		c.Kind, c.action = fileid.Unchanged, passes
 	}
 	return nil
 }
 
-// withSectionsDialect returns the options for detecting CSV in sections. It fixes the dialect to the one at the
-// start of the file, because the few records of a section could suggest a different one. Only an escape or a
-// comment character may still be detected in a section.
+// withSectionsDialect returns the CSV options for detecting the columns in the new sections of files. The options
+// pin the dialect that was found at the start of the file, because the few records of a section could suggest a
+// different one. Only an escape or a comment character may still be detected in a section.
 func (p *planner) withSectionsDialect(given reader.Given) (reader.Given, error) {
 	csv := p.increment.selected().GetCsv()
 	if csv == nil {

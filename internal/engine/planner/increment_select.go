@@ -25,8 +25,8 @@ import (
 const (
 	// maxNewFiles limits the new files of one job, so that the plan has room for the files of tables.
 	maxNewFiles = jobspec.MaxFragments / 2
-	// hashedBytes limits how many bytes from the middles of files one job fingerprints. A single worker reads them
-	// before any batch runs.
+	// hashedBytes limits how many bytes one job reads to fingerprint the middle parts of files. The limit is
+	// needed because a single worker reads them before any batch runs.
 	hashedBytes = 512 << 20
 	// objectCost is how many times slower it is to read a byte of an object than a local byte.
 	objectCost = 16
@@ -36,13 +36,14 @@ const (
 type action int
 
 const (
-	// leaves keeps the fingerprint, and makes the next run look at the file again.
+	// leaves doesn't read the file. The file keeps its old fingerprint, and the next run looks at it again.
 	leaves action = iota
-	// confirms keeps the fingerprint, and remembers the file's version.
+	// confirms doesn't read the file. The file keeps its old fingerprint, and the bookmark records its current
+	// version.
 	confirms
-	// passes counts the file as read up to its end, without reading a record.
+	// passes doesn't read the file, but records it as read up to its end.
 	passes
-	// reads reads the file's fragment.
+	// reads makes the job read the file's fragment.
 	reads
 )
 
@@ -53,7 +54,7 @@ type candidate struct {
 	index    int // the file's index in the listing
 	fragment *workpb.Fragment
 	action   action
-	end      int64                 // how many stored bytes are done after this job
+	end      int64                 // the number of the file's stored bytes that will be done after this job
 	entry    *bookmarkpb.KnownFile // the bookmark's entry after this job; nil if the file stays unknown
 }
 
@@ -63,10 +64,11 @@ type selector struct {
 	known    *bookmarkpb.KnownFiles
 	listing  fileid.Listing
 	files    []*candidate
-	editions []*bookmarkpb.InputEdition // after this job
+	editions []*bookmarkpb.InputEdition // the editions to record for the next run
 }
 
-// selectFiles makes the job's selection, and drafts the bookmark's next list of files.
+// selectFiles chooses the files that an incremental job reads, and writes the updated list of known files to the
+// bookmark's draft.
 func (p *planner) selectFiles(ctx context.Context) error {
 	s := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}
 	compared, err := s.compare(ctx)
@@ -113,7 +115,8 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	}
 	files := s.withoutUnfinishedArchives(ctx, n.listing)
 	s.detectMedia(files)
-	if !s.hasResultPerFile() { // an empty file has no record yet
+	// Ignore empty files, because they have no records yet.
+	if !s.hasResultPerFile() {
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
 	s.listing = n.listing.Identify(ctx, files)
@@ -133,8 +136,8 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	return compared, nil
 }
 
-// defineMembers refuses a job that selects different archive members than the earlier runs, because the job won't
-// reopen the archives that they have read.
+// defineMembers fails if the job selects other members of archives than the earlier runs did. The job would miss
+// some members, because it doesn't reopen archives that were already read.
 func (s *selector) defineMembers() error {
 	files := s.increment.listing.files
 	if !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return source.IsArchive(f.GetPath()) }) {
@@ -147,8 +150,9 @@ func (s *selector) defineMembers() error {
 	return s.define("the choice of the archives' members", hashOf(wrapperspb.String(members)))
 }
 
-// matchRecompressed treats a new file as changed if a file with the same name and another compression has just
-// vanished, as after gunzip. An archive's fingerprint is that of its compressed bytes, so only the user knows whether
+// matchRecompressed handles a file that was compressed or decompressed since the last run, as by gunzip. It treats
+// a new file as changed if a known file has just vanished whose name differs only in the compression suffix. The
+// contents can't be compared, because a fingerprint covers the compressed bytes. So only the user knows whether
 // the records are new.
 func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 	plainPath := func(path string) string {
@@ -189,7 +193,8 @@ func (p *planner) programGetsFiles() bool {
 
 // changePolicy returns what the job does with a changed file.
 func (p *planner) changePolicy() action {
-	// An upsert replaces the old rows only if the job has no state: a DISTINCT would drop the corrected rows.
+	// Check whether reading a changed file again would replace its old results. An upsert does so only if the job
+	// has no state, because a DISTINCT would drop the corrected rows.
 	replacesOutput := p.hasFilePerInput() || len(p.tableKey()) > 0 && !p.hasState()
 	switch {
 	case p.ifChanged(pb.IfChanged_IF_CHANGED_SKIP):
@@ -202,8 +207,8 @@ func (p *planner) changePolicy() action {
 	return leaves
 }
 
-// decide chooses the action for a file as a whole. A grown file is treated as changed here; only cutSections reads
-// just its new part.
+// decide chooses the action for a file as a whole. It treats a file that has grown as changed. Later, cutSections
+// may restrict such a file to its new part.
 func (s *selector) decide(c *candidate) {
 	switch {
 	case c.Kind == fileid.New:
@@ -260,9 +265,9 @@ func (s *selector) noteFiles() {
 	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
 }
 
-// noteDoubtfulRename warns about a rename that is inferred only from the content, even in a quiet run. Usually
-// there is more evidence: a log rotation leaves a file under the old name, and mv keeps a file's modification
-// time. Without either, the file may be a new one that merely begins like an old one.
+// noteDoubtfulRename warns if a rename is inferred only from a file's content. The warning shows even in a quiet
+// run. Usually there is more evidence: a log rotation leaves a new file under the old name, and mv keeps a file's
+// modification time. Without either sign, the file may be a new one that merely begins like an old one.
 func (s *selector) noteDoubtfulRename(renamed []*candidate) {
 	listed := map[string]bool{}
 	for _, f := range s.increment.listing.files {
@@ -286,7 +291,8 @@ func (s *selector) limitFiles(most int) {
 	}
 }
 
-// makeEntries gives the files their entries in the bookmark. The smallest files get complete fingerprints.
+// makeEntries creates each file's entry for the bookmark. The smallest files get a fingerprint of their whole
+// content, until hashedBytes is used up. For the other files, it covers only the start and the end.
 func (s *selector) makeEntries() error {
 	for _, c := range s.files {
 		c.entry = c.newEntry()
@@ -300,7 +306,8 @@ func (s *selector) makeEntries() error {
 	return s.listing.Each(len(hashed), func(i int) error { return s.fingerprint(hashed[i], i < complete) })
 }
 
-// newEntry returns the file's entry with its old fingerprint. It returns Known itself if nothing changes.
+// newEntry returns the file's next entry for the bookmark, still with the old fingerprint. If nothing changes, it
+// returns c.Known itself.
 func (c *candidate) newEntry() *bookmarkpb.KnownFile {
 	k, version := c.Known, c.Version
 	if c.action == leaves || c.waits() {
@@ -317,7 +324,7 @@ func (c *candidate) newEntry() *bookmarkpb.KnownFile {
 	return entry
 }
 
-// continues reports whether the fragment begins after records of earlier runs.
+// continues reports whether the job starts in the middle of the file, after records that earlier runs have read.
 func (c *candidate) continues() bool { return c.fragment.GetSection().GetSkipped() > 0 }
 
 func (c *candidate) middleCost() int64 {
@@ -327,7 +334,8 @@ func (c *candidate) middleCost() int64 {
 	return fileid.MiddleBytes(c.end)
 }
 
-// fingerprint completes a file's entry and its section. It fails if the file was rotated after it was compared.
+// fingerprint takes a file's fingerprint, and completes the file's bookmark entry and its section. It fails if the
+// file was rotated after it was compared.
 func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 	file, err := s.listing.Open(c.index)
 	if err != nil {
@@ -353,7 +361,9 @@ func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
 	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs, Editions: s.editions}
 	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs(), Editions: s.known.GetEditions()})
-	if differs && len(s.files) == 0 { // the job may have run in a wrong directory
+	// The inputs have changed and no file was found, so don't update the bookmark. The job may have run in the
+	// wrong directory.
+	if differs && len(s.files) == 0 {
 		return next, false
 	}
 	for _, c := range s.files {
@@ -363,7 +373,9 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 	}
 	for _, k := range missing {
 		isGone := true
-		if !k.GetGone() && !location.IsURL(k.GetPath()) { // check only local files: one request per object would be too slow
+		// Check whether the file still exists although it wasn't listed. Skip objects, because one request for
+		// each would be too slow.
+		if !k.GetGone() && !location.IsURL(k.GetPath()) {
 			isUnlisted, _ := s.source.HasContent(ctx, k.GetPath())
 			isGone = !isUnlisted
 		}

@@ -23,9 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// If an incremental job starts by running a program for each record, it recognizes records by their values. The
-// planner reads all records, and stores the new ones as the job's input. The commit then records the positions
-// that were set aside.
+// If an incremental job starts by running a program for each record, it tells old records from new ones by their
+// values, and not by their files. The planner reads all records, and stores the new ones as the job's input. The
+// commit then records the positions of the values that were set aside.
 
 // These limits exist because workers hold the new values and the known hashes in memory.
 const maxNewValueBytes, maxKnownValues = 256 << 20, 20_000_000
@@ -41,7 +41,7 @@ func (p *planner) knowsByValue() bool {
 	return isOnlyReader && hasRecords && jobspec.RunsOf(p.spec, first.stage) == jobspec.RunsPerRecord
 }
 
-// readInput is readSource for a job that may know its records by value.
+// readInput is like readSource, but also handles an incremental job that recognizes its records by their values.
 func (p *planner) readInput(ctx context.Context) error {
 	l, err := p.lakes.find(ctx, p.spec.GetSource(), p.source)
 	switch byValue := p.knowsByValue(); {
@@ -78,10 +78,12 @@ func (p *planner) changesKindOfInput(isLake bool) bool {
 	return !has(own) && slices.ContainsFunc([]string{filesPart, offsetsPart, snapshotPart, cursorPart}, has)
 }
 
-// readValues makes the new values the plan's source.
+// readValues makes the values that no earlier run has processed the source of the plan.
 func (p *planner) readValues(ctx context.Context) (err error) {
-	defer func(n *increment) { p.increment = n }(p.increment) // later stages may carry totals
-	p.increment = nil                                         // don't remember files or column types
+	// Restore p.increment afterwards, because later stages may carry totals from run to run.
+	defer func(n *increment) { p.increment = n }(p.increment)
+	// Unset it for now, so that the bookmark records no files or column types.
+	p.increment = nil
 	own := &bookmarkpb.NewValues{}
 	if p.bookmark.Repeats() {
 		err = p.bookmark.Kept(ctx, bookmark.Values, own)
@@ -135,10 +137,12 @@ func valuesOf(columns []string) string {
 	return fmt.Sprintf("the values of {%.300s}", strings.Join(columns, "}, {"))
 }
 
-// readValueSource lists and sniffs the whole source. The result is nil for lists and for a table.
+// readValueSource lists all of the source's files, and detects their format. It returns nil if the source is lists
+// of values, or a table.
 func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	src := p.spec.GetSource()
-	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 { // readInput has already checked the error
+	// Ignore the error, which readInput has already checked.
+	if l, _ := p.lakes.find(ctx, src, p.source); l != nil || len(src.GetLists()) > 0 {
 		return nil, cmp.Or(p.readSource(ctx), p.countLakeRows(ctx))
 	}
 	p.source.NoMembers = "--incremental with --each-line"
@@ -183,8 +187,8 @@ func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment)
 	return finished, nil
 }
 
-// listValues feeds the source to a lister, through the same steps that would precede the program in an ordinary
-// job.
+// listValues runs the lister over the source's records. The records first pass through the same steps that would
+// precede the program in an ordinary job.
 func (p *planner) listValues(ctx context.Context, stage *pb.Stage, lister *command.Lister) error {
 	b := p.newBuilder()
 	step, err := commandStep(p.spec, stage, false)
@@ -220,7 +224,8 @@ func (p *planner) readerOf(step *workpb.Step) processor.Step {
 	})
 }
 
-// keepValueFiles fingerprints the source for CheckFiles. A continued job must not run values that the user has removed.
+// keepValueFiles stores fingerprints of the source's files, for CheckFiles. If the job is continued later, it must
+// not run values that the user has removed in the meantime.
 func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) error {
 	if inputs == nil {
 		return nil
@@ -242,8 +247,8 @@ func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) err
 	})
 }
 
-// checkValueStage refuses a plan in which a failed value would have no position. Such a value would wrongly count
-// as done.
+// checkValueStage refuses a plan in which a failed value could not be traced back to its position in the input.
+// Such a value would wrongly count as done.
 func (p *planner) checkValueStage() error {
 	first := p.plan.GetStages()[0]
 	if !p.knowsByValue() || first.GetCalls().GetMayStop() && first.GetSteps()[0].GetCommand().GetEach() {

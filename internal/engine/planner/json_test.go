@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// repeated joins the results of text for n consecutive numbers.
+// repeated calls the function text for n consecutive numbers, and joins the results with the separator.
 func repeated(n int, separator string, text func(int) string) string {
 	parts := make([]string, n)
 	for i := range parts {
@@ -52,8 +52,8 @@ func jsonSamples(keywords [][]string) []string {
 	return texts
 }
 
-// Our types differ from DuckDB's for times with a zone, and for dates that aren't ISO 8601. See TestDetectJSON in
-// package reader.
+// The detected columns must equal DuckDB's. This test leaves out the two known differences: times with a zone, and
+// dates that aren't ISO 8601. See TestDetectJSON in package reader for those.
 func TestJSONColumnsAreThoseOfDuckDB(t *testing.T) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {

@@ -8,12 +8,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// If a query needs an earlier stage's output partitioned by a key, it is first planned with a copy: a stage that
-// reads the output, and writes it again with the key. Once all readers are known, the earlier stage writes the key
-// itself if it can. All queries that need this key then read that stage's partitions, and their copies are
-// removed.
+// A query may need an earlier stage's output partitioned by a key. The planner first adds a copy stage for that,
+// which reads the output and writes it again with the key. Once all readers are known, the planner lets the
+// earlier stage write the key itself, if possible. All queries that need this key then read that stage's
+// partitions directly, and their copy stages are removed.
 
-// reuseKeys removes each copy whose key another output can provide.
+// reuseKeys removes the stages that only copy an output to partition it by a key, wherever another output can
+// provide the same key.
 func (b *builder) reuseKeys() {
 	if len(b.copies) == 0 {
 		return
@@ -31,8 +32,8 @@ func (b *builder) reuseKeys() {
 	b.reorder(needed)
 }
 
-// writersWith returns the stages that must use the same key as the given stage. For an iteration's state, these
-// are the two stages that write it. Otherwise it is only the stage itself.
+// writersWith returns the stages whose outputs must have the same key as the output of stage n. If n writes an
+// iteration's state, the result is both stages that write this state. Otherwise it is just n.
 func (b *builder) writersWith(n uint32) []uint32 {
 	for _, step := range b.repeats() {
 		if n == step.GetBefore() || n == step.GetAfter() {
@@ -42,8 +43,9 @@ func (b *builder) writersWith(n uint32) []uint32 {
 	return []uint32{n}
 }
 
-// copiesOf returns the removable copies of a stage's output. A copy after a ReplanStep is not removable: a new
-// plan may not have that copy, but must begin with the same stages.
+// copiesOf returns the stages that only copy the given stage's output to add a key, and that may be removed. A
+// copy stage after a ReplanStep must stay. Removing it would change the stages before the ReplanStep, and a new
+// plan, which may not have that copy, must begin with the same stages.
 func (b *builder) copiesOf(from uint32) []uint32 {
 	return slices.DeleteFunc(b.readersOf(from), func(n uint32) bool {
 		stage, readers := b.stages[n-1], b.readersOf(n)
@@ -52,14 +54,16 @@ func (b *builder) copiesOf(from uint32) []uint32 {
 	})
 }
 
-// replansBetween reports whether the job may be planned again after one stage, and before another ends.
+// replansBetween reports whether the job may be planned again after the first given stage, and before the second
+// one ends.
 func (b *builder) replansBetween(from, to uint32) bool {
 	return slices.ContainsFunc(b.stages[from:to], func(s *workpb.StagePlan) bool {
 		return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetReplan() != nil
 	})
 }
 
-// giveKey makes the stages that write a table add the key that most of the table's copies use.
+// giveKey makes the stages that write a table partition their output by a key, so that the stages that copy the
+// table just to add this key can be removed. It chooses the key that most of those copy stages use.
 func (b *builder) giveKey(writers []uint32) {
 	byKey, key := map[string][]uint32{}, ""
 	for _, w := range writers {
@@ -73,8 +77,8 @@ func (b *builder) giveKey(writers []uint32) {
 	if key == "" {
 		return
 	}
-	// The readers accumulate across writers: a reader of the state before a round also gets the outputs of the
-	// state after it.
+	// Collect the readers that don't need the key. The list grows from one writer to the next, because a stage
+	// that reads an iteration's state before a round also gets the state that the round writes.
 	var others []uint32
 	for _, w := range writers {
 		others = slices.DeleteFunc(append(others, b.readersOf(w)...), func(n uint32) bool { return slices.Contains(byKey[key], n) })
@@ -92,7 +96,8 @@ func (b *builder) giveKey(writers []uint32) {
 	}
 }
 
-// mayTakeKey reports whether a stage can sort its outputs by a key that some other readers don't need.
+// mayTakeKey reports whether stage n can sort its outputs by a key. The argument others lists the stage's readers
+// that don't need the key.
 func (b *builder) mayTakeKey(n uint32, others []uint32) bool {
 	stage := b.stages[n-1]
 	plain := stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_ARROW && stage.GetCombine() == nil && stage.PrefixLimit == nil
@@ -112,8 +117,8 @@ func (b *builder) isUnordered(n uint32) bool {
 	return stage.GetReads()[0].GetMode() == workpb.ReadMode_READ_MODE_HASH
 }
 
-// shareCopies replaces each copy of a stage's output by an earlier copy that has the same key and the needed
-// columns.
+// shareCopies looks at the stages that copy one stage's output to add a key. If an earlier copy has the same key
+// and all the needed columns, it replaces the later copy.
 func (b *builder) shareCopies(from uint32) {
 	copies := b.copiesOf(from)
 	for i, n := range copies {
@@ -124,14 +129,16 @@ func (b *builder) shareCopies(from uint32) {
 	}
 }
 
-// covers reports whether one copy of a table can stand for another.
+// covers reports whether the first copy of a table can replace the second, because it has the same key, all its
+// columns, and any order that it keeps.
 func (b *builder) covers(one, other *workpb.StagePlan) bool {
 	lacks := func(c *workpb.Column) bool { return format.Find(lastQuery(one).GetResult(), c.GetName()) == nil }
 	keepsOrder := derive.KeepsOrder(lastQuery(one).GetQuery()) || !derive.KeepsOrder(lastQuery(other).GetQuery())
 	return b.copies[one] == b.copies[other] && keepsOrder && !slices.ContainsFunc(lastQuery(other).GetResult(), lacks)
 }
 
-// redirect makes the readers of one stage read another. Queries find their columns by name.
+// redirect makes the readers of one stage read another stage instead. The column order may differ, because queries
+// find their columns by name.
 func (b *builder) redirect(from, to uint32) {
 	for _, n := range b.readersOf(from) {
 		b.stages[n-1].Reads = b.readsOf(n)

@@ -24,7 +24,7 @@ import (
 type lakes struct {
 	plan   *workpb.Plan            // the snapshots are added to this plan
 	pinned []*workpb.LakeSnapshot  // the snapshots that an earlier plan of the job has pinned
-	found  map[string]*source.Lake // by source; nil for other files
+	found  map[string]*source.Lake // by source; the value is nil if the source is not a lake table
 	opened map[string]*snapshot    // by source.Lake.Key
 }
 
@@ -39,7 +39,7 @@ func newLakes(plan, before *workpb.Plan) *lakes {
 	return &lakes{plan: plan, pinned: before.GetSnapshots(), found: map[string]*source.Lake{}, opened: map[string]*snapshot{}}
 }
 
-// find is source.FindLake, once for each source.
+// find calls source.FindLake, and caches the result for each source.
 func (all *lakes) find(ctx context.Context, src *pb.Source, o source.Options) (l *source.Lake, err error) {
 	if len(src.GetFiles()) != 1 {
 		return source.FindLake(ctx, src, o)
@@ -77,7 +77,7 @@ func (all *lakes) open(ctx context.Context, l *source.Lake, zone string) (*snaps
 	return all.opened[l.Key], nil
 }
 
-// lakeFiles is the files of a table that a source or a job's table reads.
+// lakeFiles holds the data files of a Delta or Iceberg table that the job reads as its source or as a side table.
 type lakeFiles struct {
 	*snapshot
 	fileOf map[*workpb.Fragment]*lake.File
@@ -113,7 +113,7 @@ func (p *planner) listLakeTable(ctx context.Context, t *workpb.Table, o source.O
 	return err
 }
 
-// readLake is readSource for a table. It opens no data file.
+// readLake is like readSource, but for a Delta or Iceberg table. It opens no data file.
 func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
 	if err := p.checkLakeOptions(l); err != nil {
 		return err
@@ -177,7 +177,7 @@ func (p *planner) checkLakeOptions(l *source.Lake) error {
 	return nil
 }
 
-// countLakeRows completes the fragments of the tables whose logs don't say how many rows a file has.
+// countLakeRows fills in the row counts of a lake table's files, where the table's log doesn't record them.
 func (p *planner) countLakeRows(ctx context.Context) error {
 	plans := []*workpb.Plan{p.plan}
 	for _, t := range p.tables {
@@ -194,11 +194,12 @@ func (p *planner) countLakeRows(ctx context.Context) error {
 	return nil
 }
 
-// refuseFollowedLake fails if a stream's input is a table.
+// refuseFollowedLake fails if a stream's input is a Delta or Iceberg table.
 func (p *planner) refuseFollowedLake(ctx context.Context) error {
 	for _, entry := range p.spec.GetSource().GetFiles() {
 		src := &pb.Source{Files: []string{entry}, Folder: p.spec.GetSource().GetFolder(), Format: p.spec.GetSource().GetFormat()}
-		if l, _ := source.FindLake(ctx, src, p.source); l != nil { // the stream reports other problems
+		// Ignore errors here. The stream reports any other problem with its input later.
+		if l, _ := source.FindLake(ctx, src, p.source); l != nil {
 			return processor.Fatal("%s is a table, which a stream can't follow: to read only its new rows, "+
 				"run the job with --incremental in place of --follow, as from cron", l.Name)
 		}

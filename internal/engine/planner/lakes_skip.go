@@ -20,9 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A table's log has the partition values and statistics of its files, so the planner can skip files without
-// opening them. First it tests the comparisons that DuckDB pushes into its scans against those values and
-// statistics. Then it lets DuckDB evaluate the other conditions on partition columns, such as year(day) = 2026.
+// A lake table's log has the partition values and statistics of its files, so the planner can skip files without
+// opening them. First the planner takes the comparisons that DuckDB pushes into its scans, and tests them against
+// the log. Then it lets DuckDB evaluate the other conditions on partition columns, such as year(day) = 2026.
 
 // skipLakeFiles drops the files that a query doesn't need. It considers only the tables that no other query reads.
 func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Derivation) {
@@ -54,8 +54,8 @@ func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Der
 	}
 }
 
-// scansOf returns what DuckDB pushes into the scans of a query; nil if that is unknown. It also returns the time of
-// the query's clocks.
+// scansOf returns the columns and filters that DuckDB pushes into a query's table scans, or nil if they are
+// unknown. It also returns the time that the query sees as the current time.
 func (b *builder) scansOf(ctx context.Context, d *derive.Derivation) (_ bound.Scans, now int64) {
 	if d.ReadsClock {
 		now = b.clock()
@@ -65,12 +65,13 @@ func (b *builder) scansOf(ctx context.Context, d *derive.Derivation) (_ bound.Sc
 	return scans, now
 }
 
-// isInput reports whether the current query reads a planner's source as its input.
+// isInput reports whether the current query's input is the source that the given planner describes.
 func (b *builder) isInput(of *planner) bool {
 	return of == b.planner || b.input.table.GetName() == of.tableName
 }
 
-// selectionOf returns what the current query needs of a planner's source.
+// selectionOf returns the columns and rows that the current query needs from the source that the given planner
+// describes.
 func (b *builder) selectionOf(of *planner, scans bound.Scans, d *derive.Derivation) *workpb.Selection {
 	name, columns := of.tableName, of.columns
 	if b.isInput(of) {
@@ -96,15 +97,15 @@ func (b *builder) lakesOfQuery() (readers []*planner) {
 	return readers
 }
 
-// filterPartitions returns the files whose partition values pass a condition, and the files that lack a value. If
-// evaluating the condition causes an error, all files are kept. DuckDB gets the values as JSON, because VALUES is
-// slow for many rows.
+// filterPartitions returns the files whose partition values pass a condition. It also keeps files whose partition
+// values are missing from the log. If evaluating the condition causes an error, all files are kept. DuckDB gets
+// the values as JSON, because a VALUES clause is slow for many rows.
 func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Fragment, condition string, now int64) []*workpb.Fragment {
 	var columns []string
 	for i, name := range p.lake.PartitionBy {
 		columns = append(columns, fmt.Sprintf("CAST(texts[%d] AS %s) AS %s", i+2, format.Find(p.plan.GetColumns(), name).GetType(), duckdb.QuoteName(name)))
 	}
-	var rows [][]*string // a fragment's index, and then its values
+	var rows [][]*string // each row has a fragment's index, followed by its partition values
 	for i, f := range fragments {
 		if values := p.lake.partitionOf(f); values != nil {
 			rows = append(rows, append([]*string{new(strconv.Itoa(i))}, values...))
@@ -125,7 +126,8 @@ func (p *planner) filterPartitions(ctx context.Context, fragments []*workpb.Frag
 	return slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f == nil })
 }
 
-// partitionOf returns a file's values of the partition columns; nil if the log lacks one.
+// partitionOf returns a file's values of the partition columns. It returns nil if the log lacks any of these
+// values.
 func (l *lakeFiles) partitionOf(f *workpb.Fragment) (values []*string) {
 	file := cmp.Or(l.fileOf[f], &lake.File{})
 	for _, name := range l.PartitionBy {

@@ -18,9 +18,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A table is listed before any stage runs, so the listing lacks any files that an earlier stage writes into the
-// table. The planner can't know where the user's code writes. So after a worker has run that code, it lists such
-// tables again to detect changes.
+// A table's files are listed before any stage runs. So if an earlier stage writes files into the table's folder, a
+// later stage won't see them. The planner can't know where the user's code writes. To detect this mistake, a
+// worker that has run the user's code lists the tables of later stages again.
 
 // ownFilesAdvice tells the user how to pass files from one stage to a later stage.
 const ownFilesAdvice = "tables are listed before the job starts, so let a program write to {out}, and read its files with FROM input, or run two jobs"
@@ -38,8 +38,8 @@ func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
 	return tables
 }
 
-// watchLaterTables makes the current stage check that the user's stage s doesn't change the tables that later
-// stages read.
+// watchLaterTables makes the current stage check that the user's code in s doesn't change any table that a later
+// stage reads.
 func (b *builder) watchLaterTables(s *pb.Stage) {
 	if s.GetSql() != "" || b.spec.GetFollow() != nil || b.current == nil {
 		return
@@ -70,7 +70,8 @@ func CheckLaterTables(ctx context.Context, stage *workpb.StagePlan, isFirst bool
 		if slices.ContainsFunc(t.GetSource().GetFiles(), outOfReach) || planned.GetFiles() > protocol.MaxInlineFiles && !isFirst {
 			continue
 		}
-		files, err := source.List(ctx, t.GetSource(), source.Options{Roots: r}) // the table's reader reports an error
+		// Ignore a listing error here. The stage that reads the table will report it.
+		files, err := source.List(ctx, t.GetSource(), source.Options{Roots: r})
 		if err == nil && !bytes.Equal(listingOf(t, files).GetDigest(), planned.GetDigest()) {
 			return processor.Fatal("the files of %s have changed while an earlier stage ran: %s", t.GetName(), ownFilesAdvice).OfTable()
 		}

@@ -14,7 +14,8 @@ import (
 // The steps of one stage can each have their own rate and timeout. But the coordinator counts and retries whole
 // batches, so a step with a different concurrency or different retries gets its own stage.
 
-// limits returns the limits that shape the plan.
+// limits returns the steps' limits to plan with. If the job records the limits of an earlier plan, these take
+// precedence over the spec's.
 func (p *planner) limits() jobspec.StepLimits {
 	if planned := p.job.GetPlannedStepLimits(); len(planned) > 0 {
 		return planned
@@ -33,9 +34,9 @@ func (b *builder) admitsLimits() bool {
 	})
 }
 
-// separateLimits begins a new stage unless the current stage admits the limits of the next step. A new stage would
-// have different batch boundaries, so it is not begun if the result depends on them. checkLimits handles that
-// case.
+// separateLimits begins a new stage if the next step's concurrency or retries differ from those of the current
+// stage. But a new stage has different batch boundaries. So if the result depends on the boundaries, the steps
+// stay together, and checkLimits deals with the conflict.
 func (b *builder) separateLimits() {
 	switch {
 	case b.admitsLimits(), b.spec.GetFollow() != nil, b.keepsItems():
@@ -50,12 +51,12 @@ func (b *builder) separateLimits() {
 	}
 }
 
-// isPiped reports whether a stage, which may be nil, is a program that reads the batches of the stage before it.
+// isPiped reports whether s is a program that reads the batches of the previous stage. The stage s may be nil.
 func (b *builder) isPiped(s *pb.Stage) bool {
 	return s.GetCommand() != "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && jobspec.Forwards(s.GetExchange())
 }
 
-// checkLimits refuses a plan in which a step can't have its limits.
+// checkLimits refuses a plan in which a step's limits can't be enforced.
 func (p *planner) checkLimits(stages []*workpb.StagePlan) error {
 	if conflict := p.limits().Conflict(stages); conflict != "" {
 		return processor.Fatal("%s: set it for both, or before the first step. Steps work together "+

@@ -13,13 +13,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// On one machine, partials and their merge are sometimes slower than one query with all threads.
+// On one machine, splitting a query into partial queries and a merge is sometimes slower than running it once with
+// all threads. This file decides between the two.
 
 const (
-	// quickParquetBytes is the size up to which a query over Parquet takes only seconds. It then needs no
-	// batches for its progress and its retries.
+	// quickParquetBytes is the size up to which a query over Parquet takes only seconds. Such a query needs no
+	// batches to show its progress, or to make retries cheap.
 	quickParquetBytes = 4 << 30
-	// trialBytes is the input size from which a partial query is tried on trialRows records first.
+	// trialBytes is the minimum input size for a trial. In a trial, the planner runs the partial query on
+	// trialRows records, to see how much it shrinks them.
 	trialBytes = 256 << 20
 	trialRows  = 20_000
 	// leastShrinking is the minimum ratio of input records to partial rows at which splitting a query is worth the
@@ -27,8 +29,9 @@ const (
 	leastShrinking = 3
 )
 
-// whyOneQuery returns the reason to run a query with partials as one batch, or "" if it should be split. The
-// argument tables holds the query's input, followed by its other tables.
+// whyOneQuery decides whether a query that could be split into partials and a merge should run as one batch
+// instead. It returns the reason if so, and "" otherwise. The argument tables holds the query's input, followed by
+// its other tables.
 func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) string {
 	switch reason := b.whyOneQueryBySize(tables); {
 	case b.isSmall():
@@ -43,7 +46,8 @@ func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables 
 	return ""
 }
 
-// whyOneQueryBySize is the part of whyOneQuery that is known before the query is derived.
+// whyOneQueryBySize is the part of whyOneQuery that depends only on the tables' sizes, and so can run before the
+// query is analyzed.
 func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 	switch {
 	case !b.mayBeOneBatch():
@@ -58,17 +62,18 @@ func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 	return ""
 }
 
-// mayBeOneBatch reports whether the source is unread, there is one machine, and the job asks for nothing that
-// needs several batches.
+// mayBeOneBatch reports whether the whole source may be read as one batch. That requires that no step has read the
+// source yet, that there is one machine, and that none of the job's options needs several batches.
 func (b *builder) mayBeOneBatch() bool {
 	return b.flow.source && len(b.current.GetSteps()) == 0 && b.deps.FleetSlots == 0 && !b.deps.Resumable &&
 		proto.Equal(b.cut(), &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}) && jobspec.MaxBadOf(b.spec).None()
 }
 
-// trial returns the number of rows that a partial query gives for the first records. It returns 0 if the
-// query fails, which the job then reports.
+// trial runs a partial query on the first records, and returns the number of result rows. It returns 0 if the
+// query fails. The job itself will then report the error.
 func (b *builder) trial(ctx context.Context, d *derive.Derivation) int64 {
-	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) { // a trial would fetch a remote Parquet file whole
+	// Skip the trial for remote Parquet, because it would download a whole file.
+	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) {
 		return 0
 	}
 	var splits []*workpb.Split

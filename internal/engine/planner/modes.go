@@ -17,7 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// prepareArguments makes the flow the input of a Python function with these options.
+// prepareArguments adds the steps that convert the current records to the input that a Python function with these
+// options expects.
 func (b *builder) prepareArguments(ctx context.Context, o *pb.PythonOptions) error {
 	if !b.flow.raw {
 		if err := b.table(ctx, nil); err != nil {
@@ -45,7 +46,8 @@ func (f flow) shownColumns() []*workpb.Column {
 	return f.columns
 }
 
-// addGroups makes one record of each group. Batches, retries and bad records then treat a group as a whole.
+// addGroups adds steps that combine the rows of each group into one record. Batches, retries and bad records then
+// treat a group as a whole.
 func (b *builder) addGroups(ctx context.Context, names []string) error {
 	if b.spec.GetFollow() != nil || b.last.covers == newInput {
 		return processor.Fatal("stage %s: group_by needs all records, but a stream or an incremental job has only the new ones: use GROUP BY in a query", b.name)
@@ -70,8 +72,8 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 	return nil
 }
 
-// keptFlow returns the output of a filter, or of a function that sets a column. The argument declared holds that
-// column, if its type is known.
+// keptFlow describes the output of a Python function that filters its records or sets one column. The argument
+// declared holds that column, if its type is known.
 func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow, error) {
 	out := records(b.flow.shownColumns())
 	out.raw, out.varies = b.flow.raw, b.flow.varies
@@ -97,13 +99,13 @@ func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow
 	return out, nil
 }
 
-// hasLines reports whether a Python function gets each record as a str. That applies to records whose only column
-// is "line".
+// hasLines reports whether a Python function gets each record as a Python str. That is the case if the records'
+// only column is "line".
 func (b *builder) hasLines() bool {
 	return b.flow.lines || b.flow.format == pb.Format_FORMAT_LINES || b.input.stage.GetCommand() != ""
 }
 
-// passesAll reports whether a stage's query hands its records to a later stage with `*`.
+// passesAll reports whether a stage's query passes all columns on to a later stage, with SELECT *.
 func (b *builder) passesAll(ctx context.Context, s *pb.Stage) bool {
 	if b.next == nil {
 		return false

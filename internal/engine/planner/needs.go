@@ -9,13 +9,15 @@ import (
 // labels that it needs.
 func (b *builder) admitsNeeds() bool {
 	own := needs.OfSpec(b.last.stage)
-	if own != nil && b.current.GetCalls().GetShared() && !b.isOneBatch() { // most leases of a shared stage have no slot of their own
+	// A step with special needs can't join a stage whose leases share slots, because most of them have no slot of
+	// their own.
+	if own != nil && b.current.GetCalls().GetShared() && !b.isOneBatch() {
 		return false
 	}
 	return needs.Of(b.current).Admits(own)
 }
 
-// separateNeeds begins a new stage unless the current one admits the limits and the needs of the next step.
+// separateNeeds begins a new stage if the next step's limits, GPUs or labels don't fit the current stage.
 func (b *builder) separateNeeds() error {
 	b.separateLimits()
 	switch {

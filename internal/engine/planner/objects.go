@@ -14,10 +14,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// If a query's condition on folders excludes an object, that object should cost no request. But what the condition
-// means depends on the files' columns, which are not known yet. So the planner first holds back the objects that
-// the condition seems to exclude, and detects the columns from the other objects. If leaveOut then disagrees,
-// planning restarts with all objects. The same applies to every other table that only one query reads.
+// If a query's condition on folder columns excludes an object in a bucket, the planner should send no request for
+// that object. But the condition's meaning depends on the files' columns, which are not known yet. So the planner
+// first holds back the objects that the condition seems to exclude, and detects the columns from the other
+// objects. If leaveOut later finds that a held-back object is needed, planning restarts with all objects. This
+// applies to the source, and to every other table that only one query reads.
 
 // errHeldBack aborts planning if it has held back objects that the job needs.
 var errHeldBack = errors.New("the plan lacks some objects")
@@ -42,7 +43,7 @@ func (p *planner) holdBack(ctx context.Context) {
 	}
 }
 
-// onlyQuery returns the job's first query if nothing else reads the source; otherwise "".
+// onlyQuery returns the job's first query if it is the source's only reader. Otherwise it returns "".
 func (p *planner) onlyQuery() string {
 	if p.tableName != "" {
 		return p.tableQuery
@@ -53,8 +54,9 @@ func (p *planner) onlyQuery() string {
 	return p.graph.stages[0].stage.GetSql()
 }
 
-// allFiles returns the input files whose paths give the folder columns. The plan's fragments are not enough: they
-// lack the objects that are held back, and a stream's only fragment is a temporary file with its first records.
+// allFiles returns all input files, for deriving the folder columns from their paths. The plan's fragments are not
+// enough for that. They lack the objects that holdBack has removed, and a stream's only fragment is a temporary
+// file with its first records.
 func (p *planner) allFiles() []*workpb.Fragment {
 	if len(p.followedFiles) > 0 {
 		return p.followedFiles
@@ -62,15 +64,17 @@ func (p *planner) allFiles() []*workpb.Fragment {
 	return append(slices.Clip(p.plan.GetFragments()), p.heldBack...)
 }
 
-// mayHoldBack reports whether a table has objects, and only one run of one query reads them.
+// mayHoldBack reports whether the planner may leave some of a table's objects unopened. The table must have
+// objects, and its only reader must be a query that runs once.
 func (p *planner) mayHoldBack(t *workpb.Table) bool {
 	return !p.opensTables && slices.ContainsFunc(t.GetFiles().GetFragments(), source.IsObject) && p.onlyReaderOf(t) != ""
 }
 
-// onlyReaderOf returns the query that reads a table, if it runs once and nothing else may read the table;
-// otherwise "".
+// onlyReaderOf returns the query that is a table's only reader. It returns "" if anything else may read the table,
+// or if the query may run more than once.
 func (p *planner) onlyReaderOf(t *workpb.Table) (query string) {
-	if p.spec.GetFollow() != nil || sqlname.Equal(t.GetName(), p.plan.GetTable().GetName()) { // see offerSourceAsTable
+	// A stream's query runs many times, and the source's table may get more readers; see offerSourceAsTable.
+	if p.spec.GetFollow() != nil || sqlname.Equal(t.GetName(), p.plan.GetTable().GetName()) {
 		return ""
 	}
 	for _, s := range p.spec.GetStages() {
@@ -88,14 +92,15 @@ func (p *planner) onlyReaderOf(t *workpb.Table) (query string) {
 	return query
 }
 
-// leaveOutOfTables proves that a query needs none of the objects that its tables hold back.
+// leaveOutOfTables checks that a query really needs none of the objects that were held back from its tables.
 func (b *builder) leaveOutOfTables(ctx context.Context, query string) error {
 	for _, files := range b.holdingTables() {
 		if files.tableQuery != b.last.stage.GetSql() {
 			continue
 		}
 		table := &derive.Relation{Name: files.tableName, Columns: files.columns}
-		if b.input.table.GetName() == table.Name { // the query now reads it as its input
+		// The query has been rewritten to read this table as its input, so don't look for the table's name.
+		if b.input.table.GetName() == table.Name {
 			table.Name = ""
 		}
 		condition, err := derive.TableCondition(ctx, b.queries, query, b.flowTable(), table, format.NamesOf(files.folders))
@@ -111,7 +116,7 @@ func (b *builder) leaveOutOfTables(ctx context.Context, query string) error {
 	return nil
 }
 
-// holdingTables returns the planners of the tables that hold back objects.
+// holdingTables returns the planners of the tables from which objects have been held back (see holdBack).
 func (p *planner) holdingTables() (holding []*planner) {
 	for _, t := range p.tables {
 		if files := p.described[t]; files != nil && len(files.heldBack) > 0 {
@@ -136,12 +141,13 @@ func (p *planner) assumesObjects() bool {
 	return slices.ContainsFunc(p.plan.GetFragments(), (*workpb.Fragment).GetAssumed)
 }
 
-// leastObjectBytes is the minimum size of a batch that reads objects. A batch must wait for its first request. It
-// may also read 16 MiB to verify where it is cut, and those bytes should lie within the batch.
+// leastObjectBytes is the minimum size of a batch that reads objects. Smaller batches would be wasteful, because
+// each batch waits for its first request. A batch may also read 16 MiB to verify where its first record starts,
+// and those bytes should lie within the batch.
 const leastObjectBytes = 20 << 20
 
-// enlargeBatches gives large batches to the stages that scan objects, unless they run the user's code, which
-// may be slow.
+// enlargeBatches gives large batches to the stages that scan objects. It skips stages that run the user's code,
+// which may be slow.
 func (b *builder) enlargeBatches() {
 	for _, stage := range b.stages {
 		fragments := b.plan.GetFragments()

@@ -14,8 +14,8 @@ import (
 // This file detects options that have no effect. jobspec.Check can't detect these, because it has neither the
 // parsed queries nor the detected formats.
 
-// checkOptions refuses a format option that applies to none of the files, and adds notes about unused tables. All
-// stages must have been added.
+// checkOptions fails if a format option applies to none of the files. It also adds notes about unused tables. Call
+// it after all stages have been added.
 func (p *planner) checkOptions() error {
 	given := p.job.GetSpec()
 	var shared []pb.Format // the formats of the files that get the source's options
@@ -35,7 +35,8 @@ func (p *planner) checkOptions() error {
 			shared = append(shared, f)
 		}
 	}
-	if p.knowsByValue() { // readValueSource has checked the source
+	// In this case, readValueSource has already checked the source's options.
+	if p.knowsByValue() {
 		return nil
 	}
 	return p.checkFormatOptions(given.GetSource(), shared...)
@@ -49,7 +50,8 @@ func (p *planner) formatOfTable(t *workpb.Table) (f pb.Format, isRead bool) {
 	return t.GetFiles().GetFormat(), t.GetFiles() != nil
 }
 
-// noteUnused warns about an unused table, unless a call such as read_csv reads its files under another name.
+// noteUnused warns that a table is unused. It stays silent if a query reads the same files through a call such as
+// read_csv.
 func (p *planner) noteUnused(t *workpb.Table) {
 	hasItsFiles := func(other *workpb.Table) bool {
 		return slices.Contains(other.GetSource().GetFiles(), t.GetSource().GetFiles()[0])
@@ -71,7 +73,8 @@ func (p *planner) checkFormatOptions(options *pb.Source, read ...pb.Format) erro
 		{"encoding", "text", options.GetEncoding() != "", hasText},
 		{"ignore_errors", "text", options.GetIgnoreErrors(), hasText},
 		{"all_text", "text", options.GetAllText(), hasText},
-		{"max_record_bytes", "text", options.GetMaxRecordBytes() > 0, hasText || runsCode}, // it also limits the code's output
+		// max_record_bytes also limits the output of the user's code, so it applies even without text input.
+		{"max_record_bytes", "text", options.GetMaxRecordBytes() > 0, hasText || runsCode},
 		{"record_start", "lines", options.GetRecordStart() != "", hasLines},
 		{"csv", "CSV", options.GetCsv() != nil, hasLines || slices.Contains(read, pb.Format_FORMAT_CSV)},
 	} {

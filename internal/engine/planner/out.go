@@ -20,15 +20,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The file that a program writes to {out} never goes into the store. Either it becomes the item's output, or the
-// next step gets it on the same worker, in a batch with just that item. Only the file's text or records can reach
-// another stage.
+// A file that a program writes to {out} never goes into the store. Either it becomes the output file for the
+// program's input item, or the next step reads it on the same worker, in a batch with just that item. Only the
+// file's text or records can reach another stage.
 
-// keepsItems reports whether the next step must run in the batches of the current stage.
+// keepsItems reports whether the next step must run in the batches of the current stage. That is the case if each
+// batch has a named output file, or leaves files on its worker's disk.
 func (b *builder) keepsItems() bool { return b.hasOutputNames || b.flow.made != nil }
 
-// itemsOf describes the items of a program that reads the flow. It returns false if the items won't be known until
-// the program runs.
+// itemsOf describes the items (records or files) for which a program runs if it is the next step. It returns false
+// if the items won't be known until the program runs.
 func (b *builder) itemsOf(s *pb.Stage) (_ placeholder.Items, known bool) {
 	switch {
 	case b.flow.made != nil:
@@ -46,10 +47,10 @@ func (b *builder) itemsOf(s *pb.Stage) (_ placeholder.Items, known bool) {
 // madeFiles describes files that stay on the worker's disk for the next step.
 type madeFiles struct {
 	placeholder.Items
-	known bool // see itemsOf
+	known bool // whether the items are known before the program runs; see itemsOf
 }
 
-// useOf returns what happens to the {out} of a stage's program. The argument out may be nil.
+// useOf returns what happens to the file that a stage's program writes to {out}. The argument out may be nil.
 func (b *builder) useOf(out *placeholder.Out) workpb.OutUse {
 	switch next := b.next; {
 	case out == nil:
@@ -66,8 +67,8 @@ func (b *builder) useOf(out *placeholder.Out) workpb.OutUse {
 	return workpb.OutUse_OUT_USE_WHOLE_FILES
 }
 
-// planPlaceholders checks a program's placeholders, and completes its step. It returns the step's output, whose
-// columns may be declared.
+// planPlaceholders checks a program's placeholders, and completes the program's step. It returns a description of
+// the step's output. The argument columns holds the declared columns of that output, if any.
 func (b *builder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, columns []*workpb.Column) (_ flow, err error) {
 	items, known := b.itemsOf(s)
 	if !known {
@@ -153,11 +154,12 @@ func (b *builder) addFileRuns(ctx context.Context, s *pb.Stage) error {
 	if err := b.addProgram(ctx, s, commandOptions(s.GetCommandOptions(), b.flow.format)); err != nil {
 		return err
 	}
-	b.spreadAnswer = hasOneRecord(b.current) && !b.keepsItems() // as in addRuns
+	// As in addRuns, hide the batch boundaries from later programs.
+	b.spreadAnswer = hasOneRecord(b.current) && !b.keepsItems()
 	return b.addSideTables(ctx, false)
 }
 
-// cutByItem gives each batch of the current stage one run of the program that was just added.
+// cutByItem cuts the current stage so that each batch is exactly one run of the program that was just added.
 func (b *builder) cutByItem(hasPositions bool) error {
 	stage := b.current
 	switch stage.ByItem = true; {

@@ -24,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// look inspects the output folder. If the job adds to existing files, it gives the job their partition columns.
+// look inspects the output folder. If the job adds to existing files, the job takes over their partition columns.
 func (p *planner) look(ctx context.Context) (err error) {
 	files := p.spec.GetSink().GetFiles()
 	if files == nil {
@@ -66,8 +66,9 @@ func (p *planner) takePartitions() error {
 	return nil
 }
 
-// adviseOnOutput tailors the advice in an "output is not empty" error to the job and to the output's content. For
-// example, if a run with --store is repeated, appending would add the earlier records again.
+// adviseOnOutput adapts the advice in an "output is not empty" error to the job and to the output's content. For
+// example, if the user repeats a run that has --store, appending is bad advice, because it would add the earlier
+// records again.
 func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
 	failed, ok := errors.AsType[*processor.Failure](err)
 	if !ok {
@@ -162,17 +163,20 @@ func (b *builder) passesText(want pb.Format) bool {
 	return b.flow.isText() && unchanged && len(b.spec.GetSink().GetFiles().GetPartitionBy()) == 0
 }
 
-// suits reports whether files of a format can hold a result. A program's lines fit any text format.
+// suits reports whether files of one format can hold a result of another format. A program's lines fit any text
+// format.
 func (b *builder) suits(file, result pb.Format) bool {
 	return file == result || result == pb.Format_FORMAT_LINES && b.passesText(result) && formats.Of(file).Text
 }
 
-// checkFormat refuses a format that contradicts the names of the new files, or the folder's files.
+// checkFormat refuses a result format that contradicts the extension of the new files, or the format of the
+// folder's existing files.
 func (b *builder) checkFormat(want pb.Format) error {
 	files := b.spec.GetSink().GetFiles()
 	called := cmp.Or(source.FormatWritten(files.GetExtension()), want)
 	switch unwritable := source.Unwritable(files.GetName() + files.GetExtension()); {
-	case unwritable != "" && b.flow.format == pb.Format_FORMAT_ARROW: // a program may write any format
+	// Only records can't be written in such a format. A program may write any format itself.
+	case unwritable != "" && b.flow.format == pb.Format_FORMAT_ARROW:
 		return processor.Fatal("records can't be written as %s: end the files' names in %s", unwritable, formats.Extensions(formats.WritesColumns).Or())
 	case !b.suits(called, want):
 		return processor.Fatal("files that are named *%s can't be %s: leave out the job's sink.format", files.GetExtension(), formats.Of(want).Title)
@@ -209,8 +213,9 @@ func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 	return b.fitTo(ctx, step)
 }
 
-// convertsText reports whether a program's CSV or JSON is converted to records, so that it gets the columns or the
-// delimiter of the output's files. Text that is not converted is checked by the commit.
+// convertsText reports whether a program's CSV or JSON must be converted to records, so that it can be written
+// with the columns or the delimiter of the output's existing files. If the text is not converted, the commit
+// checks it.
 func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	isHeld := func(c *workpb.Column) bool { return b.held != nil && format.Find(b.held.Columns, c.GetName()) != nil }
 	sharesColumns := slices.ContainsFunc(b.flow.columns, isHeld)
@@ -222,9 +227,9 @@ func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	return isDeclared && needsRecords
 }
 
-// extension returns the extension for the output's numbered files. It prefers the job's extension, then the one of
-// the folder's existing files, then the one in the folder's own name, and finally the format's. So a pattern that
-// matches the old files also matches the new ones.
+// extension returns the extension for the output's numbered files. It uses the first of these that is available:
+// the extension that the job sets, that of the folder's existing files, the one in the folder's own name, and the
+// format's default. So a pattern that matches the old files also matches the new ones.
 func (b *builder) extension(want pb.Format) string {
 	files := b.spec.GetSink().GetFiles()
 	model := location.Clean(files.GetFolder())
@@ -238,7 +243,8 @@ func (b *builder) extension(want pb.Format) string {
 		return files.GetExtension()
 	case !b.suits(source.FormatWritten(model), want):
 		ext = cmp.Or(formats.Of(want).PartExtension, ".txt")
-	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec): // Spark's naming
+	// Keep the codec in the name if the existing files have it there, as in Spark's .snappy.parquet.
+	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec):
 		ext = codec + ext
 	}
 	return ext + suffix
@@ -273,7 +279,7 @@ func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) 
 	return ext, nil
 }
 
-// chooseCodec is compress for Parquet.
+// chooseCodec is like compress, but for Parquet.
 func (b *builder) chooseCodec(step *workpb.EncodeStep) error {
 	number, _ := jobspec.ParseEnum(pb.ParquetCodec(0).Descriptor(), jobspec.ShortName(b.spec.GetSink().GetFiles().GetCompression()))
 	own := cmp.Or(pb.ParquetCodec(number), step.GetParquet().GetCompression())

@@ -19,8 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fitTo gives a step the dialect and the columns of the folder's existing files. It refuses any known result
-// columns that can't fit those files. The step itself checks the remaining columns, and the values.
+// fitTo makes an encoding step write the dialect and the columns of the folder's existing files. It fails if a
+// result column that is already known can't fit those files. When the step runs, it checks the remaining columns,
+// and the values.
 func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error) {
 	step.Existing = &workpb.ExistingFiles{Digest: b.held.Digest()}
 	if err := b.takeDialect(step); err != nil {
@@ -41,7 +42,7 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	}
 	files.describeExisting(ctx, step)
 	b.takeVariants(files, step.GetExisting())
-	// The columns of an empty CSV are only placeholders.
+	// Skip the check if the input is an empty CSV, because its columns are only placeholders.
 	noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0
 	if len(b.flow.columns) == 0 || noLines {
 		return nil
@@ -56,8 +57,8 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
 }
 
-// takeVariants appends a variant to each column's type if all files of the folder use that variant. See
-// format.VariantOf.
+// takeVariants records how the folder's files store each column, such as text stored as categories. If all files
+// use the same such variant, its name is appended to the column's type. See format.VariantOf.
 func (b *builder) takeVariants(files *planner, existing *workpb.ExistingFiles) {
 	for _, c := range existing.GetColumns() {
 		switch variant := files.recorded(func(s *source.Shape) string { return s.Variants[c.GetName()] }); {
@@ -70,7 +71,8 @@ func (b *builder) takeVariants(files *planner, existing *workpb.ExistingFiles) {
 	}
 }
 
-// noteZones notes the timestamp columns whose time zone in the folder's files is not the job's.
+// noteZones adds a note for each timestamp column whose time zone in the folder's files differs from the job's
+// time zone.
 func (b *builder) noteZones(files *planner) {
 	own := cmp.Or(b.spec.GetTimeZone(), "UTC")
 	for _, c := range b.held.Columns {
@@ -84,8 +86,8 @@ func (b *builder) noteZones(files *planner) {
 	}
 }
 
-// notePadding warns about an integer column whose existing folders have zero-padded names such as month=01. An
-// integer never produces such a name.
+// notePadding warns if an integer partition column has existing folders with zero-padded names, such as month=01.
+// The job's own folders would be named month=1.
 func (b *builder) notePadding(c *workpb.Column, names []string) {
 	isPadded := func(name string) bool {
 		return len(name) > 1 && name[0] == '0' && strings.Trim(name, "0123456789") == ""
@@ -96,7 +98,7 @@ func (b *builder) notePadding(c *workpb.Column, names []string) {
 	}
 }
 
-// takeDialect makes a step write text as the folder's files have it.
+// takeDialect makes a step write text in the same dialect as the folder's existing files.
 func (b *builder) takeDialect(step *workpb.EncodeStep) error {
 	switch csv := b.held.CSV; {
 	case b.held.Documents:
@@ -110,7 +112,8 @@ func (b *builder) takeDialect(step *workpb.EncodeStep) error {
 	return nil
 }
 
-// describeExisting gives a step the columns of the output's files, which are this planner's source.
+// describeExisting stores the columns of the output's existing files in a step. The receiver is a separate planner
+// that has those files as its source.
 func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep) {
 	existing := step.GetExisting()
 	for _, c := range p.sniffed.Columns {
@@ -124,7 +127,9 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 	}
 	for _, name := range step.GetPartitionBy() {
 		values, typ := p.folderValues(name), ""
-		if p.queries != nil { // the files have types
+		// DuckDB is open only if the files store their types. Only then can they record the partition column's
+		// type.
+		if p.queries != nil {
 			typ = cmp.Or(format.Find(existing.GetColumns(), name).GetType(), p.recordedFolderType(ctx, name))
 		}
 		existing.Partitions = append(existing.Partitions, &workpb.Column{Name: name, Type: cmp.Or(typ, reader.FolderType(values)), Guessed: typ == ""})
@@ -132,8 +137,8 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 	}
 }
 
-// mayBeNull reports whether a column of the given type might have only NULLs. That is possible for the type that a
-// query gives to NULL, and for the type that was guessed for an empty text column.
+// mayBeNull reports whether a column of the given type might hold only NULLs. That applies to two types: the type
+// of a NULL literal in a query, and the type that is guessed for an empty column of a text file.
 func (p *planner) mayBeNull(typ string) bool {
 	for _, c := range p.detected {
 		if c.Empty && c.Type == typ {

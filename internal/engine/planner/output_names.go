@@ -26,16 +26,18 @@ func (p *planner) outputName() string { return jobspec.ItemPattern(p.realSpec())
 
 func (p *planner) hasFilePerInput() bool { return jobspec.HasFilePerInput(p.realSpec()) }
 
-// hasPlaceholder reports whether the job's output name or one of its commands has a built-in placeholder.
+// hasPlaceholder reports whether the given built-in placeholder, such as {dir}, appears in the job's output name
+// or in one of its commands.
 func (p *planner) hasPlaceholder(text string) bool {
 	has := func(s string) bool { return slices.Contains(placeholder.In(s), text) }
 	return has(p.outputName()) || slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return has(s.GetCommand()) })
 }
 
-// nameFiles finds the folder for {dir}. If outputs are named after the input files, it checks the names, and leaves
-// out the files that need no run.
+// nameFiles finds the folder that {dir} is relative to. If outputs are named after the input files, it also checks
+// those names, and drops the input files that the job skips.
 func (p *planner) nameFiles(ctx context.Context) error {
-	if p.graph == nil { // this planner describes a table
+	// This planner describes a side table and not the job's source, so there is nothing to name.
+	if p.graph == nil {
 		return nil
 	}
 	files := p.plan.GetFragments()
@@ -53,7 +55,9 @@ func (p *planner) nameFiles(ctx context.Context) error {
 		outputs[i] = sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder())
 	}
 	skipped, err := p.checkOutputs(ctx, outputs)
-	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") { // {#} must not change, so keep all files and let the workers skip them
+	// Dropping files would change the numbers in {#}. So if that is used, keep all files, and let the workers skip
+	// them.
+	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") {
 		return err
 	}
 	p.plan.Fragments = nil
@@ -68,15 +72,15 @@ func (p *planner) nameFiles(ctx context.Context) error {
 	return err
 }
 
-// withoutOutputs drops the input files that are themselves outputs of other input files, if the job skips existing
-// outputs. Otherwise every further run would convert them again.
+// withoutOutputs applies to a job that skips existing outputs. It drops each input file that is itself the output
+// for another input file. Otherwise every further run would convert those outputs again.
 func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	if !jobspec.SkipsExisting(p.realSpec()) || len(p.source.Uploads.Inputs()) > 0 {
 		return files
 	}
 	folder := location.Clean(p.realSpec().GetSink().GetFiles().GetFolder())
 	if !location.IsAbs(folder) {
-		folder, _ = filepath.Abs(folder) // the sink reports the error
+		folder, _ = filepath.Abs(folder) // on failure, the sink reports the error later
 	}
 	folder = p.source.RealPath(folder)
 	inputs, isOutput := source.InputsOf(p.spec.GetSource(), files, p.source), map[string]bool{}
@@ -88,7 +92,8 @@ func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	}
 	others := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		path := inputs.Path(f)
-		for !isOutput[path] && location.Dir(path) != path { // an output may be a folder
+		// Also check the file's parent folders, because an output may be a folder.
+		for !isOutput[path] && location.Dir(path) != path {
 			path = location.Dir(path)
 		}
 		return isOutput[path]
@@ -99,16 +104,16 @@ func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 	return others
 }
 
-// namesOutputs reports whether the output files are named after a stage's runs. It compares stages by index,
-// because a dry run has the same first stages as its real job.
+// namesOutputs reports whether the output files are named after the runs of the program in stage s. It identifies
+// stages by their index, so that it also works for a dry run, whose first stages are the same as in the real job.
 func (p *planner) namesOutputs(s *pb.Stage) bool {
 	real := p.realSpec()
 	naming := slices.Index(real.GetStages(), jobspec.NamingStage(real))
 	return naming >= 0 && naming == slices.Index(p.spec.GetStages(), s)
 }
 
-// placeholdersOf returns all texts whose placeholders refer to the items of a stage: the stage's command, the
-// commands of the programs that get its files, and the output's name.
+// placeholdersOf returns all texts that may have placeholders for the items of a stage. These are the stage's
+// command, the commands of later programs that get the stage's files, and the output's name.
 func (p *planner) placeholdersOf(s *pb.Stage) string {
 	texts, all := []string{s.GetCommand()}, jobspec.Stages(p.realSpec())
 	for i := slices.Index(jobspec.Stages(p.spec), s) + 1; i < len(all) && jobspec.FollowsOut(p.realSpec(), all[i]); i++ {
@@ -120,7 +125,8 @@ func (p *planner) placeholdersOf(s *pb.Stage) string {
 	return strings.Join(texts, " ")
 }
 
-// makeDry makes a step print its commands, with the real job's output files.
+// makeDry makes a step print its commands instead of running them. The printed commands name the real job's output
+// files.
 func (b *builder) makeDry(s *pb.Stage, step *workpb.CommandStep) {
 	real := b.realSpec()
 	if len(real.GetStages()) > len(b.spec.GetStages()) {
@@ -158,7 +164,8 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 	var outputs []sink.Named
 	lister := &command.Lister{}
 	add := func(v processor.Value) error {
-		if v.Fault == "" { // a value with a fault needs no name, because its run fails
+		// Skip a faulty value. Its run will fail, so it needs no output name.
+		if v.Fault == "" {
 			values := placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}
 			outputs = append(outputs, sink.Named{Name: placeholder.Names(lister.Columns).OutputName(p.outputName(), values), Item: values.Describe()})
 		}
@@ -184,8 +191,8 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 	return err
 }
 
-// checkNamedFiles fails if overwriting the output folder would remove a local file that is named in one of a run's
-// values.
+// checkNamedFiles fails if one of a run's argument values names a local file that overwriting the output folder
+// would remove.
 func (p *planner) checkNamedFiles(values []string) error {
 	if !p.replacesOutput || p.before != nil || p.folder == nil {
 		return nil

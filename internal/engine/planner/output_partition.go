@@ -76,8 +76,9 @@ func (b *builder) planPartition(ctx context.Context, want pb.Format, lake string
 	return err
 }
 
-// checkFolderColumns refuses a partition column, such as day in lake/day=2, if only the old files or only the new
-// files would store it. Readers would see NULL in the files that lack it.
+// checkFolderColumns checks the partition columns in the output's path, such as day in lake/day=2. Such a column
+// must be stored in both the old and the new files, or in neither. Otherwise readers would see NULL in the files
+// that lack it.
 func (b *builder) checkFolderColumns() error {
 	_, _, columns := splitPartition(b.spec.GetSink().GetFiles().GetFolder())
 	for _, name := range columns {

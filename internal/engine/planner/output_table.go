@@ -17,11 +17,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// findOutputTable checks whether a job's output folder holds a table. If so, it sets the job's output format to
-// the table's format.
+// findOutputTable checks whether a job's output folder holds a lake table. If so, it sets the job's output format
+// to the table's format.
 func (p *planner) findOutputTable(ctx context.Context) error {
 	if real := p.deps.DryRunOf; real != nil && table.Detect(ctx, p.deps.Roots, real.GetSink()) == pb.Format_FORMAT_DELTA {
-		p.deps.DryRunOf = proto.CloneOf(real) // the real job's bookmark is in the table
+		// Set the format in a copy of the real job too, because the marker of that job's bookmark is in the table.
+		p.deps.DryRunOf = proto.CloneOf(real)
 		p.deps.DryRunOf.Sink.Format = pb.Format_FORMAT_DELTA
 	}
 	found := table.Detect(ctx, p.deps.Roots, p.spec.GetSink())
@@ -38,10 +39,13 @@ func (p *planner) findOutputTable(ctx context.Context) error {
 	return nil
 }
 
-// lookAtTable is like look, for an output table. The job gets the table's columns and partition columns.
+// lookAtTable is like look, but for an output table. If the table exists, the job takes over its columns and
+// partition columns.
 func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) {
 	found, theirs := proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
-	if isRunning := p.measured != nil || p.grown != nil; !isRunning { // a running job keeps the table that it has found
+	// Don't inspect the table again when a running job is replanned. That job keeps the description from its first
+	// plan.
+	if isRunning := p.measured != nil || p.grown != nil; !isRunning {
 		found, theirs, err = to.Describe(ctx)
 	}
 	if p.plan.OutputTable = found; err != nil || found.GetId() == "" {
@@ -79,7 +83,8 @@ func (b *builder) planTable(ctx context.Context) (err error) {
 		return processor.Fatal("each run's totals replace the earlier ones, but Millrace only appends to Iceberg tables: write them to a Delta table")
 	case len(b.flow.columns) == 0 && planned.GetId() == "" && b.spec.GetFollow() != nil:
 		return processor.Fatal("a stream creates the table %s before it has results: declare the last stage's columns, %s", name, columnsHint)
-	case len(b.flow.columns) == 0, noLines && planned.GetId() != "": // the writers check the columns
+	// The result's columns aren't known yet, so the batches check them when they write.
+	case len(b.flow.columns) == 0, noLines && planned.GetId() != "":
 		return nil
 	}
 	planned.Columns, err = table.New(b.deps.Roots, b.deps.Network, b.plannedJob()).Fit(b.flow.columns, b.mayBeNull)
@@ -95,9 +100,9 @@ func (b *builder) tableGivesColumns() bool {
 	return exists
 }
 
-// replaceWhatIsRead makes an overwrite fail if the job also reads the table, and the table has changed since the
-// job read it. That can happen to a restarted job, which keeps the snapshot of its input. A job that explicitly
-// reads an old version is exempt, because it means to restore that version.
+// replaceWhatIsRead handles a job that overwrites a table which it also reads. It makes the commit fail if the
+// table has changed since the job read it. That can happen to a restarted job, which keeps the snapshot of its
+// input. A job that explicitly reads an old version is exempt, because it means to restore that version.
 func (p *planner) replaceWhatIsRead() {
 	planned := p.plan.GetOutputTable()
 	for _, read := range p.plan.GetSnapshots() {
@@ -116,7 +121,8 @@ func (p *planner) plannedJob() *workpb.JobContext {
 
 // mark creates the job's staging area.
 func (p *planner) mark(ctx context.Context) (string, error) {
-	if p.plan.GetOutputTable() != nil { // only the plan has the folder of a new table
+	// Open the table from the plan so far, because p.target doesn't know the folder of a new table.
+	if p.plan.GetOutputTable() != nil {
 		return table.New(p.deps.Roots, p.deps.Network, p.plannedJob()).Mark(ctx)
 	}
 	return p.target.Mark(ctx)

@@ -29,7 +29,8 @@ func mayFeed(producer, consumer *workpb.StagePlan) bool {
 	return flows(producer) && flows(consumer)
 }
 
-// callsPythonBySpeed reports whether a stage calls Python and no program, in batches that the user hasn't sized.
+// callsPythonBySpeed reports whether a stage calls Python and no program, and its batch sizes follow the measured
+// speed instead of being set by the user.
 func callsPythonBySpeed(s *workpb.StagePlan) bool {
 	if s.GetCalls() == nil || s.GetRuns() != nil || !mayEndEarly(s) {
 		return false
@@ -37,8 +38,8 @@ func callsPythonBySpeed(s *workpb.StagePlan) bool {
 	return s.GetCut().GetRule().IsLate() && slices.ContainsFunc(s.GetSteps(), func(step *workpb.Step) bool { return step.GetPython() != nil })
 }
 
-// onlyNextReads reports whether the outputs of a stage, numbered from 1, are the whole input of the next stage, and
-// have no other use.
+// onlyNextReads reports whether the next stage is the only reader of the given stage's outputs, and reads nothing
+// else. Stages are numbered from 1.
 func (b *builder) onlyNextReads(stage uint32) bool {
 	input := b.stages[stage].GetReads()[0]
 	readsToo := func(s *workpb.StagePlan) bool {

@@ -41,24 +41,27 @@ type Deps struct {
 	Functions *function.Registry
 	// Threads is the number of threads for listing and indexing. Zero means all cores.
 	Threads int
-	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
+	// FleetSlots is the number of slots in the cluster that may run the job. It is 0 if there is only this
+	// machine.
 	FleetSlots int
-	// ForHosts means that the hosts of `run --ssh` run the batches. They fetch local files like objects.
+	// ForHosts means that the hosts of `run --ssh` run the batches. They must fetch local files over the network,
+	// like objects in a bucket.
 	ForHosts bool
 	// Resumable means that the user wants finished batches to survive a failure of this process.
 	Resumable bool
-	// SlotBytes is the memory of one of this worker's slots for the job.
+	// SlotBytes is how much memory the job gets in one of this worker's slots.
 	SlotBytes int64
-	// Try runs a query over some input, on one machine. It may be nil.
+	// Try runs a query over a sample of the input, so that the planner can see how many rows it returns. It is
+	// used only on one machine, and may be nil.
 	Try func(ctx context.Context, step *workpb.SqlStep, in processor.Input, out processor.Output) error
 	// IsAsync asks Python whether the function of a stage is async. If IsAsync is nil, no function counts as
 	// async.
 	IsAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
-	// Queries opens the SQL engine; sql.OpenPlanner if nil.
+	// Queries opens the SQL engine. If it is nil, sql.OpenPlanner is used.
 	Queries func() (*sql.Planner, error)
 	// Derived caches the derivations of queries. It may be nil.
 	Derived *derive.Memo
-	// Force chooses how queries are divided. It is nil except in tests.
+	// Force makes the planner divide queries in a given way. It is nil except in tests.
 	Force *derive.Force
 	// Warm starts a DuckDB instance in advance. The planner calls it if batches can't reuse the planner's own
 	// instance. It may be nil.
@@ -75,32 +78,35 @@ type Deps struct {
 	// is 0.
 	TempDir   string
 	TempBytes int64
-	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
+	// OwnFolders are the folders that hold this process's store. An incremental job leaves them out of its input.
 	OwnFolders []string
-	// Begin waits for the first records of an input that never ends.
+	// Begin waits for the first records of a stream's input.
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
-	// EarlierStream is stream.Earlier.
+	// EarlierStream returns the plan that a stream's earlier job has stored in the bookmark. Workers set it to
+	// stream.Earlier.
 	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
-	// DryRunOf is the job whose commands this dry run prints, or nil. That job determines which inputs need a run.
+	// DryRunOf is the real job whose commands this dry run prints, or nil. The real job determines which inputs
+	// need a run.
 	DryRunOf *pb.JobSpec
 }
 
 // Beginning is the start of a stream's input.
 type Beginning struct {
-	// Path is a file with the first records, which the caller removes. Name is for messages.
+	// Path is a temporary file with the first records. The caller removes it. Name is how messages refer to the
+	// input.
 	Path, Name string
-	// Sample is the text of that file. Topics with a schema registry have neither a sample nor a file.
+	// Sample is the text of the file at Path. For topics with a schema registry, Sample and Path are both empty.
 	Sample []byte
-	// Positions are the first positions of fragments that are not read from their start.
+	// Positions holds the position at which reading begins, for each fragment that is not read from its start.
 	Positions map[string]int64
 	// Since is the time before which windows are left out. If it is zero, no windows are left out.
 	Since time.Time
 }
 
-// Plan makes a job's plan, and marks its output folder. A failure has the class FATAL if it would recur on a
-// retry. It has the class INPUT_GONE if a worker that sees other files might succeed.
+// Plan makes a job's plan, and creates the staging area in the job's output. A failure has the class FATAL if it
+// would recur on a retry. It has the class INPUT_GONE if a worker that sees other files might succeed.
 func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
 	return newPlanner(job, deps).run(ctx)
 }
@@ -146,7 +152,8 @@ func planDetail(text string) *pb.Note { return note.PlanDetail.New("detail", tex
 func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
 	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
-		return p.withMoreObjects().run(ctx) // the query may name a column that only the held-back objects have
+		// Plan again with more objects, because the query may name a column that only the held-back objects have.
+		return p.withMoreObjects().run(ctx)
 	} else if failed != nil {
 		for _, n := range p.finished { // a refused job has no plan, so put its notes into the error
 			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
@@ -166,13 +173,15 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	err := p.make(ctx)
 	if errors.Is(err, errNothingNew) {
 		err = p.planNothing(ctx)
-	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // for a stream, the keeper adds these notes
+	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // only for an incremental job, since a stream's keeper adds these notes
 		p.plan.Notes = note.Add(p.plan.Notes, advice.ForContinued(p.spec)...)
 	}
 	if err != nil {
 		return nil, cmp.Or(context.Cause(ctx), failure(sink.BookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err)))
 	}
-	if ctx.Err() != nil { // an interrupted query may have been mistaken for a result
+	// Discard the plan if planning was canceled, because an interrupted query may have been mistaken for a real
+	// result.
+	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
 	p.markReplans()
@@ -182,7 +191,7 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 const (
 	// sampleBytes is how much of the source is read to detect the types of its columns.
 	sampleBytes = 2 << 20
-	// warmBytes is the size from which a source has batches for several slots.
+	// warmBytes is the size from which a source is large enough to give batches to several slots.
 	warmBytes = 16 << 20
 )
 
@@ -191,15 +200,17 @@ type planner struct {
 	job       *workpb.JobContext
 	spec      *pb.JobSpec
 	before    *workpb.Plan   // the plan of the job that this job replaces; nil if there is none
-	widenings []*pb.Widening // the wider types of a restarted job
-	planOnly  bool           // the job will not run
-	finished  []*pb.Note     // notes about the commits that finishCommits has finished
-	topics    bool           // the source is Kafka, though a stream's spec names a sample file
-	measured  []int64        // the sizes of results, in a job that is planned again
-	now       int64          // see clock; 0 until a query reads it
+	widenings []*pb.Widening // the wider column types to use, if the job was restarted for them
+	planOnly  bool           // the plan is only shown, and the job will not run
+	finished  []*pb.Note     // notes about the interrupted commits that finishCommits has completed
+	// topics means that the source is Kafka. For a stream, p.spec doesn't show that, because it names a sample
+	// file.
+	topics    bool
+	measured  []int64 // the measured sizes of results, if the job is being planned again
+	now       int64   // the time that queries see (see clock); 0 until a query reads it
 	deps      Deps
 	increment *increment            // nil unless this planner reads the source of an incremental job
-	newValues *bookmarkpb.NewValues // the source, if the job knows its records by value
+	newValues *bookmarkpb.NewValues // the source, if an incremental job recognizes records by their values
 	plan      *workpb.Plan
 
 	source  source.Options
@@ -215,17 +226,19 @@ type planner struct {
 
 	database *pg.Table // already closed; nil unless the source is in PostgreSQL
 
-	replacesOutput bool // see wouldReplace
+	replacesOutput bool // whether the commit may delete existing data; see wouldReplace
 
-	described   map[*workpb.Table]*planner            // the planners that have found the columns of tables
+	described   map[*workpb.Table]*planner            // for each table, the planner that has found its columns
 	listings    map[*workpb.Table]*workpb.ListedTable // the listings of the tables that are not uploads
 	catalog     *catalog.Catalog                      // nil if this planner describes a table
 	knowsTables bool                                  // p.queries already knows the tables' columns
-	unparsed    error                                 // the first error of tablesIn
+	unparsed    error                                 // the first error that tablesIn got when it parsed a query
 
-	bookmark     *bookmark.Draft               // nil if the job has none, or if this planner describes a table
-	canLoad      func(*workpb.StreamStep) bool // whether a step can load the stream's saved state; nil if none is saved
-	changedQuery bool                          // the job differs from the earlier runs of its bookmark, and is allowed to
+	bookmark *bookmark.Draft               // nil if the job has none, or if this planner describes a table
+	canLoad  func(*workpb.StreamStep) bool // whether a step can load the stream's saved state; nil if none is saved
+	// changedQuery means that the job differs from the earlier runs of its bookmark, and that this change is
+	// allowed.
+	changedQuery bool
 
 	graph *graph // the job's stages; nil if this planner describes a table
 
@@ -233,24 +246,27 @@ type planner struct {
 	tableName string          // the name of the table that this planner describes; empty for the job's source
 	defaults  *pb.Source      // the format options that several tables share; nil if there are none
 
-	sniffed   *source.Sniffed
-	detected  map[*workpb.Column]*reader.Column // what detection has found for columns of CSV or JSON
-	columns   []*workpb.Column                  // the columns of the source's files and folders; nil before typeColumns
-	folders   []*workpb.Column                  // the columns that come from folder names
-	sample    int64                             // the sample's size in bytes; 0 means sampleBytes
-	seen      bool                              // the sample covers the whole source
-	grown     []*workpb.Column                  // the source's columns, in Grow
-	messages  []fileStart                       // the sample of a job over topics
-	textFault error                             // if set, only programs can read the source's CSV, for this reason
+	sniffed  *source.Sniffed
+	detected map[*workpb.Column]*reader.Column // what detection has found for columns of CSV or JSON
+	columns  []*workpb.Column                  // the columns of the source's files and folders; nil before typeColumns
+	folders  []*workpb.Column                  // the columns that come from folder names
+	sample   int64                             // the sample's size in bytes; 0 means sampleBytes
+	seen     bool                              // the sample covers the whole source
+	grown    []*workpb.Column                  // the source's new columns, when Grow replans a stream
+	messages []fileStart                       // the sample of a job over topics
+	// textFault says why only programs can read the source's CSV. It is nil if any step can read it.
+	textFault error
 
-	declaredFolders []*workpb.Column   // the folders' columns in source.types
+	declaredFolders []*workpb.Column   // the folder columns whose types source.types declares
 	followedFiles   []*workpb.Fragment // a stream's files at its start; the plan has only a sample
 	followsFiles    bool               // the stream reads files, not a topic
 
-	heldBack    []*workpb.Fragment // see holdBack; nil once leaveOut has agreed
-	opensAll    bool               // nothing is held back
-	opensTables bool               // no objects of the tables are held back
-	tableQuery  string             // the only query that reads this planner's table; empty if all objects are needed
+	// heldBack holds the objects that the query doesn't seem to need (see holdBack). It is nil once leaveOut has
+	// confirmed that.
+	heldBack    []*workpb.Fragment
+	opensAll    bool   // whether holdBack is disabled for all objects
+	opensTables bool   // whether holdBack is disabled for the tables' objects
+	tableQuery  string // the only query that reads this planner's table; empty if all objects are needed
 
 	linesAs map[string]pb.Format // see innerFormats; nil in the first try
 	reloads bool                 // this planner describes a table that a stream lists again
@@ -284,7 +300,7 @@ func (p *planner) startSQL(ctx context.Context) error {
 	return nil
 }
 
-// openSQL opens p.queries, and gives it the job's tables, once.
+// openSQL opens p.queries, and registers the job's tables with it. It does so only once.
 func (p *planner) openSQL(ctx context.Context) error {
 	if err := p.startSQL(ctx); err != nil || p.knowsTables {
 		return err
@@ -301,7 +317,8 @@ func (p *planner) openSQL(ctx context.Context) error {
 	return nil
 }
 
-// failure converts a source's problem, a failed request or a query's refusal to a failure.
+// failure converts an error to a *processor.Failure, if it is a problem with the source, a failed request, or a
+// refused query.
 func failure(err error) error {
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
@@ -338,7 +355,7 @@ func reword(err error, change func(message string) string) error {
 	return err
 }
 
-// make makes the plan, and does the cheap checks first. The spec has already passed jobspec.Check.
+// make builds the plan. It does the cheap checks first. The spec has already passed jobspec.Check.
 func (p *planner) make(ctx context.Context) (err error) {
 	for _, s := range jobspec.Stages(p.spec) {
 		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
@@ -397,7 +414,8 @@ func (p *planner) finishCommits(ctx context.Context) error {
 	if _, isFolder := p.output.(sink.FileTarget); !isFolder || p.planOnly {
 		return nil
 	}
-	jobs, err := sink.In(p.deps.Roots, p.job).FinishCommits(ctx) // p.folder is nil for a stream
+	// Open the sink here instead of using p.folder, which is nil for a stream.
+	jobs, err := sink.In(p.deps.Roots, p.job).FinishCommits(ctx)
 	for _, job := range jobs {
 		p.finished = append(p.finished, note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
 	}
@@ -411,7 +429,8 @@ func (p *planner) reader() *source.Reader {
 	return source.NewReader(p.spec.GetSource(), p.plan, p.source)
 }
 
-// readSource lists and sniffs the source. A table is already listed.
+// readSource lists the source's files, and detects their format. If the source is one of the job's tables, its
+// files are already listed.
 func (p *planner) readSource(ctx context.Context) (err error) {
 	if p.spec.GetSource().GetKafka() != nil {
 		return p.readTopics(ctx)
@@ -441,7 +460,9 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
 	}
-	if p.plan.Fragments = fragments; p.increment == nil { // for an incremental job, newFiles has done this with all files
+	// Skip this for an incremental job. There, newFiles has already called detectMedia with all files, not just
+	// the new ones.
+	if p.plan.Fragments = fragments; p.increment == nil {
 		p.detectMedia(fragments)
 	}
 	if err := cmp.Or(p.nameFiles(ctx), p.placeOutputs(fragments)); err != nil {
@@ -479,7 +500,8 @@ func (p *planner) placeOutputs(fragments []*workpb.Fragment) error {
 		return nil
 	}
 	var read []*workpb.Fragment
-	if len(p.source.Uploads.Inputs()) == 0 { // uploaded files come from another machine
+	// Skip uploaded inputs. They are on another machine, so no output can overwrite them.
+	if len(p.source.Uploads.Inputs()) == 0 {
 		read = append(read, fragments...)
 	}
 	for _, t := range p.tables {

@@ -131,7 +131,8 @@ func TestSmallSources(t *testing.T) {
 	}
 }
 
-// The query that selects files has a column for the files' index. That column must not hide a folder column.
+// The query that filters files by their folders has an extra column for each file's index. That column must not
+// hide a folder column, whatever the folder is called.
 func TestFoldersOfAnyName(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	unpack(t, "-- place=1/a.csv --\nn\n1\n-- place=2/a.csv --\nn\n2\n")

@@ -19,11 +19,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A program's output stays text until a step or the sink needs records. In that case the program's step records
-// where each run's output begins and ends. The output is then united like the undeclared results of a Python
-// function.
+// A program's output stays text until a step or the sink needs records. If one does, the program's step notes
+// where each run's output begins and ends. A UniteStep then parses these outputs and gives them one schema, as it
+// does for the undeclared results of a Python function.
 
-// printing describes a program whose text may still become records.
+// printing describes a program whose text output may still have to be converted to records.
 type printing struct {
 	step *workpb.CommandStep
 	// format and columns are as the job declares them.
@@ -36,8 +36,8 @@ func (p *printing) isTagged() bool { return p != nil && p.step.GetOptions().GetT
 // hasColumns reports whether the job declares all columns of the records.
 func (p *printing) hasColumns() bool { return p != nil && len(p.columns) > 0 && !p.isTagged() }
 
-// suitsRuns reports whether a following program with the given placeholders runs once for each record of the text,
-// rather than once for each line.
+// suitsRuns reports whether the next program should run once for each parsed record of this program's text, rather
+// than once for each line. The argument is the text with the next program's placeholders.
 func (p *printing) suitsRuns(placeholders string) bool {
 	if p == nil {
 		return false
@@ -46,7 +46,7 @@ func (p *printing) suitsRuns(placeholders string) bool {
 	return isDeclared || p.isTagged() || len(placeholder.Named(placeholders)) > 0
 }
 
-// programFlow returns the output of a program, whose format and columns may be undeclared.
+// programFlow describes the output of a program. The job may have left its format and columns undeclared.
 func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, columns []*workpb.Column) flow {
 	out, p := flow{format: step.GetOptions().GetOutputFormat(), columns: columns}, &printing{step, declared, columns}
 	if declared == pb.Format_FORMAT_UNSPECIFIED && slices.Equal(format.NamesOf(columns), []string{"line"}) {
@@ -57,14 +57,16 @@ func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, colu
 	case p.isTagged():
 		return flow{format: pb.Format_FORMAT_LINES, printed: p}
 	case !out.isText(), p.format == pb.Format_FORMAT_LINES:
-	case len(columns) > 0 && out.isProgramTable(): // a ReadStep converts the text as it arrives
+	// The columns are declared, so a ReadStep can convert the text as it arrives.
+	case len(columns) > 0 && out.isProgramTable():
 	case len(columns) > 0, b.spec.GetFollow() == nil:
 		out.printed = p
 	}
 	return out
 }
 
-// frame makes a program's text the input of a UniteStep, and returns that step's settings.
+// frame makes a program's step mark where each run's output begins and ends, so that a UniteStep can parse the
+// outputs. It returns the settings for that UniteStep.
 func (b *builder) frame() *workpb.Printed {
 	p := b.flow.printed
 	p.step.Framed = true
@@ -72,7 +74,8 @@ func (b *builder) frame() *workpb.Printed {
 	return b.flow.framed
 }
 
-// printedTable is like builder.table, for a program's text. With allText, undeclared values keep their spelling.
+// printedTable is like builder.table, but converts a program's text to records. If allText is set, undeclared
+// columns are read as text, so that their values keep their spelling.
 func (b *builder) printedTable(ctx context.Context, allText bool) error {
 	p := b.flow.printed
 	if p.isTagged() && b.spec.GetFollow() != nil {
@@ -116,8 +119,8 @@ func (b *builder) mayPrintAs(to pb.Format) bool {
 	return to == pb.Format_FORMAT_JSON || to == pb.Format_FORMAT_CSV && b.spec.GetFollow() == nil
 }
 
-// offerPrinted lets a query read a program's text as records, if the columns may stay unknown until the query
-// runs.
+// offerPrinted arranges for a query to read a program's text as records. It does so only if the job allows the
+// records' columns to stay unknown until the query runs.
 func (b *builder) offerPrinted(query string) {
 	p := b.flow.printed
 	if p == nil || p.hasColumns() {
@@ -133,9 +136,9 @@ func (b *builder) offerPrinted(query string) {
 	}
 }
 
-// addRowByRow adds a query over unknown columns in a job with a program, if the query processes each row
-// independently. Such a query doesn't count as combining runs, although it may wait for all runs in order to learn
-// the columns.
+// addRowByRow adds a query whose input columns are unknown, if the job has a program and the query processes each
+// row independently. The query may still wait for all runs of the program, to learn the columns. But none of its
+// results depends on several runs, so it doesn't count as combining them.
 func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added bool, err error) {
 	if len(b.flow.columns) > 0 || d.Kind != derive.One || !jobspec.HasProgram(b.spec) {
 		return false, nil
@@ -159,8 +162,8 @@ func (b *builder) noteLines(flags string) {
 	}
 }
 
-// settlePrinted gives a program's text the columns that are known at planning time: the declared columns, or else
-// the single column "line".
+// settlePrinted converts a program's text to records with columns that are known at planning time. These are the
+// declared columns, or else the single column "line".
 func (b *builder) settlePrinted(ctx context.Context) error {
 	switch p := b.flow.printed; {
 	case p.isTagged():
@@ -182,7 +185,7 @@ func errTagsUnknown() error {
 		"and a kept table: write the result as JSON, and read that in a second job; or let the program print its values, and declare the columns, %s", columnsHint)
 }
 
-// fitPrinted converts a program's text for an output of CSV or JSON, so that the values keep their spelling.
+// fitPrinted converts a program's text for a CSV or JSON output. The values keep their spelling.
 func (b *builder) fitPrinted(ctx context.Context) error {
 	p, to := b.flow.printed, b.spec.GetSink()
 	if p == nil {
@@ -205,34 +208,37 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 	return nil
 }
 
-// printForSink is like printAs, for the job's result. The argument name is the name of the result's files, and
-// isJoined means that all batches go to one file.
+// printForSink is like printAs, but for the job's result. The argument name is the name of the result's files. The
+// argument isJoined says whether all batches go to one file.
 func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error {
 	p, to := b.flow.printed, b.spec.GetSink()
 	delimiter := format.OptionsCalled(name).Delimiter
 	keepsText := !p.isTagged() && cmp.Or(to.GetFormat(), p.format) == pb.Format_FORMAT_UNSPECIFIED
 	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
 	switch {
-	case grows && keepsText: // the client couldn't tell whether the new text begins with a header
+	// Keep the text as lines when appending to a file, because the client couldn't tell whether the new text
+	// begins with a header.
+	case grows && keepsText:
 		b.noteLines("--output-format csv")
 		return nil
 	case grows && delimiter != 0:
 		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)
 	case b.spec.GetFollow() != nil, keepsText && !isJoined:
-	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON: // one run's header may depend on the other runs
+	// Convert all runs in one batch, because the header for one run's output may depend on the other runs.
+	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON:
 		b.collectRuns()
 	}
 	onlyJoins := want == b.flow.format && delimiter == 0 && !b.spec.GetIncremental()
 	how := b.printAs(want)
 	how.KeepsText, how.Delimiter = keepsText || onlyJoins, uint32(delimiter)
 	if keepsText || delimiter != 0 && to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
-		b.flow.format = pb.Format_FORMAT_LINES // the sink takes it unchanged
+		b.flow.format = pb.Format_FORMAT_LINES // call it lines, so that the sink writes it unchanged
 	}
 	return nil
 }
 
-// formatForPrinted returns the format in which the output wants a program's text, and an example name of the
-// output's files.
+// formatForPrinted returns the format to which a program's text must be converted for the job's output. It also
+// returns an example name of the output's files.
 func (b *builder) formatForPrinted() (want pb.Format, name string) {
 	to, isTagged := b.spec.GetSink(), b.flow.printed.isTagged()
 	name = cmp.Or(to.GetExtension(), to.GetFiles().GetExtension(), to.GetFiles().GetName())

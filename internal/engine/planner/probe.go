@@ -10,8 +10,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream's watermark is taken at the first step where the window's time can be computed. Otherwise a window
-// after a filter would close only when a later record passes that filter. A probe reads the time at that step.
+// A stream's watermark is taken at the first step where the records' time can be computed, which may be before a
+// filter. Otherwise a window would close only when a later record passes that filter. The query that reads the
+// time at this early step is called a probe.
 
 // addPassage records that a stream's latest step passes column values through unchanged.
 func (b *builder) addPassage(p derive.Passage) {
@@ -20,13 +21,15 @@ func (b *builder) addPassage(p derive.Passage) {
 	}
 }
 
-// keptPassage describes a Python function that filters its records, or sets one of their columns.
+// keptPassage describes which columns pass unchanged through a Python function that filters its records, or sets
+// one of their columns.
 func keptPassage(o *pb.PythonOptions, columns []*workpb.Column) derive.Passage {
 	kept := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), o.GetColumn()) })
 	return derive.Passage{Query: "SELECT " + duckdb.NameList(kept) + " FROM batch", Columns: columns, Filters: o.GetFilter()}
 }
 
-// probeAt returns the probe for a window's time. It returns nil if the time of the final rows works just as well.
+// probeAt returns the query that reads the records' time before any step can drop them. It returns nil if the time
+// of the final rows is just as good for the watermark.
 func (b *builder) probeAt(first derive.FirstTime) *workpb.TimeProbe {
 	if !first.Needed {
 		return nil
@@ -38,8 +41,9 @@ func (b *builder) probeAt(first derive.FirstTime) *workpb.TimeProbe {
 	return &workpb.TimeProbe{After: uint32(b.passageSteps[first.Stage]), Step: &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}}
 }
 
-// tried wraps a time expression so that it gives NULL instead of an error, because a later filter may drop such
-// records. The lambda keeps DuckDB from moving repeated parts of the expression out of TRY.
+// tried wraps a time expression so that it gives NULL instead of an error for an invalid time. Such a record must
+// not fail here, because a later filter may drop it. The lambda keeps DuckDB from moving repeated parts of the
+// expression out of TRY.
 func tried(time string) string { return "list_transform([0], lambda __unused: TRY(" + time + "))[1]" }
 
 // forgiving returns a query's window, changed to tolerate invalid times if the query's filter may drop such

@@ -62,9 +62,11 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	}
 	b.current.ByItem = b.current.ByItem || b.flow.made != nil
 	if calls := b.current.GetCalls(); calls != nil {
-		calls.Timed = false // this program has only the time limit of its batch
+		// Don't limit the time of each call. This program is limited only by its batch's timeout.
+		calls.Timed = false
 	}
-	if !b.isOneBatch() && scansInput(b.current) { // other stages don't see how the source is cut
+	// Only a program in the stage that scans the source can see where the source's batches begin and end.
+	if !b.isOneBatch() && scansInput(b.current) {
 		b.reveal(boundsMatter)
 	}
 	return b.addSideTables(ctx, false)
@@ -125,14 +127,15 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	}
 	program := command.Program(step)
 	if b.deps.Uploads.HasPrograms() {
-		program = command.Any // the program may be an upload, or run one
+		// Require a worker that allows every program, because the program may be an uploaded file, or may run one.
+		program = command.Any
 	}
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
 	return nil
 }
 
-// commandStep returns the step of a stage's program, without its options. The argument getsFiles sets the step's
-// field of that name.
+// commandStep returns the step for a stage's program, without its options. Set getsFiles if the program runs once
+// for each file that the previous program has written.
 func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
 	line, hasArguments := s.GetCommand(), jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
 	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
@@ -157,7 +160,8 @@ func (b *builder) rewriteCSV(ctx context.Context) error {
 	return err
 }
 
-// commandOptions returns the options with both formats set. A warm program reads and writes Arrow.
+// commandOptions returns a program's options, with defaults filled in for the input and output formats. A warm
+// program, which stays running between batches, reads and writes Arrow.
 func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOptions {
 	if formats.Of(input).Binary() {
 		input = pb.Format_FORMAT_CSV
@@ -180,7 +184,7 @@ func pythonOptions(s *pb.Stage) *pb.PythonOptions {
 	return o
 }
 
-// numberOf returns the value of Step.job_stage.
+// numberOf returns the number by which Step.job_stage refers to one of the user's stages.
 func (b *builder) numberOf(s *pb.Stage) uint32 {
 	return uint32(slices.Index(jobspec.Stages(b.spec), s) + 1)
 }
@@ -208,8 +212,8 @@ func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
-// askPython finds out whether a step's function is async. It skips generated modules, because their generator
-// already knows and sets the option threads accordingly.
+// askPython finds out whether a step's function is async. It skips generated modules, because the code that
+// generates them already knows the answer, and has set the option threads to match.
 func (b *builder) askPython(ctx context.Context, s *pb.Stage, step *workpb.PythonStep) (err error) {
 	if path, _, _ := jobspec.SplitPython(s.GetPython()); step.GetOptions().GetModule() == "" {
 		return processor.Fatal("stage %s: the text of %s is missing or empty: the job's client puts it into python_options.module", b.name, path)
@@ -266,7 +270,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
-	if writesTables && out.raw && b.next.GetPython() == "" && !b.nextIsQuery() { // the calls of one batch may return different types
+	// Give each batch one schema, because the function's calls within a batch may return different types.
+	if writesTables && out.raw && b.next.GetPython() == "" && !b.nextIsQuery() {
 		b.add(uniteStep(nil), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
@@ -280,14 +285,15 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	return nil
 }
 
-// nextReadsJSON reports whether the results of a Python function are passed on as JSON lines. That is the case for
-// a program, a Go function, and the sink of a stream, which can't wait for all batches.
+// nextReadsJSON reports whether the results of a Python function are passed on as JSON lines. That is the case if
+// they go to a program or a Go function. It is also the case for the sink of a stream, which can't wait for all
+// batches to learn the columns.
 func (b *builder) nextReadsJSON() bool {
 	if b.next.GetExchange() == pb.Exchange_EXCHANGE_SORT {
-		return false // a key needs tabs between the columns
+		return false // sorting by key needs lines with tabs between the columns
 	}
 	if b.next.GetCommandOptions().GetEachLine() {
-		return false // placeholders need columns
+		return false // the next program's placeholders need separate columns
 	}
 	if b.next.GetCommand() != "" {
 		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
@@ -296,7 +302,8 @@ func (b *builder) nextReadsJSON() bool {
 	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.isOneBatch()
 }
 
-// ununited reports whether the flow is the undeclared results of a Python function or a program.
+// ununited reports whether the flow is the undeclared results of a Python function or a program, which don't have
+// a common schema yet.
 func (f flow) ununited() bool { return f.framed != nil || f.raw }
 
 // unite gives undeclared results one schema in each batch of the current stage.
@@ -306,10 +313,12 @@ func (b *builder) unite() {
 	}
 }
 
-// uniteAll gives undeclared results of a Python function one schema for the whole job, or for each named file.
+// uniteAll gives the undeclared results of a Python function one schema for the whole job. If the output files are
+// named after their inputs, each file gets its own schema instead.
 func (b *builder) uniteAll() {
 	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
-		// Drop the UniteStep for each batch, because uniting once is enough.
+		// Remove the UniteStep that unites each batch by itself. The UniteStep that is added below makes it
+		// redundant.
 		b.current.Steps, b.flow.raw = steps[:len(steps)-1], true
 	}
 	if !b.hasOutputNames {
@@ -327,12 +336,14 @@ func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*workpb.Column, 
 	return b.declaring(ctx, "stage "+b.name+": its columns", s.GetColumns())
 }
 
-// declaring parses column definitions as in CREATE TABLE. The argument what names the setting in errors.
+// declaring parses column definitions as in CREATE TABLE. The second argument is the name of the setting, for
+// error messages.
 func (p *planner) declaring(ctx context.Context, what, text string) ([]*workpb.Column, error) {
 	if text == "" {
 		return nil, nil
 	}
-	if text == "line VARCHAR" { // skip DuckDB, whose startup would dominate a small job
+	// Handle this common case without DuckDB, whose startup would dominate a small job.
+	if text == "line VARCHAR" {
 		return []*workpb.Column{{Name: "line", Type: "VARCHAR"}}, nil
 	}
 	if err := p.openSQL(ctx); err != nil {
@@ -387,7 +398,7 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
 		b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
-		if info.Batches { // only such a function can ask for a table
+		if info.Batches { // only a function that takes whole batches can ask for a side table
 			return b.addSideTables(ctx, true)
 		}
 		return nil

@@ -93,11 +93,13 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	return b.addDerived(ctx, d)
 }
 
-// withForms returns a derivation whose result columns keep the forms of the input columns that the query passes
-// through.
+// withForms returns a derivation in which the result columns keep the properties that DuckDB's types can't
+// express, such as a tensor's shape. This applies only to input columns that the query passes through unchanged.
 func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.Derivation {
 	step := &workpb.SqlStep{Query: d.Whole, Columns: slices.Clone(d.BatchColumns), Tables: b.tablesIn(d.Whole), Result: d.ResultColumns}
-	copy(step.Columns, b.flow.columns) // a cached derivation may have other forms
+	// Use the current input's columns. The derivation may come from the cache, and its columns may have other
+	// forms.
+	copy(step.Columns, b.flow.columns)
 	if len(d.ResultColumns) == 0 || !sql.ReadsForms(step) {
 		return d
 	}
@@ -108,8 +110,8 @@ func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.D
 	return &formed
 }
 
-// addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a
-// merge, or as one batch.
+// addDerived adds a query over a finite input. It chooses one of four ways to run the query: with exchanges, on
+// each batch separately, as partial queries and a merge, or as one batch.
 func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 	if d.PerMicroBatch {
 		b.gather()
@@ -156,7 +158,8 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 	return b.answer(whole, d.BatchColumns, d, reason)
 }
 
-// queryable finds the flow's columns, if planning can know them.
+// queryable finds the columns of the current records, so that a query can be planned over them. The columns stay
+// unknown if they can't be determined before the job runs.
 func (b *builder) queryable(ctx context.Context) error {
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
@@ -184,8 +187,8 @@ func (b *builder) queryable(ctx context.Context) error {
 const columnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
 
 // checksMembers reports whether the reader must look for JSON fields that were not in the sample. In a finite job,
-// such a field makes its record bad. A stream only reports such fields in a note, because it will always meet
-// some. It does the same for new columns in CSV headers.
+// such a field makes its record bad. A stream only reports such fields in a note, because it is bound to meet
+// some. A stream reports new columns in CSV headers in the same way.
 func (b *builder) checksMembers() bool {
 	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
 	if b.spec.GetFollow() != nil {
@@ -194,9 +197,10 @@ func (b *builder) checksMembers() bool {
 	return b.flow.source && isJSON && !b.seen
 }
 
-// findReads finds which parts of the source's text a query reads, if that matters. If the query reads all fields
-// of a JSON object, an unknown field makes the record bad. A column that the query ignores may hold any value,
-// even if a stream converts the column, or a batch is stored to be scanned again.
+// findReads finds which columns and JSON objects of a text source a query uses, because that decides which records
+// are bad. If the query reads all fields of a JSON object, an unknown field in that object makes the record bad. A
+// column that the query ignores may hold any value. That stays true even if a stream converts the column, or if a
+// batch is stored to be scanned again.
 func (b *builder) findReads(ctx context.Context, query string) (err error) {
 	if b.mayDropContent() {
 		return b.dropUnreadContent(ctx, query)
@@ -223,8 +227,8 @@ func (b *builder) findReads(ctx context.Context, query string) (err error) {
 	return err
 }
 
-// isRecords reports whether steps that read records can take the flow without conversion. That is true for the
-// lines of files, and for Arrow with the same columns in all files.
+// isRecords reports whether the current output can go to a step that reads records, without a conversion. That is
+// true for the lines of files, and for Arrow with the same columns in all files.
 func (b *builder) isRecords() bool {
 	switch b.flow.format {
 	case pb.Format_FORMAT_LINES:
@@ -235,8 +239,8 @@ func (b *builder) isRecords() bool {
 	return false
 }
 
-// table converts the flow to records, for a step or a sink that needs them. The function wanted returns the type
-// to convert a column to. If it is nil, the columns keep their own types.
+// table adds the steps that convert the current output to records, for a step or a sink that needs them. The
+// function wanted returns the type to convert a column to. If wanted is nil, the columns keep their own types.
 func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string) error {
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
@@ -275,8 +279,8 @@ func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string)
 	return b.selectAll(ctx, columns)
 }
 
-// readsExactly reports whether the text reader can produce all columns in their final types. It leaves rare types,
-// such as UUID, as text for DuckDB to cast.
+// readsExactly reports whether the text reader can produce all columns in their final types. The reader can't do
+// that for rare types, such as UUID, which it leaves as text for DuckDB to cast.
 func readsExactly(f pb.Format, columns []*workpb.Column) bool {
 	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: f, Columns: columns})
 	return err == nil && decoder.Exact()
@@ -303,7 +307,8 @@ func (b *builder) selectAll(ctx context.Context, columns []*workpb.Column) error
 	return nil
 }
 
-// derive derives a query over the flow. The argument noPartials has the same meaning as in derive.Table.
+// derive analyzes a query over the output of the steps so far, and returns how the query can be split. If
+// noPartials is set, it postpones splitting aggregates into partial queries and a merge.
 func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*derive.Derivation, error) {
 	if err := b.openSQL(ctx); err != nil {
 		return nil, err
@@ -315,7 +320,7 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }
 
-// flowTable describes the flow as a query's input.
+// flowTable describes the output of the steps so far as a query's input table.
 func (b *builder) flowTable() derive.Table {
 	if b.flow.source {
 		return b.sourceTable(b.flow.columns)
@@ -332,7 +337,7 @@ func (p *planner) inputTable(columns []*workpb.Column) derive.Table {
 	return table
 }
 
-// sourceTable is inputTable for a query that reads the source's files.
+// sourceTable is like inputTable, but for a query that reads the source's files.
 func (p *planner) sourceTable(columns []*workpb.Column) derive.Table {
 	table := p.inputTable(columns)
 	table.Absent = p.readsNothing()
@@ -340,15 +345,16 @@ func (p *planner) sourceTable(columns []*workpb.Column) derive.Table {
 	return table
 }
 
-// virtual returns the source's columns that a query may name, though `*` leaves them out. Only
-// text has offsets.
+// virtual returns the source's hidden columns, such as filename. A query may name them, but `*` leaves them out.
+// The column offset exists only for text.
 func (p *planner) virtual() []*workpb.Column {
 	if formats.Of(p.plan.GetFormat()).Binary() {
 		return format.LineColumns()[1:2]
 	}
 	if p.topics {
 		return slices.DeleteFunc(slices.Concat(format.LineColumns()[1:], format.EnvelopeColumns()), func(c *workpb.Column) bool {
-			return c.GetName() == format.KafkaTombstone && p.plan.GetFormat() == pb.Format_FORMAT_CSV // CSV has no empty record
+			// CSV has no tombstone column, because a tombstone becomes an empty record, which CSV can't express.
+			return c.GetName() == format.KafkaTombstone && p.plan.GetFormat() == pb.Format_FORMAT_CSV
 		})
 	}
 	return format.LineColumns()[1:]
@@ -380,8 +386,8 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 	return err
 }
 
-// answer adds a query over a table with the given columns. It adapts the query's result to the next reader, which
-// may be another query.
+// answer adds a step that runs a query over a table with the given columns. It adapts the query's result to the
+// step that reads it next, which may be another query.
 func (b *builder) answer(query string, columns []*workpb.Column, d *derive.Derivation, reason string) (err error) {
 	step := &workpb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
 	seen := step.Result
@@ -396,7 +402,7 @@ func (b *builder) answer(query string, columns []*workpb.Column, d *derive.Deriv
 	return nil
 }
 
-// addSQL adds a query with the tables that it names.
+// addSQL adds a query's step to the current stage, together with the tables that the query names.
 func (b *builder) addSQL(step *workpb.SqlStep, out flow) *workpb.StagePlan {
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
@@ -424,13 +430,13 @@ func (b *builder) setTraits(step *workpb.SqlStep) {
 	}
 }
 
-// clock returns the time that all clocks of the job show, in microseconds since 1970.
+// clock returns the time that the job's queries see as the current time, in microseconds since 1970.
 func (p *planner) clock() int64 {
 	p.now = cmp.Or(p.now, time.Now().UnixMicro())
 	return p.now
 }
 
-// addSplit adds a stage of partials and one that merges them.
+// addSplit adds a query in two stages. The first computes partial results, and the second merges them.
 func (b *builder) addSplit(d *derive.Derivation) error {
 	stage := b.addSQL(&workpb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
 	explain(stage, d.Reason)
@@ -439,8 +445,9 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 	return b.answer(d.Merge, d.PartialColumns, d, protocol.OneBatchLabel+"the partial results are merged")
 }
 
-// mergeable gives the current stage the query that combines its partials, and the number of rows after which the
-// stage may stop. Both are optional.
+// mergeable sets two optional properties of the current stage. The argument combine is the query that combines
+// several of the stage's partial results into one. The argument enough is the number of rows after which the stage
+// may stop.
 func (b *builder) mergeable(combine string, enough *int64) {
 	if mayEndEarly(b.current) {
 		b.current.PrefixLimit = enough

@@ -6,8 +6,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// readsOf returns the reads of a stage, numbered from 1. A stage that names no input reads all outputs of the
-// previous stage.
+// readsOf returns the inputs of stage n. Stages are numbered from 1. If the stage names no input, it reads all
+// outputs of the previous stage.
 func (b *builder) readsOf(n uint32) []*workpb.Read {
 	if stage := b.stages[n-1]; len(stage.GetReads()) > 0 || stage.GetInput() != workpb.StageInput_STAGE_INPUT_COLLECT {
 		return stage.GetReads()
@@ -23,7 +23,7 @@ func (b *builder) producersOf(n uint32) (producers []uint32) {
 	return producers
 }
 
-// readersOf returns the stages that read a stage, ascending.
+// readersOf returns the numbers of the stages that read the given stage, in ascending order.
 func (b *builder) readersOf(from uint32) (readers []uint32) {
 	for n := from + 1; int(n) <= len(b.stages); n++ {
 		if slices.Contains(b.producersOf(n), from) {
@@ -34,7 +34,8 @@ func (b *builder) readersOf(from uint32) (readers []uint32) {
 }
 
 // reorder puts the stages into a new order, which may omit stages without readers. It updates the stage numbers
-// inside the stages, except RepeatStep.first, which hoist sets. Stored tables can't be read afterwards.
+// inside the stages, except for RepeatStep.first, which the method hoist sets. The numbers in b.stored become
+// stale, so stored tables can't be read afterwards.
 func (b *builder) reorder(stages []*workpb.StagePlan) {
 	moved := func(n uint32) uint32 { return uint32(slices.Index(stages, b.stages[n-1]) + 1) }
 	for i, stage := range b.stages {
@@ -43,7 +44,8 @@ func (b *builder) reorder(stages []*workpb.StagePlan) {
 			stage.Reads = b.readsOf(n)
 		}
 		for _, read := range stage.GetReads() {
-			read.Stages = slices.Clone(read.GetStages()) // reads may share the list
+			// Copy the list before changing it, because several reads may share it.
+			read.Stages = slices.Clone(read.GetStages())
 			for k, from := range read.GetStages() {
 				read.Stages[k] = moved(from)
 			}

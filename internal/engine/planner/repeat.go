@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// addRepeat keeps the flow as the first state, and adds the stages of a round. The coordinator
-// runs them again for each round.
+// addRepeat adds an iteration. It stores the current output as the first state, and adds the stages of one round.
+// The coordinator runs these stages again for each round.
 func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	if err := b.keepState(ctx, n); err != nil {
 		return err
@@ -52,7 +52,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	return nil
 }
 
-// addUntil opens the stage of one batch that decides whether the rounds go on.
+// addUntil begins the single-batch stage that decides whether the iteration runs another round.
 func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	if n.until == nil {
 		b.begin(collecting(after), records(n.columns))
@@ -70,8 +70,9 @@ func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	return nil
 }
 
-// keepState stores the flow as the iteration's first state. Each round replaces the outputs of the storing stage,
-// so that stage must not be one whose positions identify records.
+// keepState stores the current output as the iteration's first state. Each round will replace the outputs of the
+// stage that stores the state. That isn't possible for a stage whose positions identify input records, so
+// keepState adds a copying stage after such a stage.
 func (b *builder) keepState(ctx context.Context, n *node) error {
 	if err := b.keep(ctx, n); err != nil {
 		return err
@@ -100,8 +101,8 @@ func (b *builder) repeats() (steps []*workpb.RepeatStep) {
 	return steps
 }
 
-// hoist moves the stages that would give the same records in every round before the first round. Unchanged
-// tables are then exchanged once.
+// hoist finds the stages of a round that would give the same records in every round, and moves them in front of
+// the iteration. A table that never changes then goes through its exchange only once.
 func (b *builder) hoist(step *workpb.RepeatStep) {
 	changes := map[uint32]bool{step.GetBefore(): true}
 	var once, round []*workpb.StagePlan

@@ -18,7 +18,7 @@ import (
 // and has a stage that measures it. If the result is large, that stage plans the whole job again with the measured
 // size. Planning is deterministic, so the stages that have already run stay the same.
 
-// addReplan adds the stage that measures the outputs of a read.
+// addReplan adds a stage that measures the size of the given outputs, and plans the job again if they are large.
 func (b *builder) addReplan(read *workpb.Read) {
 	measured := make([]int64, b.measures())
 	copy(measured, b.measured)
@@ -30,7 +30,7 @@ func (b *builder) addReplan(read *workpb.Read) {
 	b.add(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.flow).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
-// measures counts the stages that measure a result.
+// measures counts the stages that addReplan has added so far.
 func (b *builder) measures() (n int) {
 	for _, stage := range b.stages {
 		if steps := stage.GetSteps(); len(steps) > 0 && steps[0].GetReplan() != nil {
@@ -40,8 +40,8 @@ func (b *builder) measures() (n int) {
 	return n
 }
 
-// markReplans stores the job's time and a hash of its files in each ReplanStep of a finished plan. If a later plan
-// finds different files, its stages therefore differ.
+// markReplans stores the job's time and a hash of its input files in each ReplanStep of a finished plan. If the
+// files change, a later plan then has different ReplanSteps, and so is rejected.
 func (p *planner) markReplans() {
 	var sum []byte
 	for _, stage := range p.plan.GetStages() {
@@ -68,8 +68,8 @@ type Replan struct {
 	Deps func(context.Context) Deps
 }
 
-// Run plans the job again if the measured outputs are large. The old plan is still correct, so it is kept if the
-// new planning fails, or changes the stages that have already run.
+// Run plans the job again if the measured outputs are large. It keeps the old plan, which is still correct, if
+// planning fails or if the new plan changes a stage that has already run.
 func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
 	if len(a.Reads) != 1 {
 		return Forged("it measures %d tables", len(a.Reads))
@@ -87,11 +87,13 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	if err != nil || done >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
 		return context.Cause(ctx)
 	}
-	if !proto.Equal(plan.GetFileEncoding(), old.GetFileEncoding()) { // the output folder has changed
+	// The files in the output folder have changed since the first plan, so keep that plan.
+	if !proto.Equal(plan.GetFileEncoding(), old.GetFileEncoding()) {
 		return nil
 	}
 	sameChanges := slices.Equal(plan.GetBookmark().GetChangeStages(), old.GetBookmark().GetChangeStages())
-	if !sameChanges { // the coordinator finds the change stages by their old numbers
+	// Keep the old plan, because the coordinator knows the stages that change the bookmark by their old numbers.
+	if !sameChanges {
 		return nil
 	}
 	for _, stage := range plan.GetStages() {

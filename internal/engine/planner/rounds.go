@@ -15,7 +15,8 @@ type RoundEnd struct {
 	Step *workpb.RepeatStep
 }
 
-// Run reports the round as the last if the iteration is done. Otherwise the coordinator repeats it.
+// Run checks whether the iteration is done, and if so reports this round as the last. Otherwise the coordinator
+// runs another round.
 func (r RoundEnd) Run(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) (err error) {
 	step := r.Step
 	isLast := step.GetRound() >= step.GetMaxRounds()

@@ -54,13 +54,13 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 	if b.keepsItems() {
 		return cmp.Or(b.cutByItem(hasPositions), b.addSideTables(ctx, false))
 	}
-	// The batch boundaries depend on timing, so a later program must not see them.
+	// Hide the batch boundaries from later programs, because the boundaries depend on timing.
 	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil
 	return b.addSideTables(ctx, false)
 }
 
-// findValues finds the columns for a program's placeholders. The step reads the source's text itself,
-// so that values keep their spelling.
+// findValues finds the columns whose values fill a program's placeholders. For a text source, the program's step
+// reads the text itself, so that the values keep their spelling.
 func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	switch {
 	case b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
@@ -68,7 +68,8 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 			return processor.Fatal("stage %s gets the paths of the source's files, but another stage reads their records: give that stage a table", b.name)
 		}
 		return nil
-	case b.flow.source && b.plan.GetDocuments(): // JSON documents get positions only once they are stored as records
+	// Convert JSON documents to records first, because they get positions only once they are stored as records.
+	case b.flow.source && b.plan.GetDocuments():
 		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
@@ -79,8 +80,8 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	return b.table(ctx, nil)
 }
 
-// sourceToSniff returns the job's source. It sets the format to "files" if a program gets paths, or if the input
-// is media files.
+// sourceToSniff returns the job's source, for format detection. It sets the format to "files" if a program gets
+// the files' paths, or if the input is media files.
 func (p *planner) sourceToSniff() *pb.Source {
 	if jobspec.GivesPaths(p.spec) || p.readsMedia {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
@@ -88,13 +89,16 @@ func (p *planner) sourceToSniff() *pb.Source {
 	return p.spec.GetSource()
 }
 
-// unpackArchives returns the members of the listed files if all are archives, and the job reads records from them.
+// unpackArchives replaces archives by their members, if all listed files are archives and the job reads records
+// from them. Otherwise it returns the files unchanged.
 func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) ([]*workpb.Fragment, error) {
 	src, options := p.sourceToSniff(), p.source
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
 	members, isNamed := source.MembersIn(src, files)
-	if isNamed = isNamed && p.increment != nil; !isNamed { // listArchivesWhole handles the named members of an incremental job
+	// Select named members here only for an incremental job, whose listing has whole archives (see
+	// listArchivesWhole).
+	if isNamed = isNamed && p.increment != nil; !isNamed {
 		members = ""
 	}
 	wantsWholeArchives := takesArchives && !isNamed
@@ -118,7 +122,8 @@ func (p *planner) detectMedia(files []*workpb.Fragment) {
 	p.readsMedia = !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !formats.IsMedia(location.Ext(f.GetPath())) })
 }
 
-// readLists describes a source of lists: CSV without a header, with one numbered column for each list.
+// readLists sets up the plan for a source that consists of lists of values. The source is read as CSV without a
+// header, with one numbered column for each list.
 func (p *planner) readLists(fragments []*workpb.Fragment) {
 	for i, list := range p.spec.GetSource().GetLists() {
 		name := strconv.Itoa(i + 1)

@@ -16,7 +16,8 @@ import (
 func (b *builder) scanTable(t *workpb.Table) *workpb.StagePlan {
 	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
 	b.begin(stage, flow{format: source.StepFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), table: true})
-	if b.flow.format == pb.Format_FORMAT_JSON { // check all fields, as for a table that is read whole
+	// Make any unknown JSON field an error, as it is when the table is read in one piece.
+	if b.flow.format == pb.Format_FORMAT_JSON {
 		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
 	}
 	return stage
@@ -79,7 +80,8 @@ func (b *builder) placeScans(ctx context.Context) error {
 		scans = append(scans, &workpb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
 		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
 	}
-	for _, t := range b.tables { // the steps read their copies of the tables whole, so they need no cuts
+	// Drop the cut points from the tables that steps get as a whole, because those are never split into batches.
+	for _, t := range b.tables {
 		dropCuts(t.GetFiles().GetFragments())
 	}
 	if len(scans) > 1 {
@@ -101,7 +103,8 @@ func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	}
 }
 
-// index finds where the fragments of a table's files may be cut, if the job sets the size of batches.
+// index finds the offsets at which a table's files may be cut. That is needed only if the job sets the number of
+// records in a batch.
 func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.Cut) error {
 	fragments := files.GetFragments()
 	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {

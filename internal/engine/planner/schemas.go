@@ -18,8 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The source converts messages that use a schema registry to JSON. So they are planned like JSON, but their
-// columns come from their schemas instead of a guess.
+// If a topic has a schema registry, the source converts its messages to JSON. So the topic is planned like a JSON
+// input, except that the columns come from the schemas instead of a guess.
 
 // maxSchemaColumnBytes limits the total size of the column names and types that come from schemas.
 const maxSchemaColumnBytes = 1 << 20
@@ -55,7 +55,7 @@ func (p *planner) readSchemas(ctx context.Context, sample []*kgo.Record) error {
 	return p.useSchemaColumns(columns)
 }
 
-// useSchemaColumns describes a source that has these columns.
+// useSchemaColumns sets up the plan for a source with the given columns, which come from a schema registry.
 func (p *planner) useSchemaColumns(columns []*workpb.Column) error {
 	p.topics, p.plan.Format, p.plan.Columns = true, pb.Format_FORMAT_JSON, columns
 	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
@@ -65,8 +65,8 @@ func (p *planner) useSchemaColumns(columns []*workpb.Column) error {
 	return nil
 }
 
-// followSchemas is like follow, for topics with a schema registry. It needs no sample message if the topic has a
-// subject.
+// followSchemas is like follow, but for topics with a schema registry. It needs no sample message if the registry
+// has a subject for the topic.
 func (p *planner) followSchemas(ctx context.Context) error {
 	p.allowBadRecords()
 	if p.grown != nil {
@@ -88,7 +88,8 @@ func (p *planner) followSchemas(ctx context.Context) error {
 	}
 	if len(p.plan.Columns) == 0 && len(p.before.GetColumns()) == 0 && p.spec.GetSource().GetTypes() == "" {
 		topics := strings.Join(p.spec.GetSource().GetKafka().GetTopics(), ", ")
-		class := pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE // the stream waits
+		// With this class, the stream waits and tries again instead of failing.
+		class := pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
 		if p.planOnly || p.deps.DryRun {
 			class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		}
@@ -122,8 +123,8 @@ func (p *planner) newestMessages(ctx context.Context) ([]*kgo.Record, error) {
 	return sample.messages, nil
 }
 
-// Grow replans a running stream without state, after its schemas have gained columns. It returns the stream's new
-// step, and has no side effects. The columns may come from another worker.
+// Grow replans a running stream that has no state, after the stream's schemas have gained columns. It returns the
+// stream's new step, and has no side effects. The columns may come from another worker, so they are not trusted.
 func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
 	for _, c := range columns {
 		if !derive.IsTypeName(c.GetType()) {
@@ -162,8 +163,9 @@ func (p *planner) followGrown(ctx context.Context) error {
 	return p.planStream(ctx, &Beginning{})
 }
 
-// decodeSchemas converts a source with a schema registry to records, for a stage that would otherwise get the
-// source's text unchanged. That text is meant only for the reader, which also detects bad messages.
+// decodeSchemas converts a source with a schema registry to records, if the next stage would otherwise get the
+// source's JSON text unchanged. That text is internal. It must pass through the reader, which also detects bad
+// messages.
 func (b *builder) decodeSchemas(ctx context.Context, s *pb.Stage) error {
 	if !b.flow.source || !b.hasRegistry() || s.GetSql() != "" {
 		return nil

@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// leastParquetBytes replaces leastObjectBytes for Parquet, because a query often fetches only a tenth of a Parquet
-// file.
+// leastParquetBytes is the minimum size of a batch that reads Parquet objects. It is larger than leastObjectBytes,
+// because a query often fetches only a tenth of a Parquet file.
 const leastParquetBytes = 128 << 20
 
 func (b *builder) isRemoteParquet(files *workpb.Plan) bool {
@@ -53,7 +53,8 @@ func (b *builder) noteReadLosses(ctx context.Context) {
 	})
 }
 
-// eachQueryOver calls visit for each query that reads matching files, and passes the query's matching tables.
+// eachQueryOver calls visit for each query that reads a table whose files pass the test matches. It gives visit
+// the query's step, and the tables that passed.
 func (b *builder) eachQueryOver(matches func(files *workpb.Plan) bool, visit func(*workpb.SqlStep, []*workpb.Table)) {
 	for _, stage := range b.stages {
 		for i, step := range stage.GetSteps() {

@@ -12,12 +12,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// These limit the size of the side tables of a program or a function, in bytes of files. A side table is a table
-// that it gets in addition to its input.
+// A side table is a table that a program or a function gets in addition to its input. These constants limit the
+// size of a side table's files, in bytes.
 const (
 	// maxSideBytes applies to a table that no query reads.
 	maxSideBytes = 1 << 30
-	// maxSharedBytes applies to the other tables, which are left out if they are larger.
+	// maxSharedBytes applies to a table that a query reads too. If such a table is larger, programs and functions
+	// don't get it.
 	maxSharedBytes = 16 << 20
 )
 

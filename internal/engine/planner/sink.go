@@ -49,7 +49,8 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	switch {
-	case b.plan.GetOutputTable() != nil: // its sink fits and encodes the records
+	// No encoding step is needed, because a table's sink converts and encodes the records itself.
+	case b.plan.GetOutputTable() != nil:
 		err = b.endWithRecords(ctx)
 		b.addCommit()
 	case b.spec.GetSink().GetFiles() != nil:
@@ -75,12 +76,13 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 		b.unite()
 		b.flow.varies = false
 	}
-	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
+	// A Python function returns records and not text, so convert its results to a table.
+	if lastOf(b.spec.GetStages()).GetPython() != "" {
 		if files != nil && !files.GetSingle() {
 			b.uniteInBatches()
 		}
 		if to := b.spec.GetSink(); to.GetUnordered() && to.GetFormat() == pb.Format_FORMAT_JSON {
-			b.unite() // lines of JSON need no common columns
+			b.unite() // unite only within each batch: JSON lines need no common columns
 		}
 		if err := b.table(ctx, nil); err != nil {
 			return 0, err
@@ -96,7 +98,7 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	return want, err
 }
 
-// convertResult makes the flow ready for the encoder of a format.
+// convertResult adds the steps that convert the result to the input that the wanted format's encoder needs.
 func (b *builder) convertResult(ctx context.Context, want pb.Format) error {
 	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Of(want).Text {
 		query := lastOf(steps).GetSql()
@@ -112,10 +114,12 @@ func (b *builder) convertResult(ctx context.Context, want pb.Format) error {
 	return nil
 }
 
-// divideIntoFiles collects a result that needs one writer, and checks that each input can get its own file.
+// divideIntoFiles collects the result into one batch, if it needs a single writer. It also checks that each input
+// can get its own output file, if the job asks for that.
 func (b *builder) divideIntoFiles(want pb.Format) error {
 	files := b.spec.GetSink().GetFiles()
-	// The coordinator can't write the header of columns that are unknown until the job runs.
+	// CSV with columns that are unknown until the job runs needs a single writer, because the coordinator can't
+	// write its header.
 	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0
 	whole := unnamed || !formats.Of(want).Piped || want == pb.Format_FORMAT_ARROW && b.flow.format != want
 	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
@@ -130,7 +134,8 @@ func (b *builder) divideIntoFiles(want pb.Format) error {
 	return nil
 }
 
-// writeToFolder adds the step that encodes the files, unless the last step writes their text, and the commit.
+// writeToFolder adds the step that encodes the output files, and the stages that commit them. It skips the
+// encoding step if the last step already writes text in the wanted format.
 func (b *builder) writeToFolder(want pb.Format) {
 	if isWritten := want == b.flow.format && b.flow.isText() && len(b.current.GetSteps()) > 0; !isWritten {
 		b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", flow{format: want})
@@ -141,7 +146,8 @@ func (b *builder) writeToFolder(want pb.Format) {
 // writeToClient encodes a result that a client reads.
 func (b *builder) writeToClient(want pb.Format) (err error) {
 	if want != b.flow.format {
-		b.encode(flow{format: want}, len(b.flow.columns) == 0) // the coordinator writes the header of known columns
+		// Write a header only if the columns are unknown. Otherwise the coordinator writes it.
+		b.encode(flow{format: want}, len(b.flow.columns) == 0)
 		lastOf(b.current.GetSteps()).GetEncode().Parquet = b.spec.GetSink().GetParquet()
 	}
 	if last := lastOf(b.stages); want == pb.Format_FORMAT_ARROW {
@@ -165,12 +171,13 @@ func (b *builder) filesSink(ctx context.Context) error {
 	return nil
 }
 
-// tableSink is sink for a table, which takes records with one schema.
+// tableSink is like sink, but for a PostgreSQL table, which needs records with one schema.
 func (b *builder) tableSink(ctx context.Context) error {
 	if err := b.table(ctx, nil); err != nil {
 		return err
 	}
-	b.leaveCrowdedStage() // each batch costs a connection
+	// Keep the number of concurrent batches low, because each batch opens a database connection.
+	b.leaveCrowdedStage()
 	if err := b.endWithRecords(ctx); err != nil {
 		return err
 	}
@@ -254,7 +261,7 @@ func (b *builder) addCommit() {
 		commit(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the output files are put in place as listed"))
 }
 
-// settleStages settles the cuts of the source, and puts the stages into the plan.
+// settleStages finalizes how the source is cut into batches, and puts the stages into the plan.
 func (b *builder) settleStages() {
 	for i, stage := range b.stages {
 		if scansInput(stage) {

@@ -24,7 +24,9 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		return err
 	}
 	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
-	b.open() // open the stage first, because a new collecting stage is one batch
+	// Open the stage before the check below. If that begins a stage that collects all outputs, the sort runs as
+	// one batch.
+	b.open()
 	if !b.isOneBatch() {
 		keyed, err := withKey(query, keys, columns)
 		if err != nil {
@@ -72,7 +74,8 @@ func (b *builder) nextIsQuery() bool {
 // between their columns.
 func (b *builder) sortLines(ctx context.Context) error {
 	reducer := b.name
-	b.name = lastOf(b.stages).GetName() // the mapper's logs and errors keep its name
+	// Add these steps under the previous stage's name, so that the logs and errors of its program keep that name.
+	b.name = lastOf(b.stages).GetName()
 	defer func() { b.name = reducer }()
 	lines := flow{format: pb.Format_FORMAT_LINES}
 	if !b.flow.isText() {
@@ -89,9 +92,9 @@ func (b *builder) sortLines(ctx context.Context) error {
 	return nil
 }
 
-// folderKey is the sort key of a partition column: the bytes of each value's text. The text is needed because 0.0
-// and -0.0, or a and A in a collation, compare equal but go to different folders. All NaNs go to one folder,
-// whatever their sign.
+// folderKey is the SQL for the sort key of a partition column: the bytes of each value's text. Sorting by text is
+// needed because some values compare equal but go to different folders, such as 0.0 and -0.0, or a and A in some
+// collations. All NaNs go to one folder, whatever their sign.
 const folderKey = `encode(CASE WHEN regexp_matches(typeof(%[1]s), 'FLOAT|DOUBLE') THEN replace(CAST(%[1]s AS VARCHAR), '-nan', 'nan') ELSE CAST(%[1]s AS VARCHAR) END)`
 
 // partitionBy sorts the result by the columns that name its folders, if there are any.
@@ -102,7 +105,8 @@ func (b *builder) partitionBy(ctx context.Context, names []string) error {
 	if err := b.table(ctx, nil); err != nil {
 		return err
 	}
-	if len(b.flow.columns) > 0 { // otherwise the step that writes the files checks them
+	// If the columns aren't known yet, the step that writes the files makes this check instead.
+	if len(b.flow.columns) > 0 {
 		if _, err := sink.PartitionColumns(format.NamesOf(b.flow.columns), names); err != nil {
 			return err
 		}

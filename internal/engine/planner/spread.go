@@ -21,8 +21,8 @@ import (
 const (
 	// largeBytes is the estimated size from which a table is worth an exchange.
 	largeBytes = 32 << 20
-	// splitsBytes is the assumed size of the records that a function reads from splits. The real size can't be
-	// estimated from the list of splits.
+	// splitsBytes is the assumed size of the records that a function produces from a list of splits. The real size
+	// can't be estimated from that list.
 	splitsBytes = 1 << 30
 	// repeatFactor is how many times larger a batch should be than its broadcast tables, because each batch
 	// rebuilds their hash tables.
@@ -30,12 +30,12 @@ const (
 	// manySlots is the minimum number of slots that the planner assumes for a job that sets its number of
 	// partitions.
 	manySlots = 64
-	// forcedPartitions is the number of partitions in a forced plan. It is so small that joins split the
-	// partitions, as they would for frequent keys.
+	// forcedPartitions is the number of partitions if a test sets Deps.Force. It is small enough that joins split
+	// partitions among batches, as they would for frequent keys.
 	forcedPartitions = 31
 )
 
-// estimate returns the size of the values in fragments.
+// estimate returns the estimated size of the decoded values in fragments, in bytes.
 func estimate(fragments []*workpb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		switch {
@@ -75,7 +75,7 @@ func bytesOf(tables []*derive.Relation) (bytes int64) {
 	return bytes
 }
 
-// large returns the size from which the job's tables are exchanged.
+// large returns the size from which a table goes through an exchange, instead of being read whole by each batch.
 func (p *planner) large() int64 {
 	if p.spec.GetBatch().GetPartitions() > 0 {
 		return 0
@@ -83,9 +83,9 @@ func (p *planner) large() int64 {
 	return largeBytes
 }
 
-// spread returns the stages that run a query with exchanges. It returns no stages if the plain derivation is just
-// as good: on one machine, over small tables, or if each record is processed independently. In that case, the
-// reason is either empty or says why the query runs as one batch.
+// spread returns the stages that run a query with exchanges. It returns no stages if exchanges wouldn't help: on
+// one machine, over small tables, or if each record is processed independently. The result reason may then say why
+// the query runs as one batch.
 func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) (stages []*derive.Stage, reason string, err error) {
 	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
 	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.isOneBatch() && bytesOf(tables) > b.large()
@@ -107,16 +107,19 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if b.deps.Force != nil {
 		partitions = forcedPartitions
 	}
-	// A job that may carry state can't be replanned, because the bookmark's draft refers to stage numbers.
+	// Don't measure and replan a job that may carry state between runs, because the bookmark's draft refers to
+	// stages by number.
 	mayCarry := b.increment != nil && len(b.spec.GetStages()) > 1
-	isFixed := b.graph.repeats || mayCarry || b.deps.Force != nil // a forced plan must be the plan that runs
+	// Don't replan if a test has forced the plan either, because that plan must be the one that runs.
+	isFixed := b.graph.repeats || mayCarry || b.deps.Force != nil
 	measures := !lenient && !isFixed
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: partitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 		Repeats: b.inRound,
 	})
-	if len(stages) == 0 && d.Kind != derive.One { // the derivation splits only the input, so the other tables are broadcast
+	// Without exchanges, only the input is split into batches, so each batch reads the other tables in full.
+	if len(stages) == 0 && d.Kind != derive.One {
 		for _, t := range tables[1:] {
 			if t.Bytes > max(b.deps.SlotBytes, largeBytes) {
 				b.noteBroadcast(t)
@@ -143,17 +146,18 @@ func (b *builder) offerSourceAsTable(input *derive.Relation) {
 	}
 }
 
-// spreading is the state of adding the stages of one spread query.
+// spreading holds the builder's state while it adds the stages of a query that runs with exchanges.
 type spreading struct {
 	*builder
 	numbers map[*derive.Stage]uint32
-	// input is the query's input. The field reader is a stage without steps that serves as the template for each
-	// scan of that input. It is nil if the input is the job's source.
+	// input describes the query's input. The field reader is a stage without steps, which is cloned for each scan
+	// of that input. If the input is the job's source, reader is nil.
 	input  flow
 	reader *workpb.StagePlan
 }
 
-// addSpread adds the stages of a spread query. The argument input describes the query's table `batch`.
+// addSpread adds the stages of a query that runs with exchanges. The argument input describes the query's table
+// `batch`.
 func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []*derive.Stage, input *derive.Relation) error {
 	s := &spreading{builder: b, numbers: map[*derive.Stage]uint32{}, input: b.flow}
 	first := stages[0]
@@ -185,7 +189,7 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
 }
 
-// noteBroadcast warns of a broadcast that is larger than a slot's memory.
+// noteBroadcast warns if a table that every batch must read in full is larger than a slot's memory.
 func (b *builder) noteBroadcast(table *derive.Relation) {
 	const longest = 200
 	name := protocol.Clip(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
@@ -195,15 +199,16 @@ func (b *builder) noteBroadcast(table *derive.Relation) {
 	b.addNote(note.LargeBroadcast.New("name", name))
 }
 
-// gather collects a query's answer into one batch for code that sees batch boundaries, no matter how the query was
-// spread.
+// gather collects a query's answer into one batch, if it is spread over several. Call it before adding code that
+// can see batch boundaries, so that the result doesn't depend on how the query was divided.
 func (b *builder) gather() {
 	if b.spreadAnswer {
 		b.collect(protocol.OneBatchLabel + "the stage gets the whole answer of the query before it")
 	}
 }
 
-// begin begins a stage over its input.
+// begin begins one stage of the query, and sets the stage's input. If ofInput is true, the stage scans the query's
+// own input.
 func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 	b, in := s.builder, stage.Input
 	switch {
@@ -222,8 +227,8 @@ func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 	}
 }
 
-// collectInput makes the current stage one batch. If it reads just the previous stage, the coordinator
-// may combine its outputs first.
+// collectInput makes the current stage run as one batch. If the stage reads only the previous stage, its Reads are
+// cleared, which lets the coordinator combine the previous stage's outputs first.
 func (s *spreading) collectInput() {
 	s.makeOneBatch()
 	if reads := s.current.GetReads(); len(reads) == 1 && reads[0].GetTable() == "" && slices.Equal(reads[0].GetStages(), []uint32{uint32(len(s.stages) - 1)}) {
@@ -231,7 +236,7 @@ func (s *spreading) collectInput() {
 	}
 }
 
-// read returns the Read of a table that stages have made.
+// read returns the Read for a table whose records are the outputs of earlier stages.
 func (s *spreading) read(r derive.Read) *workpb.Read {
 	read := &workpb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
 	if len(r.Stages) > 0 {
@@ -243,8 +248,8 @@ func (s *spreading) read(r derive.Read) *workpb.Read {
 	return read
 }
 
-// readTables registers the tables of the current stage, and adds the reads of their partitions. addSQL adds the
-// broadcasts.
+// readTables registers the tables that the current stage's query reads, and adds a Read for each partitioned
+// table. The Reads for broadcast tables are added later, by addSQL.
 func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 	for _, r := range stage.Tables {
 		read := s.read(r)
@@ -263,14 +268,15 @@ func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 	return nil
 }
 
-// repeat records that every batch of the current stage reads tables of the given size.
+// repeat records that every batch of the current stage reads tables of the given size in full. It raises the
+// stage's minimum batch size, so that this cost is paid less often.
 func (b *builder) repeat(bytes int64) {
 	if bytes > smallSource {
 		b.open().Cut.LeastBytes += repeatFactor * bytes
 	}
 }
 
-// addPart adds the query of a stage other than the last, and ends the stage.
+// addPart adds the query for one intermediate stage of a query with exchanges, and ends that stage.
 func (s *spreading) addPart(part *derive.Stage) {
 	stage := s.addSQL(&workpb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
 	if explain(stage, part.Reason); part.Keyed {

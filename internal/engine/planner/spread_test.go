@@ -75,7 +75,8 @@ func TestLargeQueries(t *testing.T) {
 		{"stages: [{sql: '" + join + "'}]", "one", exchanged},
 		{"stages: [{command: cat, command_options: {output_format: csv}, columns: id BIGINT}, {sql: '" + join + "'}]", "source, collect",
 			"source, source, partitions forward[1], partitions hash[3] hash[2], collect"},
-		// A bad record must be read only once, so the input is stored for its two readers.
+		// A bad record must be counted only once. So the input is read once and stored, and both sides of the join
+		// read the stored copy.
 		{"limits: {max_bad: 1}\nstages: [{sql: 'SELECT a.id FROM input a JOIN input USING (id)'}]", "one",
 			"source, partitions forward[1], partitions forward[1], partitions hash[2] hash[3]"},
 	} {
@@ -158,7 +159,8 @@ func TestPlanningAgain(t *testing.T) {
 	}
 }
 
-// Row groups are preferred cuts, unless the job sets a batch size. A table that is read whole has none.
+// A Parquet file is preferably cut at its row groups, unless the job sets a batch size. A table that is read whole
+// gets no cut points.
 func TestCutsAtRowGroups(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	db, err := duckdb.OpenUnlocked()

@@ -23,33 +23,37 @@ type flow struct {
 	columns []*workpb.Column
 	// source means that no step has read the source yet.
 	source bool
-	// sorted means that the records are a function's keyed values.
+	// sorted means that the records are the keys and values that a keyed Go function has emitted.
 	sorted bool
 	// raw means that the records are undeclared results of a Python function, and that each record batch has its
 	// own columns. Only a Python function or a UniteStep can read them.
 	raw bool
-	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
+	// varies means that the records come from tables that a Python function returns without declared columns. All
+	// records of a batch have the same columns, but other batches may have other columns.
 	varies bool
-	// lines means that the records are lines which have passed a filter, or a query with `*`.
+	// lines means that the records are still the source's lines, which have only passed through a filter or a
+	// SELECT * query.
 	lines bool
 	// printed is set while a program's text may still become records.
 	printed *printing
 	// undeclared means that the flow is a program's text, and that the job says nothing about its format.
 	undeclared bool
-	// framed is set if the records are a program's text. They are bytes until a UniteStep converts them.
+	// framed is set if each record holds the raw text of one run of a program. A UniteStep later parses that text.
 	framed *workpb.Printed
 	// made is set if the output is files on the worker's disk.
 	made *madeFiles
-	// table means that no step has read the files of a table yet.
+	// table means that the stage scans the files of a table other than the source, and that no step has read them
+	// yet.
 	table bool
-	// members and unread are for the query that reads files of text: see SqlStep.
+	// members and unread are copied to the SqlStep of the query that reads text files. See the fields of SqlStep
+	// with the same names.
 	members, unread []string
-	// window lists the columns that identify a stream's window. Any one of them is enough to identify a whole
-	// window.
+	// window lists the columns that identify a stream's window, such as its start and its end. Any one of them is
+	// enough.
 	window []string
 }
 
-// records returns the flow of Arrow records.
+// records returns a flow that describes Arrow records with the given columns.
 func records(columns []*workpb.Column) flow {
 	return flow{format: pb.Format_FORMAT_ARROW, columns: format.Restorable(columns)}
 }
@@ -81,22 +85,23 @@ type builder struct {
 	bounds bounds
 	// numbered means that the positions of the source's text must be the numbers of its records.
 	numbered bool
-	// combined is the number of leading stages whose results a later step combines.
+	// combined is the number of stages, counted from the first, whose results a later step combines, as in an
+	// aggregation.
 	combined int
-	// hasOutputNames means that each batch of one stage has a named output file. namedStage is the index of that
-	// stage.
+	// hasOutputNames means that one stage writes a separately named output file for each of its batches. The field
+	// namedStage is the index of that stage.
 	hasOutputNames bool
 	namedStage     int
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	// sourceCopy is the number of the stage that copies the source from PostgreSQL; 0 if there is none.
 	sourceCopy uint32
-	// copiedTables are the other tables that a stage copies from PostgreSQL. In b.tables, they are replaced by
-	// their stored copies.
+	// copiedTables are the tables, apart from the source, that a stage copies from PostgreSQL. In b.tables, they
+	// are replaced by their stored copies.
 	copiedTables []*workpb.Table
 	// copies holds the stages whose only purpose is to partition a table by a key. Each maps to the key's SQL.
 	copies map[*workpb.StagePlan]string
-	// volatile are the queries that may give other rows each time.
+	// volatile are the queries that may return different rows each time they run.
 	volatile []*workpb.SqlStep
 	// joinedIn names the stage whose join may have changed the order of the records; see trackOrder.
 	joinedIn string
@@ -107,14 +112,14 @@ type builder struct {
 	carried []*bookmarkpb.CarriedQuery
 }
 
-// adding is the user's stage whose steps are being added.
+// adding describes the user's stage whose steps are currently being added to the plan.
 type adding struct {
 	// name is the name that new stages of the plan get.
 	name string
-	// last is the node of this stage, or the source before the first stage. The field input is the node that it
-	// reads.
+	// last is the graph node of the user's stage. Before the first stage is added, it is the source's node. The
+	// field input is the node that the stage reads.
 	last, input *node
-	// next is the user's stage that reads its output; nil for the sink.
+	// next is the user's stage that reads this stage's output. It is nil if the sink reads that output.
 	next *pb.Stage
 	// traits are the traits of the stage's query, if it has one.
 	traits derive.Traits
@@ -132,7 +137,7 @@ const (
 // reveal records that a step exposes batch boundaries to the user's code.
 func (b *builder) reveal(how bounds) { b.bounds = max(b.bounds, how) }
 
-// isOneBatch reports whether the latest stage is one batch. Such a stage takes all further steps.
+// isOneBatch reports whether the latest stage runs as a single batch. All further steps are added to such a stage.
 func (b *builder) isOneBatch() bool {
 	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
@@ -153,7 +158,9 @@ func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
 	}
-	if b.last.columns != nil { // the result is the state of an iteration
+	// The last output is stored as a table, because it is an iteration's state. Begin a stage that reads it for
+	// the sink.
+	if b.last.columns != nil {
 		b.next = nil
 		err = b.branch(ctx, b.last, nil)
 	}
@@ -164,7 +171,7 @@ func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	return b, err
 }
 
-// open returns the stage that takes the next step.
+// open returns the stage to which the next step is added. It begins a new stage if the last one has ended.
 func (b *builder) open() *workpb.StagePlan {
 	if b.current == nil {
 		b.current = &workpb.StagePlan{
@@ -182,8 +189,8 @@ func (b *builder) open() *workpb.StagePlan {
 	return b.current
 }
 
-// keepsName reports whether the current stage keeps its name when a query joins it. It does if the user gave the
-// name, and no other stage has that name.
+// keepsName reports whether the current stage keeps its name when a query is added to it. It does if the user gave
+// the name, and no other stage has that name.
 func (b *builder) keepsName() bool {
 	name := b.current.GetName()
 	given := strings.Trim(name, "0123456789.") != "" && len(b.current.GetSteps()) > 0
@@ -191,8 +198,8 @@ func (b *builder) keepsName() bool {
 	return given && !elsewhere && b.last.stage.GetSql() != ""
 }
 
-// begin appends a stage that names its own inputs. The stage takes the next step, and the flow in describes that
-// step's input.
+// begin appends a stage whose inputs are already set, and makes it the current stage. The second argument
+// describes the input of the stage's first step.
 func (b *builder) begin(stage *workpb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
@@ -254,7 +261,7 @@ func (b *builder) collect(reason string) {
 	}
 }
 
-// makeOneBatch makes the current stage, which has no steps yet, one batch.
+// makeOneBatch makes the current stage run as a single batch. The stage must not have any steps yet.
 func (b *builder) makeOneBatch() {
 	stage := b.current
 	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}

@@ -16,8 +16,8 @@ type stored struct {
 	bytes int64
 }
 
-// store registers the outputs of stages as a table that later queries can name. The name must be new. The argument
-// columns has the true types, whereas the outputs are stored in the types of derive.Carry.
+// store registers the outputs of stages as a table that later queries can name. The name must be new. The given
+// columns have the table's true types, although the outputs hold them in the types that derive.Carry chooses.
 func (b *builder) store(ctx context.Context, name string, columns []*workpb.Column, s stored) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err
@@ -35,7 +35,8 @@ func (b *builder) broadcast(name string) {
 	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}
-	if len(stage.GetReads()) == 0 && stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT { // the first Read is the input
+	// A stage's first Read is its input. This stage reads the previous stage implicitly, so add that Read first.
+	if len(stage.GetReads()) == 0 && stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		stage.Reads = []*workpb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 	}
 	stage.Reads = append(stage.Reads, &workpb.Read{Stages: slices.Clone(s.stages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name})

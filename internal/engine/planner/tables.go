@@ -23,8 +23,8 @@ import (
 // table that is read whole can't skip bad records.
 const tableSampleBytes = 16 << 20
 
-// findTables lists the files of the tables that the job reads. It replaces p.spec with one whose queries read
-// tables by name. A job without an input gets a table as its source.
+// findTables lists the files of the tables that the job reads. It replaces p.spec with a copy in which the queries
+// refer to all tables by name. If the job has no input, one of the tables becomes its source.
 func (p *planner) findTables(ctx context.Context) (err error) {
 	if len(jobspec.Queries(p.spec)) > 0 {
 		if err := p.startSQL(ctx); err != nil {
@@ -72,14 +72,15 @@ func (p *planner) tablesIn(queries ...string) []*workpb.Table {
 	}
 	var names []string
 	for _, query := range queries {
-		read, err := p.catalog.Reads(context.Background(), query) // DuckDB's parser can't be interrupted
+		// Use no deadline, because DuckDB's parser can't be interrupted anyway.
+		read, err := p.catalog.Reads(context.Background(), query)
 		p.unparsed = cmp.Or(p.unparsed, err)
 		names = append(names, read...)
 	}
 	return catalog.Named(p.tables, names...)
 }
 
-// listTables gives tables their fragments, unless they have them.
+// listTables lists the files of each table, unless the table is already listed.
 func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error {
 	for _, t := range tables {
 		if t.GetFiles() != nil {
@@ -104,7 +105,8 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		} else if err != nil {
 			return ofTable(t, err)
 		}
-		// Archive members need no listing, because their readers notice a change.
+		// Save the listing, so that later changes to the table can be detected. That isn't needed for archive
+		// members, because reading a member detects a changed archive.
 		hasMembers := slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetMember() != nil })
 		if options.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 && !hasMembers {
 			p.listings[t] = listingOf(t, fragments)
@@ -153,7 +155,8 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	p.plan.Table = &workpb.Table{Name: t.GetName(), Source: t.GetSource()}
 	p.plan.Fragments, p.plan.Encoding = t.GetFiles().GetFragments(), t.GetSource().GetEncoding()
-	t.Files = nil // a later query that reads the table gets fragments of its own
+	// Clear the table's files, which are now the source's. If a later query reads the table, it is listed again.
+	t.Files = nil
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
 }
 
@@ -162,7 +165,8 @@ func ofTable(t *workpb.Table, err error) error {
 	err = failure(err)
 	f, _ := errors.AsType[*processor.Failure](err)
 	return reword(err, func(message string) string {
-		if f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL { // the files are there, but can't be read
+		// Suggest format flags only for a fatal error, which means that the files exist but can't be read.
+		if f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 			message += "\nFor a table, write a format flag as " + jobspec.TableOption(t.GetName(), "FLAG=VALUE")
 		}
 		if strings.HasPrefix(message, t.GetName()+": ") || strings.HasPrefix(message, t.GetName()+"/: ") {
@@ -204,24 +208,27 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 		return err
 	}
 	t.Columns = files.columns
-	if p.spec.GetFollow() != nil { // placeScans does this for other jobs
+	// Count a lake table's rows now for a stream. For other jobs, placeScans counts them later.
+	if p.spec.GetFollow() != nil {
 		return files.countLakeRows(ctx)
 	}
 	return nil
 }
 
-// useOptions sets the spec's source to the source of a table, whose fragments are in the plan. It drops those of
-// the job's default options that can only be meant for other tables. The argument own holds the table's own
-// options.
+// useOptions prepares a planner that describes a table. It sets the spec's source to the table's source. The
+// table's fragments must already be in the plan. A default option of the job is dropped if it can only be meant
+// for other tables, such as a CSV option for Parquet files. The argument own holds the table's own options.
 func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Source) (err error) {
 	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
-	if len(fragments) == 0 { // an incremental job's files may arrive later
+	// Keep all options if there are no files yet. An incremental job's files may arrive later.
+	if len(fragments) == 0 {
 		p.spec.Source = src
 		return nil
 	}
 	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
-	if first.GetLake() != nil || first.GetPostgres() != nil { // like Parquet, they take no options for text
+	// Treat lake and PostgreSQL tables like Parquet, because options for text don't apply to them.
+	if first.GetLake() != nil || first.GetPostgres() != nil {
 		shown = pb.Format_FORMAT_PARQUET
 	}
 	if formats.Of(shown).HasColumns() && src.GetFormat() == p.defaults.GetFormat() {

@@ -22,8 +22,8 @@ import (
 )
 
 const (
-	// mostSampled is the maximum number of sampled files if the whole input is no larger than the sample. It
-	// replaces source.SampleFiles in that case.
+	// mostSampled limits the number of sampled files if the whole input fits into the sample. For a larger input,
+	// the limit is source.SampleFiles.
 	mostSampled = 1024
 	// maxColumns is the maximum number of columns in a CSV that can be queried. DuckDB would take minutes to plan
 	// a wider one.
@@ -38,7 +38,8 @@ type fileStart struct {
 	reader.Sample
 }
 
-// starts reads the sample, which consists of the starts of some files, in their order. Blank files are left out.
+// starts reads the sample. It returns the first bytes of some files, in the order of the files. Blank files are
+// left out.
 func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	if len(p.plan.GetPartitions()) > 0 {
 		return p.messages, nil
@@ -78,7 +79,9 @@ func (p *planner) readCSV(ctx context.Context) error {
 	}
 	if len(starts) == 0 {
 		d := given.Dialect
-		d.Header = total(p.plan.GetFragments()) > 0 // the search for a header skips empty lines
+		// All files are blank. If they have any empty lines, turn the header on, because the search for a header
+		// skips such lines.
+		d.Header = total(p.plan.GetFragments()) > 0
 		p.plan.Csv = p.csvOf(d)
 		p.emptyTable()
 		return nil
@@ -135,7 +138,7 @@ func (p *planner) givenCSV() (reader.Given, error) {
 	}, nil
 }
 
-// csvOf returns the job's CSV options, completed from a dialect.
+// csvOf returns the job's CSV options, with the unset ones filled in from a detected dialect.
 func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
 	text := func(c byte) *string { return new(strings.TrimPrefix(string([]byte{c}), "\x00")) }
 	csv := proto.CloneOf(cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{}))
@@ -226,8 +229,9 @@ func (f *csvFiles) checkNoHeader() error {
 	return nil
 }
 
-// unite adds the sampled files to the table. It also adds the first file for each header that was not in the
-// sample. If there are several distinct headers, it numbers them in the plan.
+// unite merges the columns of all files into the detected table. It adds each sampled file. Among the other files,
+// it adds only the first one with each new header. If there are several distinct headers, it numbers them in the
+// plan.
 func (f *csvFiles) unite(ctx context.Context) error {
 	var headers []*workpb.Header
 	numbers := map[string]uint32{} // the number of each header, by its column names
@@ -280,8 +284,8 @@ func (f *csvFiles) unite(ctx context.Context) error {
 	return nil
 }
 
-// headerLine returns a file's header if the header is the file's first line, which is already known. Otherwise it
-// returns "".
+// headerLine returns a file's header line without reading the file. That works only if the header is the file's
+// first line, which format detection has saved. Otherwise it returns "".
 func (f *csvFiles) headerLine(fragment int) string {
 	line := f.sniffed.FirstLines[fragment]
 	if _, header := f.table.Head([]byte(line+"\n"), false); f.table.CarriageReturn || len(header) != len(line)+1 {
@@ -335,7 +339,8 @@ func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []st
 	return nil
 }
 
-// difference describes how a file's own dialect differs from the table's; "" if it doesn't.
+// difference describes how a file's own dialect differs from the dialect that was detected for all files. It
+// returns "" if they are the same.
 func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 	ownNames, _ := own.Names(s.Sample)
 	names, _ := f.table.Names(s.Sample)

@@ -171,8 +171,8 @@ func TestFolderTypes(t *testing.T) {
 	}
 }
 
-// csvKinds are values for test columns. The field ours is Millrace's type, if docs/reference/input.md lists it as
-// an exception from DuckDB's.
+// csvKinds are sample values for test columns. The field ours is set only where Millrace detects a different type
+// than DuckDB, as listed in docs/reference/input.md.
 var csvKinds = []struct{ values, ours string }{
 	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE", ""}, {"t|no", "VARCHAR"}, {"12e3|45e1", "VARCHAR"}, {"01220|007", ""}, {"+431|+432", ""},
 	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},
@@ -184,7 +184,7 @@ var csvKinds = []struct{ values, ours string }{
 	{"2026-01-02 10:00:00 UTC", reader.TimestampTZ},
 }
 
-// The dialect, the names, the types and the times are those that DuckDB finds.
+// Millrace detects the same dialect, column names and types as DuckDB, and reads the same times.
 func TestDetectsCSVAsDuckDB(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	db, err := duckdb.OpenUnlocked()
@@ -240,7 +240,8 @@ func randomFile(random *rand.Rand, values []string) string {
 	return string(text)
 }
 
-// microseconds returns the times of the third column as DuckDB prints a list of numbers.
+// microseconds returns the times in the third column as microseconds, formatted as DuckDB prints a list of
+// numbers.
 func microseconds(t *testing.T, plan *workpb.Plan, text string) string {
 	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: 1 << 20}
 	dialect, _ := format.DialectOf(in)

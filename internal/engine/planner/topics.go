@@ -28,14 +28,15 @@ import (
 )
 
 const (
-	// offsetsPart is the part of a bookmark that has a bookmarkpb.Offsets.
+	// offsetsPart names the part of a bookmark that records how far each Kafka partition has been read, as a
+	// bookmarkpb.Offsets.
 	offsetsPart = "offsets"
-	// newestSampled is the number of offsets at the end of a partition that are added to the sample, because
+	// newestSampled is how many of a partition's newest offsets are added to the sample. They are needed because
 	// producers add fields over time.
 	newestSampled = 100
 )
 
-// readTopics is readSource for a job that reads topics to their current end.
+// readTopics is like readSource, but for a job that reads topics up to their current end.
 func (p *planner) readTopics(ctx context.Context) error {
 	of := p.spec.GetSource().GetKafka()
 	client, err := kafka.Connect(ctx, p.deps.Network, of)
@@ -80,16 +81,16 @@ func (p *planner) readTopics(ctx context.Context) error {
 	return p.describeMessages(ctx, sample)
 }
 
-// mayReadTombstones reports whether the job has new offsets, and has a query that may ask for tombstones. The
-// sample doesn't include tombstones.
+// mayReadTombstones reports whether the job has unread offsets, and a query that may ask for tombstones (messages
+// without a value). Such a job may have input even if the sample is empty, because the sample omits tombstones.
 func (p *planner) mayReadTombstones() bool {
 	column := regexp.MustCompile(`(?i)` + format.KafkaTombstone)
 	return slices.ContainsFunc(p.plan.Partitions, func(part *workpb.Partition) bool { return part.From < part.To }) &&
 		slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return column.MatchString(s.GetSql()) })
 }
 
-// chooseOffsets gives the plan the partitions that have unread offsets, or the longest partition if none has. It
-// returns the offsets that will be done after the job.
+// chooseOffsets puts the partitions that have unread offsets into the plan. If there are none, it uses the longest
+// partition. It returns the offsets that will have been read after the job.
 func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *bookmarkpb.Offsets) (*bookmarkpb.Offsets, error) {
 	src := p.spec.GetSource()
 	list, err := kafka.List(ctx, client, src.GetKafka())
@@ -143,9 +144,9 @@ func (p *planner) firstOffsets(ctx context.Context, client *kgo.Client, list []*
 	return first, nil
 }
 
-// topicSample is some messages of a job's topics.
+// topicSample holds a sample of the messages in a job's topics.
 type topicSample struct {
-	messages []*kgo.Record // as they were fetched
+	messages []*kgo.Record // the raw messages, as they were fetched
 	text     []byte
 	records  int64
 	hasNew   bool // the sample has a record that the job reads
@@ -206,7 +207,8 @@ func (s *topicSample) add(ctx context.Context, src *pb.Source, read iter.Seq2[[]
 
 // formatOfMessages returns the format that the job sets, or else the format of earlier runs, or else a guess.
 func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
-	src, lead := p.spec.GetSource(), 0 // lead counts the JSON objects minus the other messages
+	// lead is the number of messages that are JSON objects, minus the number of other messages.
+	src, lead := p.spec.GetSource(), 0
 	for line := range bytes.Lines(sample[:min(len(sample), smallSource)]) {
 		if source.FormatOfText(line, true) == pb.Format_FORMAT_JSON {
 			lead++
@@ -229,9 +231,10 @@ func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
 	return pb.Format_FORMAT_LINES
 }
 
-// describeMessages is sniff for topics.
+// describeMessages is like sniff, but for topics. It finds their format and columns.
 func (p *planner) describeMessages(ctx context.Context, sample *topicSample) error {
-	if p.hasRegistry() { // a JSON message may have fields beyond its schema, so p.seen stays false
+	// Leave p.seen false here, because a JSON message may have fields that its schema doesn't list.
+	if p.hasRegistry() {
 		return p.readSchemas(ctx, sample.messages)
 	}
 	p.topics, p.seen = true, !sample.partial
@@ -242,7 +245,8 @@ func (p *planner) describeMessages(ctx context.Context, sample *topicSample) err
 	switch p.plan.Format {
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()
-	case pb.Format_FORMAT_CSV: // each message is a record
+	// Each message is one record, so by default there is no header, preamble or comment.
+	case pb.Format_FORMAT_CSV:
 		csv := &pb.Csv{Header: new(false), Skip: new(uint32(0)), Comment: new("")}
 		proto.Merge(csv, p.spec.GetSource().GetCsv())
 		p.copySpec()

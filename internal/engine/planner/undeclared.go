@@ -11,9 +11,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The columns of a Python function's undeclared results are known only after its last call has ended. A following
-// query waits for that, and meanwhile only the values that it uses are stored. But a query that processes each row
-// independently doesn't wait if waiting would hold up a later function, or keep a LIMIT from stopping the calls.
+// If a Python function's result columns are not declared, they are known only after the function's last call has
+// ended. A query that follows normally waits until then. In the meantime, only the values that the query uses are
+// stored. But a query that processes each row independently doesn't wait if that would hold up a later function,
+// or keep a LIMIT from stopping the calls.
 
 // chain yields the stage that is being added, and then the following stages. It continues as long as each stage
 // reads only its predecessor, and is that predecessor's only reader.
@@ -34,8 +35,8 @@ func (b *builder) chainAt(at int, previous *node) iter.Seq[*node] {
 	}
 }
 
-// addFlowing adds a query over undeclared results if the query should not wait for all of them. Otherwise it
-// prepares for the wait.
+// addFlowing adds a query over a function's undeclared results, if the query should run without waiting for all
+// results. Otherwise it only drops the values that the query won't use, and returns false.
 func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added bool, err error) {
 	if !b.flow.raw || d.Kind != derive.One || b.isOneBatch() {
 		return false, nil
@@ -45,7 +46,8 @@ func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added b
 		return false, nil
 	}
 	mayBePaid := b.isCrowded() || b.hasRate() || slices.ContainsFunc(b.current.GetSteps(), b.storesResults)
-	if mayBePaid && b.mayStoreInput(caller{}) { // the query's failure must not repeat the calls
+	// The calls may cost money, so run the query in a new stage. A failure of the query then doesn't repeat them.
+	if mayBePaid && b.mayStoreInput(caller{}) {
 		if err := b.beginOverRecords(); err != nil {
 			return false, err
 		}
@@ -65,7 +67,8 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 			leads = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
 			break
 		}
-		// A query that reads members or ambiguous names must wait, because a single record batch may lack them.
+		// A query must wait if it reads struct members or ambiguous names, because a single record batch may lack
+		// them.
 		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsAmbiguous {
 			break
 		}
@@ -73,7 +76,8 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 	}
 	for n, step := range steps {
 		if leads {
-			step.Query, _ = derive.RowByRow(ctx, b.queries, n.stage.GetSql()) // adding the stage reports the error
+			// Ignore the error. It is reported when the stage is added.
+			step.Query, _ = derive.RowByRow(ctx, b.queries, n.stage.GetSql())
 			leads = step.GetQuery() != ""
 		}
 	}
@@ -86,20 +90,22 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 	return len(steps) > 0
 }
 
-// blankUnused drops the values that the next queries neither read nor pass on.
+// blankUnused adds a step that replaces a column's values by NULL, if the next queries neither read that column
+// nor pass it on.
 func (b *builder) blankUnused(ctx context.Context) {
 	if step := b.unusedBy(ctx, b.chain()); step.GetOthers() || len(step.GetNames()) > 0 {
 		b.add(&workpb.Step{Processor: &workpb.Step_Blank{Blank: step}}, "", b.flow)
 	}
 }
 
-// runsRowByRow reports whether a stage begins with a query that doesn't wait.
+// runsRowByRow reports whether a stage begins with a query that runs over undeclared results without waiting for
+// all of them.
 func runsRowByRow(s *workpb.StagePlan) bool {
 	return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetSql().GetRowByRow() && s.GetCut().GetRule().IsLate()
 }
 
-// uniteInBatches is like uniteAll, for a large input on several machines. In other cases it does nothing. A single
-// batch only determines the columns, and many batches then convert the records.
+// uniteInBatches is like uniteAll, but for a large input on several machines. In other cases it does nothing. One
+// batch determines the common columns, and then many batches convert the records in parallel.
 func (b *builder) uniteInBatches() {
 	keepsBatches := b.keepsItems() || b.increment != nil
 	if !b.flow.varies || !b.exchangesValues() || keepsBatches {

@@ -16,7 +16,8 @@ func isUsersCode(s *workpb.Step) bool {
 	return s.GetCommand() != nil || s.GetPython() != nil || s.GetFunction() != nil
 }
 
-// checkUnordered refuses sink.unordered if a later stage holds the results back.
+// checkUnordered refuses sink.unordered if a later stage waits for all results, so that they couldn't be delivered
+// early anyway.
 func (b *builder) checkUnordered() error {
 	switch last := lastOf(b.stages); {
 	case !b.spec.GetSink().GetUnordered():
@@ -31,7 +32,8 @@ func (b *builder) checkUnordered() error {
 	return nil
 }
 
-// trackOrder notes what a query does to the order of the records.
+// trackOrder updates b.joinedIn for a query. A join may change the order of the records, so the stage's name is
+// recorded. A query that sorts or groups makes the earlier order irrelevant, so the name is cleared.
 func (b *builder) trackOrder(query derive.Traits) {
 	if query.Arranges {
 		b.joinedIn = ""
@@ -41,8 +43,8 @@ func (b *builder) trackOrder(query derive.Traits) {
 }
 
 // checkDeletes refuses a job in which a delete could overtake other changes to the same key. For example, a LEFT
-// JOIN returns the unmatched records last, and most deletes are unmatched. A stream's upserts get only a warning,
-// because their keys may be unique.
+// JOIN returns the unmatched records last, and most deletes are unmatched. If a stream's upserts could be
+// reordered, it only warns, because each key may occur just once.
 func (b *builder) checkDeletes() error {
 	to := b.spec.GetSink().GetPostgres()
 	if to == nil || b.joinedIn == "" {

@@ -34,7 +34,8 @@ func (b *builder) unusedBy(ctx context.Context, chain iter.Seq[*node]) *workpb.B
 // usageOf returns how a query or a function uses its input; nil if it may read any column.
 func (b *builder) usageOf(ctx context.Context, n *node) *derive.Usage {
 	o := n.stage.GetPythonOptions()
-	if n.stage.GetSql() != "" && b.startSQL(ctx) == nil { // adding the query reports the error
+	// If DuckDB can't be opened, ignore the error here. It is reported when the query is added.
+	if n.stage.GetSql() != "" && b.startSQL(ctx) == nil {
 		return derive.UsageOf(ctx, b.queries, n.stage.GetSql())
 	}
 	if len(o.GetInputs()) == 0 {
@@ -49,8 +50,8 @@ func (b *builder) usageOf(ctx context.Context, n *node) *derive.Usage {
 	return usage
 }
 
-// unusedColumns returns the declared columns of the stage being added that no later stage uses. At least one
-// column is always kept, so that the records can be counted.
+// unusedColumns returns the names of the columns that the stage being added declares, but that no later stage
+// uses. At least one column always counts as used, so that the records can be counted.
 func (b *builder) unusedColumns(ctx context.Context, declared []*workpb.Column) []string {
 	blank := b.unusedBy(ctx, b.chainAt(slices.Index(b.graph.stages, b.last)+1, b.last))
 	unused := slices.DeleteFunc(format.NamesOf(declared), func(name string) bool {

@@ -24,13 +24,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Verify checks a stage that another worker has planned against the job's spec, which
-// comes from the client. A plan that passes can still compute a wrong result, but it runs
-// only the spec's programs and functions, and only queries that a client could submit.
-// Verify uses the Roots, Network, Queries and Uploads of deps.
+// Verify checks that a stage matches the job's spec. The spec comes from the client, but the stage was planned by
+// another worker, which may be hostile. A plan that passes can still compute a wrong result. But it runs only the
+// spec's programs and functions, and only queries that a client could submit. Verify uses the Roots, Network,
+// Queries and Uploads of deps.
 func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	planned := &workpb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
-	if len(job.GetPlan().GetStages()) > 0 { // skip the other stages that a replanning stage sees; each is verified when it runs
+	// A stage that replans gets the plan's other stages too. Skip them, because each is verified when it runs.
+	if len(job.GetPlan().GetStages()) > 0 {
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
@@ -53,7 +54,8 @@ func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	})
 }
 
-// tablesOf returns the tables of a job's spec. A worker without SQL knows only the named ones.
+// tablesOf returns the tables that a job's spec refers to. On a worker without DuckDB, it can't parse queries, and
+// returns only the tables that the spec declares by name.
 func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*workpb.Table, error) {
 	if !duckdb.Built || len(jobspec.Queries(spec)) == 0 {
 		return catalog.Tables(ctx, spec), nil
@@ -157,12 +159,14 @@ func usersCodeOf(step *workpb.Step) proto.Message {
 	return nil
 }
 
-// verifyWindow checks a window's SQL. The window's start expression is pasted into other statements, so it must
-// not break out of its context. The check parses it inside both (…) and […]. Text that passes both can't close
-// either bracket, or end in a comment.
+// verifyWindow checks a window's SQL against injection. The window's start expression is pasted into other
+// statements, so it must not break out of its context. The check parses the expression twice, inside (…) and
+// inside […]. Text that parses both times can't close either kind of bracket, and can't end in a comment.
 func verifyWindow(ctx context.Context, w *workpb.Window, deps Deps) error {
-	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // replace the parameter, because other queries can't have one
-	start := cmp.Or(w.GetStart(), "NULL")                   // a DISTINCT's window has no start
+	// Replace the parameter by a constant, because the check for queries doesn't allow parameters.
+	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ")
+	// The window of a DISTINCT has no start expression, so check NULL instead.
+	start := cmp.Or(w.GetStart(), "NULL")
 	for _, query := range []string{of, "SELECT (" + start + ")", "SELECT [" + start + "]"} {
 		if err := verifyQuery(ctx, &workpb.SqlStep{Query: query}, deps); err != nil {
 			return err
@@ -192,7 +196,7 @@ func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 	return false
 }
 
-// asksForCommand is asksFor for a program. The planner may choose only the form of its output.
+// asksForCommand is like asksFor, but for a program. The planner may choose only the form of the program's output.
 func asksForCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
 	want, err := commandStep(spec, s, p.GetGetsFiles() && jobspec.FollowsOut(spec, s))
 	want.Options = commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
@@ -224,7 +228,8 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 	uploaded := deps.Uploads.Table(t) != nil
 	scope, err := source.ScopeOf(t.GetSource())
 	for _, f := range t.GetFiles().GetFragments() {
-		if uploaded && !source.IsObject(source.Stored(f)) { // its path is looked up among the uploads, and never opened
+		// An uploaded file needs no check. Its path is only looked up among the uploads, and is never opened.
+		if uploaded && !source.IsObject(source.Stored(f)) {
 			continue
 		}
 		if err == nil {
@@ -236,7 +241,8 @@ func verifyTable(ctx context.Context, t *workpb.Table, spec *pb.JobSpec, tables 
 
 // VerifyFragment checks that a fragment's data file or archive, and its delete files, are in the scope of its source.
 func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope, sourceName string, deps Deps) error {
-	if f.GetMember() != nil && !source.LiesInItsArchive(f) { // caches and the names of outputs use the member's path
+	// Check an archive member's own path too, because caches and output names are based on that path.
+	if f.GetMember() != nil && !source.LiesInItsArchive(f) {
 		return Forged("it reads %s from another archive", f.GetPath())
 	}
 	paths := []string{source.Stored(f).GetPath()}
@@ -261,7 +267,7 @@ func VerifyFragment(ctx context.Context, f *workpb.Fragment, scope *source.Scope
 
 func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {
 	if !duckdb.Built {
-		return nil // the step can't run
+		return nil // without DuckDB the step can't run, so it can do no harm
 	}
 	engine, err := deps.Queries()
 	if err != nil {

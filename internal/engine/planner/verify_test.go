@@ -34,7 +34,8 @@ func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
 	}
 }
 
-// With `each`, the plan's records would become arguments of the job's program.
+// A plan must not set `each` unless the job asks for it. Otherwise records that the plan chooses would become
+// arguments of the job's program.
 func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 	for _, asked := range []bool{false, true} {
 		s := &pb.Stage{Processor: &pb.Stage_Command{Command: "sort"}, CommandOptions: &pb.CommandOptions{EachLine: asked}}

@@ -15,12 +15,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// rescanBytes is how much of the input is read when a restart is planned. A single worker does that, so it can't
-// read all of a large input.
+// rescanBytes is how much of the input the planner reads to find wider column types for a restarted job. A single
+// worker does that reading, so it can't cover all of a large input.
 const rescanBytes = 1 << 30
 
-// refineGuesses prepares the guessed columns for values that don't fit. It finds the columns that a restart may
-// read as text. For a restarted job, it also applies the wider types.
+// refineGuesses prepares for values that don't fit the guessed column types. It finds the columns that could be
+// read as text if the job has to restart. If the job has already been restarted, it also applies the wider types.
 func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
 	var queries []string // the queries of the leading SQL stages
@@ -30,7 +30,8 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		}
 		queries = append(queries, s.GetSql())
 	}
-	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
+	// later means that queries will get values that were not in the sample.
+	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil)
 	if later && !p.graph.branches && (protocol.Restartable(p.spec) || slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty)) {
 		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, p.sourceTable(p.columns)); err != nil {
 			return err
@@ -41,8 +42,9 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())
 	}
 	for _, c := range p.plan.GetColumns() {
-		// Turn the check for version numbers off, for example in a stream. Its few first records can't distinguish
-		// prices from versions, so it would set 12.50 aside after seeing 12.5.
+		// Turn off the check that detects version numbers, such as 1.1 and 1.10, where it isn't needed or isn't
+		// reliable. In a stream, for example, the first few records can't tell prices from versions. The check
+		// would then treat 12.50 as bad after seeing 12.5.
 		if p.seen || p.spec.GetFollow() != nil || c.GetType() != "DOUBLE" {
 			c.Versions = ""
 		}
@@ -66,7 +68,9 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 		if w.GetTimeFormat() != "" && c.GetOrderGuessed() {
 			changed = append(changed, p.reorder()...)
 		}
-		if c.GetEmpty() { // the column has numbers after all; any text still widens it to VARCHAR
+		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
+		// to VARCHAR.
+		if c.GetEmpty() {
 			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
 		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
@@ -88,9 +92,9 @@ func (p *planner) reorder() (changed []*workpb.Column) {
 	return changed
 }
 
-// rescan widens columns until they can hold the values in the first rescanBytes of the input. One batch has caused
-// the restart, but other batches may need even wider types. A changed column is read again, because a DOUBLE can't
-// hold every BIGINT.
+// rescan widens columns until they can hold the values in the first rescanBytes of the input. The restart was
+// caused by one batch, but other batches may need even wider types. After a column is widened, it is scanned
+// again, because a DOUBLE can't hold every BIGINT.
 func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 	var splits []*workpb.Split
 	for _, f := range p.plan.GetFragments() {
@@ -109,7 +113,8 @@ func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 			},
 		}
 		for range format.Read(scan, p.reader().Input(splits), request) {
-			// Only the bad records matter. The batches will report a file that can't be read.
+			// Discard the records and errors, because only the bad records matter here. If a file can't be read,
+			// the job's batches will report that.
 		}
 		stop()
 		if columns = p.widen(found.List); len(columns) > 0 {

@@ -12,7 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The widenings come from a worker that may be hostile.
+// The worker that requests wider types may be hostile. So a request applies only to a guessed column, and only if
+// the type really is wider.
 func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
 	t.Chdir(awkward.Folder(t))
 	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {

@@ -14,20 +14,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// sampleBytes is how much of a run's output decides its format.
+// sampleBytes is how many leading bytes of a program run's output are used to detect its format.
 const sampleBytes = 64 << 10
 
 // maxHeaderBytes limits the total size of the distinct headers that are remembered.
 const maxHeaderBytes = 16 << 20
 
-// layout is how one run's output is written.
+// layout describes the format of the output of one run of a program.
 type layout struct {
 	reader.Dialect
-	// first is the first CSV record. header equals first if the output looks like a table with that header, and is
-	// empty otherwise.
+	// first is the output's first CSV record. If that record looks like a header, header holds the same text.
+	// Otherwise header is empty.
 	first, header string
-	// hasRows means that more records follow the first one. proven means that these records prove the first one to
-	// be a header.
+	// hasRows means that more records follow the first one. proven means that those records show that the first
+	// record is a header, for example because only they contain numbers.
 	hasRows, proven bool
 }
 
@@ -52,8 +52,8 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	switch hasNumbers := slices.ContainsFunc(rows, hasNumber); {
 	case hasNumber(names), guesses && !isEven, guesses && !areNames(names):
 		return l
-	// The job asked for CSV, so any further row proves the header. If the output may stay text, a row with a
-	// number is required.
+	// The job asked for CSV, so any further row proves that the first record is a header. But if the output may be
+	// copied as text instead of becoming a table, only a row with a number proves it.
 	case !guesses:
 		l.proven = hasNumbers || l.hasRows && !step.GetKeepsText()
 	case len(names) > 1 && hasNumbers:
@@ -99,7 +99,8 @@ func delimiterOf(sample []byte) string {
 	return slices.MaxFunc([]string{",", "\t", ";"}, func(a, b string) int { return bytes.Count(line, []byte(a)) - bytes.Count(line, []byte(b)) })
 }
 
-// firstRecords returns the first records of CSV, and whether they are well-formed and equally wide.
+// firstRecords parses the first CSV records of a sample. It also reports whether they are all well-formed and have
+// the same number of fields.
 func (l *layout) firstRecords(s reader.Sample) (records [][]string, isEven bool) {
 	const enough = 100
 	for sample := s.Text; len(records) < enough; {
@@ -123,7 +124,8 @@ func hasNumber(fields []string) bool {
 	return slices.ContainsFunc(fields, new(reader.Dialect).IsNumber)
 }
 
-// areNames reports whether fields look like a header. The first may be empty, as pandas and R write it.
+// areNames reports whether the fields look like column names. The first field may be empty, as in the headers that
+// pandas and R write.
 func areNames(fields []string) bool {
 	if len(fields) > 1 && fields[0] == "" {
 		fields = fields[1:]
@@ -141,14 +143,14 @@ func mayBeTable(names []string, rows [][]string) bool {
 	return !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") })
 }
 
-// headers decides which first lines are headers. If a run's own output is inconclusive, its first line counts as a
-// header if another run proves that line to be a header, or if all runs begin with it.
+// headers decides whether the first line of a run's output is a header. If the output itself is inconclusive, the
+// other runs decide: the line is a header if another run's output proves it, or if all outputs begin with it.
 type headers struct {
 	proven      map[string]bool
 	provenBytes int
 
 	runs    int    // the number of runs that didn't print JSON
-	common  string // the first line of all those runs; empty if they differ
+	common  string // the header that all non-JSON outputs begin with; empty if they differ
 	hasRows bool
 }
 
@@ -167,7 +169,8 @@ func (h *headers) add(l layout) {
 	h.hasRows = h.hasRows || l.hasRows
 }
 
-// settle decides whether a run has a header. A run without a header counts as CSV only if the job says so.
+// settle returns the final dialect of a run's output, including whether it has a header. An output without a
+// header is read as plain lines, unless the job asks for CSV.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
 	needsTable := isCSV && !step.GetKeepsText()
@@ -184,8 +187,8 @@ func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	return d
 }
 
-// inDoubt returns the line that counts as a header only because all runs begin with it, provided that it has
-// several names. Otherwise it returns "".
+// inDoubt returns a header that is only a guess, so that the user can be told. That is a line with several names
+// that counts as a header only because all outputs begin with it. If there is no such line, inDoubt returns "".
 func (h *headers) inDoubt() string {
 	if !h.hasRows || h.proven[h.common] || oneWord().MatchString(h.common) {
 		return ""
@@ -193,7 +196,7 @@ func (h *headers) inDoubt() string {
 	return h.common
 }
 
-// namesAll reports whether a record has the names of all declared columns.
+// namesAll reports whether the fields of a record include the name of every declared column.
 func namesAll(fields []string, columns []*workpb.Column) bool {
 	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *workpb.Column) bool {
 		return !slices.ContainsFunc(fields, func(f string) bool { return sqlname.Equal(strings.TrimSpace(f), c.GetName()) })

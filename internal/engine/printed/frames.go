@@ -1,5 +1,6 @@
 // Package printed combines the outputs of a program's runs into one table. It decides whether an output is JSON,
-// CSV or lines, and which columns and types the table has. The plan decides whether a table is needed.
+// CSV or lines, and which columns and types the table has. The planner, not this package, decides whether a table
+// is needed.
 package printed
 
 import (
@@ -13,20 +14,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// A frame consists of a length in digits, one of the following kind bytes, and that many bytes of content. Framing
-// adds no newlines, so a stage's line count still equals the number of lines that its program printed.
+// The output of a program's runs is stored as a sequence of frames. A frame consists of the content's length in
+// decimal digits, one of the following kind bytes, and the content. Framing adds no newlines, so a stage's line
+// count still equals the number of lines that its program printed.
 const (
 	runFrame  = 'R' // begins a run; holds the quoted names and values of its tags
 	textFrame = 'T'
 	dataFrame = 'D' // says that the run's first line is no header; it is empty, and precedes the end of that line
 )
 
-// maxFrameBytes limits a frame, and with it the tags of one run.
+// maxFrameBytes limits the size of a frame. The tags of one run must fit into a single frame.
 const maxFrameBytes = 64 << 20
 
 var errFrame = errors.New("the stored output of a program is damaged")
 
-// Tag is one of the values that a run was given.
+// Tag is a named input value of a program's run. It labels that run's output.
 type Tag struct{ Name, Value string }
 
 // Framed returns a writer for the output of one run, as Unite reads it. A run without output writes nothing.
@@ -78,7 +80,7 @@ func appendFrame(to []byte, kind byte, content []byte) []byte {
 	return append(append(strconv.AppendInt(to, int64(len(content)), 10), kind), content...)
 }
 
-// Tagged returns a writer that begins each line as GNU parallel's --tag does: with the values, and a tab.
+// Tagged returns a writer that prefixes each line with the tags' values and a tab, as GNU parallel's --tag does.
 func Tagged(to io.Writer, tags []Tag) io.Writer {
 	return &tagger{to: bufio.NewWriter(to), prefix: joinValues(tags) + "\t"}
 }
@@ -94,13 +96,14 @@ func (t *tagger) Write(p []byte) (int, error) {
 		if !t.midLine {
 			t.to.WriteString(t.prefix)
 		}
-		t.to.Write(line) // Flush returns the error
+		t.to.Write(line) // bufio keeps any error, and Flush returns it below
 		t.midLine = line[len(line)-1] != '\n'
 	}
 	return len(p), t.to.Flush()
 }
 
-// frames reads the runs of a framed output. Read gives the text of the current run.
+// frames splits a framed output into the outputs of the individual runs. Its Read method returns the text of the
+// current run.
 type frames struct {
 	ctx  context.Context
 	from *bufio.Reader

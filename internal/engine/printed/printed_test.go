@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// result has a step's text, or the types of its records.
+// result is an Output that keeps the text that a step writes. If the step writes records, it keeps their types.
 type result struct{ bytes.Buffer }
 
 func (r *result) WriteRecords(batch arrow.RecordBatch) error {
@@ -112,8 +112,8 @@ func TestColumnsAreLimited(t *testing.T) {
 	}
 }
 
-// The types are inferred from all values, so the JSON reader must refuse no value. Its errors can be recognized
-// because they name no run.
+// The column types are inferred from all values, so the JSON reader that converts the rows must never reject a
+// value. Its errors can be recognized because they say "a program's output" instead of naming a run.
 func FuzzUnite(f *testing.F) {
 	for _, seed := range []string{"a,b\n1,2\n|a,b\n 1.5,2026-01-02", `{"a":[1,{"b":null}]}|[{"a":"x"}]`, `6R"a""b"2Tx`, "a,b\n1, \nnan,1e3"} {
 		f.Add(seed)

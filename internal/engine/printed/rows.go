@@ -24,7 +24,7 @@ const maxColumns = 10_000
 type cell struct {
 	*column
 	text   string
-	format reader.Format // a tag counts as a field of CSV
+	format reader.Format // the format of text; CSV for a tag's value
 }
 
 func (c cell) isNull() bool {
@@ -39,7 +39,7 @@ type column struct {
 	title  string // the column's unique name in the table
 
 	isNumeric bool  // the column's CSV fields are written to JSON as numbers
-	lastRow   int64 // the value of table.parsed when a row last had the column
+	lastRow   int64 // the value of table.parsed at the last row with this column; detects duplicates
 }
 
 type columnKey struct {
@@ -110,7 +110,7 @@ func (t *table) readRows(of run, visit func([]cell) error, skip format.Skip) err
 	}
 }
 
-// parse makes a record the current row.
+// parse parses a record and stores its cells in r.row.
 func (r *rows) parse(record []byte) (err error) {
 	r.row = r.row[:r.tags]
 	switch f := r.dialect.Format; {
@@ -200,7 +200,8 @@ func appendJSON(to []byte, row []cell) []byte {
 	return append(to, '}', '\n')
 }
 
-// fillFields puts a row's values at the places of their columns.
+// fillFields stores the text of each cell in fields, at the index of the cell's column. It clears the other
+// fields.
 func fillFields(fields []string, row []cell) {
 	clear(fields)
 	for _, c := range row {

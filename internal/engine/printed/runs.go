@@ -20,7 +20,7 @@ const (
 	shownBytes = 100
 )
 
-// run is the output of one run.
+// run is the output of one run of the user's program.
 type run struct {
 	layout
 	tags    []Tag
@@ -45,11 +45,11 @@ func joinValues(tags []Tag) string {
 
 func (r run) skipBOM() {
 	if start, _ := r.text.Peek(len(reader.BOM)); string(start) == reader.BOM {
-		_, _ = r.text.Discard(len(start)) // these bytes are in the buffer
+		_, _ = r.text.Discard(len(start)) // can't fail, because Peek has buffered these bytes
 	}
 }
 
-// eachRun visits the runs of all parts.
+// eachRun calls visit for the output of each program run, in all parts of the input.
 func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
 	text := bufio.NewReaderSize(nil, sampleBytes)
 	for _, part := range t.in.Parts {
@@ -88,8 +88,8 @@ func (t *table) nextRun(f *frames, text *bufio.Reader) (run, error) {
 	return run{layout: l, tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
 }
 
-// holdPipe replaces a single part with a copy, because the output of the previous step can be read only once.
-// The caller calls release, also after an error.
+// holdPipe makes the input readable several times. If the input has a single part, it may be a pipe from the
+// previous step, so holdPipe replaces it with a copy. The caller must call release, even after an error.
 func (t *table) holdPipe(ctx context.Context) (release func(), err error) {
 	release = func() {}
 	if len(t.in.Parts) != 1 {

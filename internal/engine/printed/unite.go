@@ -31,12 +31,13 @@ type table struct {
 
 	columns []*column // in the order of their first appearance
 	byKey   map[columnKey]*column
-	titles  map[string]int // in lower case
-	parsed  int64          // records so far
+	titles  map[string]int // counts the uses of each lower-case title
+	parsed  int64          // the number of records parsed so far
 }
 
-// Unite returns the step that converts framed outputs to one table. The step reads the outputs three times: for
-// their headers, for their columns, and for their rows. That way, every value fits its column's type.
+// Unite returns the step that converts framed outputs to one table. The step reads the outputs three times: to
+// find their headers, to find their columns and types, and to convert their rows. The types are thus based on all
+// values, so every value fits its column.
 func Unite(step *workpb.Printed) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		t := &table{
@@ -122,7 +123,7 @@ func (t *table) hasTables() bool { return t.hasJSON || len(t.headers.proven) > 0
 func (t *table) dialectOf(r run) reader.Dialect {
 	d := t.headers.settle(t.step, r.layout)
 	if r.isBlank && t.hasTables() {
-		d.Format = reader.JSON // so that blank lines don't count as records
+		d.Format = reader.JSON // read a blank output as JSON, which skips blank lines
 	}
 	d.MaxRecord = t.in.MaxRecordBytes
 	return d
@@ -130,8 +131,8 @@ func (t *table) dialectOf(r run) reader.Dialect {
 
 func (t *table) delimiter() string { return string(rune(cmp.Or(t.step.GetDelimiter(), ','))) }
 
-// keepsText reports whether the outputs can be copied as text. The step must allow that, and the outputs must
-// either not be tables or already have the wanted format.
+// keepsText reports whether the outputs can be copied as text, without converting them. The step must allow that.
+// In addition, either some output isn't a table, or all outputs already have the wanted format.
 func (t *table) keepsText(ctx context.Context) (bool, error) {
 	toCSV := t.step.GetTo() == pb.Format_FORMAT_CSV
 	if !t.step.GetKeepsText() || toCSV && t.hasJSON {
@@ -141,7 +142,9 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 	err := t.eachRun(ctx, func(r run) error {
 		if d := t.dialectOf(r); !r.isBlank && d.Format != reader.JSON {
 			hasText = hasText || !d.Header
-			fits = fits && (d.Delimiter == t.delimiter() || t.delimiter() == ",") // a .csv file may have any delimiter
+			// The delimiters must match, unless the wanted delimiter is a comma: a .csv file may have any
+			// delimiter.
+			fits = fits && (d.Delimiter == t.delimiter() || t.delimiter() == ",")
 		}
 		return nil
 	})
@@ -157,7 +160,7 @@ func (t *table) copyText(ctx context.Context, out io.Writer) error {
 				t.noteHeader()
 				sample, _ := r.text.Peek(sampleBytes)
 				size, _ := d.Head(sample, true)
-				_, _ = r.text.Discard(size) // these bytes are in the buffer
+				_, _ = r.text.Discard(size) // can't fail, because Peek has buffered these bytes
 			}
 			hasHeader = true
 		}
@@ -178,12 +181,13 @@ func (t *table) findColumns(ctx context.Context) error {
 			case c.format == reader.JSON:
 				c.values.AddJSON(c.text)
 			default:
-				c.values.AddJSON(`""`) // a line is always text
+				c.values.AddJSON(`""`) // a plain line is always text, so record it as a JSON string
 			}
 		}
 		return nil
 	}
-	ignore := func(*processor.BadRecord) error { return nil } // writeRows reports them
+	// Ignore bad records in this pass. writeRows reports them later.
+	ignore := func(*processor.BadRecord) error { return nil }
 	err := t.eachRun(ctx, func(r run) error {
 		t.noteText(r)
 		return t.readRows(r, observe, ignore)
@@ -214,14 +218,15 @@ func (t *table) writeCSV(ctx context.Context, out io.Writer) error {
 		fields[i] = c.title
 	}
 	if len(fields) == 0 {
-		out = io.Discard // there may still be bad records
+		// There is nothing to write, but the rows must still be read to report bad records.
+		out = io.Discard
 	}
 	if _, err := out.Write(d.AppendRecord(nil, fields)); err != nil {
 		return err
 	}
 	return t.writeRows(ctx, out, func(to []byte, row []cell) []byte {
 		if fillFields(fields, row); slices.Equal(fields, []string{""}) {
-			return append(to, "\"\"\n"...) // an empty line would not count as a record
+			return append(to, "\"\"\n"...) // quote the field, because an empty line isn't a record
 		}
 		return d.AppendRecord(to, fields)
 	})
@@ -237,7 +242,8 @@ func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
 	lines := processor.Part{Offset: -1, Open: func(context.Context) (io.ReadCloser, error) { return from, nil }}
 	request := format.Request{Columns: columns, TimeZone: a.TimeZone, Threads: a.Threads, Note: a.Note}
 	request.Skip = func(bad *processor.BadRecord) error {
-		// Rebuild the reason without the reader's hints, which name flags that apply only to the source.
+		// Rebuild the reason without the reader's hints. They suggest flags that apply only to the job's source,
+		// not to a program's output.
 		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error()
 		return a.Skip(bad)
 	}

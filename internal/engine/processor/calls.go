@@ -12,21 +12,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Calls holds the rules for calling the user's code in one batch, and records how the calls went. It is
-// safe for concurrent use. A nil Calls has no retries and no limits.
+// Calls holds the rules for calling the user's code in one batch, and records how the calls went. It is safe for
+// concurrent use. A nil Calls has no retries and no limits.
 //
-// A step makes one call at a time, in the order of its input:
+// A step calls the user's code for one record at a time, in the order of its input. It uses Calls as follows:
 //
-//  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
-//  2. When the time from Left has run out, it calls HandBack for the next record. If that succeeds, it finishes
-//     its output and returns nil.
-//  3. When a call fails, it calls Failed, drops the call's output, and retries up to Retries times. Before each
-//     retry it tries Postpone, and otherwise waits for the time from Pause. After the retries it calls Retried
-//     and, if no call succeeded, GiveUp.
-//  4. It adds the calls of a failed or slow record to an Item.
-//  5. If a call is still running when the batch is late, it calls Release for the records after the current one.
+//  1. When it has the first record, it calls Begin. Whenever it has started a process, it calls Loaded.
+//  2. When the time that Left returns has run out, it calls HandBack with the next record. If that succeeds,
+//     the step finishes its output and returns nil.
+//  3. When the user's code fails, the step calls Failed, drops that output, and retries up to Retries times.
+//     Before each retry it tries Postpone. If that fails, it waits for the time that Pause returns. After the
+//     last retry it calls Retried. If no retry succeeded, it also calls GiveUp.
+//  4. It tracks each failed or slow record with an Item.
+//  5. If the user's code is still running when the batch's time is up, the step calls Release to give up the
+//     records after the current one.
 //
-// A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
+// A step may count a record with Attempt.Read, or skip it, only when all earlier records are finished.
 type Calls struct {
 	rules CallRules
 	*callNotes
@@ -36,7 +37,8 @@ type Calls struct {
 type CallRules struct {
 	// Retries is how often a failed call is repeated.
 	Retries int
-	// FirstRetry is the retry number at which a single-record batch resumes. It is 0 for other batches.
+	// FirstRetry is set if the batch consists of one record whose retry an earlier batch postponed. It is the
+	// number of the retry with which this batch continues. It is 0 for other batches.
 	FirstRetry int
 	// MayPostpone means that a retry can be left to a later batch, provided that MayStop is set too.
 	MayPostpone bool
@@ -44,39 +46,42 @@ type CallRules struct {
 	PostponesLast bool
 	// Timeout limits each call; 0 for no limit.
 	Timeout time.Duration
-	// MayStop means that the batch can end before any record of the step.
+	// MayStop means that the batch may end early, before any record of this step's input.
 	MayStop bool
-	// Locate reports whether a record has its own position, which the batch needs in order to stop there. Once a
-	// record has no position, the batch runs to its end. If Locate is nil, every record has a position.
+	// Locate reports whether a record has its own position in the stage's input. A batch can end early only at
+	// such a record. After Locate has returned false once, the batch runs to its end. If Locate is nil, every
+	// record has a position.
 	Locate func(Mark) bool
-	// For is how long a batch with MayStop may start new calls. 0 means no limit.
+	// For is how long the batch may keep starting new calls, if MayStop is set. 0 means no limit.
 	For time.Duration
-	// Release gives up the positions after a record, and reports whether it could. It may be nil.
+	// Release gives up the part of the batch after the given record, so that other batches can process it. It
+	// reports whether that was possible. It may be nil.
 	Release func(last Mark) bool
-	// Futile counts the stage's consecutive records whose calls all failed instantly. It may be nil.
+	// Futile counts the consecutive records of the stage for which all calls failed instantly. A high count
+	// shortens the pauses between retries. It may be nil.
 	Futile *atomic.Int64
 	// Endless means that the batch is a slice of a stream.
 	Endless bool
-	// Probes means that failures are expected, as in an outage, and need not be logged.
+	// Probes means that the calls are expected to fail, as during an outage, so their failures need not be logged.
 	Probes bool
 	// BeforeSkip is called before a failed record is skipped. If it returns an error, such as ErrStopped, the
 	// batch ends instead. It may be nil.
 	BeforeSkip func(Mark, *Failure) error
 }
 
-// callNotes is the part of Calls that all steps of a batch share.
+// callNotes records how the calls of a batch went. It is shared by the Calls of all steps in the batch.
 type callNotes struct {
 	mu      sync.Mutex
 	report  CallReport
-	retryAt time.Time   // the end of the latest pause, or else the start of the first call
-	refused atomic.Bool // Locate has refused a record
+	retryAt time.Time   // when the latest pause ends; before any pause, when the first call began
+	refused atomic.Bool // CallRules.Locate has returned false for a record
 
 	created time.Time
 	asked   atomic.Bool  // Release was called
-	kept    atomic.Int64 // the number of records before the released ones; 0 if none are released
+	kept    atomic.Int64 // how many records the batch kept after Release; 0 if it released none
 
 	items     []*pb.Item // see Items
-	current   *Item      // nil if no step follows a record
+	current   *Item      // the item of the record in progress; nil if no step is tracking one
 	slowSince time.Time  // when the call described by SlowRecord started
 }
 
@@ -84,13 +89,16 @@ type callNotes struct {
 type CallReport struct {
 	// Began is when the first record became available, or zero if there was none.
 	Began time.Time
-	// Loading is the time that processes took to start. LoadingFirst is the part of that time before Began.
+	// Loading is the total time that processes took to start. LoadingFirst is the part of Loading that was spent
+	// before the time Began.
 	Loading, LoadingFirst time.Duration
 	// Repeated is the number of records with more than one call.
 	Repeated int64
-	// Retries is the number of calls that repeated a failed one. Recovered counts the records that then succeeded.
+	// Retries is the number of calls that repeated a failed call. Recovered is the number of records that
+	// succeeded on a retry.
 	Retries, Recovered uint32
-	// RetryTime is the time of failed calls and of the pauses after them. RetriedError is the latest error.
+	// RetryTime is the time spent in failed calls and in the pauses after them. RetriedError is the error message
+	// of the latest failed call.
 	RetryTime    time.Duration
 	RetriedError string
 	// SlowRecord describes the record of a slow call that is still running.
@@ -106,7 +114,7 @@ type CallReport struct {
 
 // Mark locates a record of a step's input.
 type Mark struct {
-	// Index is the number of records before it in the step's input.
+	// Index is the number of records that precede this record in the step's input.
 	Index int64
 	// File and Offset are as in BadRecord. A record of a text file needs both.
 	File   string
@@ -116,8 +124,8 @@ type Mark struct {
 // NewCalls returns the Calls for one attempt.
 func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{created: time.Now()}} }
 
-// Later returns the Calls for the steps that follow the first step that calls user code. These steps don't read
-// the stage's input records, so they can't end the batch early.
+// Later returns the Calls for the steps that come after the first step with user code. These later steps don't
+// read the stage's input records, so they can't end the batch early.
 func (c *Calls) Later() *Calls {
 	if c == nil || !c.rules.MayStop {
 		return c
@@ -166,12 +174,12 @@ func (c *Calls) Begin() {
 	})
 }
 
-// Loaded notes how long the batch waited for a process to start and load its code. That time says
-// nothing about the speed of calls.
+// Loaded records how long the batch waited for a process to start and load its code. That time is tracked
+// separately, because it says nothing about the speed of calls.
 func (c *Calls) Loaded(took time.Duration) { c.locked(func() { c.report.Loading += took }) }
 
-// Left returns how much longer the batch may start calls, and false if there is no limit. The first
-// call is always made.
+// Left returns how much longer the batch may keep starting calls. The second result is false if there is no limit.
+// The time starts to run only at Begin, so the first call is always made.
 func (c *Calls) Left() (left time.Duration, limited bool) {
 	rules, r := c.Rules(), c.Report()
 	if left = rules.For; !r.Began.IsZero() {
@@ -180,7 +188,7 @@ func (c *Calls) Left() (left time.Duration, limited bool) {
 	return left, rules.For > 0 && c.mayStop()
 }
 
-// Overdue reports whether the batch should hand its remaining records back.
+// Overdue reports whether the batch should end early and hand its remaining records back to the coordinator.
 func (c *Calls) Overdue() bool {
 	left, limited := c.Left()
 	return limited && left <= 0 || c.Released(math.MaxInt64)
@@ -205,14 +213,15 @@ func (c *Calls) stop(at Mark, failure *Failure) bool {
 	return true
 }
 
-// Repeated counts records that had more than one call. Unlike Retried, it doesn't affect the length of later
-// pauses.
+// Repeated adds to the number of records that had more than one call. Unlike Retried, it doesn't affect the length
+// of later pauses.
 func (c *Calls) Repeated(records int64) { c.locked(func() { c.report.Repeated += records }) }
 
 // SlowCall is how long a call must run before it is reported with Slow.
 const SlowCall = time.Second
 
-// Slow describes the record of a call that has run for SlowCall. An empty text ends the report.
+// Slow reports that a call has been running for SlowCall. The argument describes the call's record. An empty
+// string clears the report.
 func (c *Calls) Slow(record string) {
 	c.locked(func() {
 		if c.report.SlowRecord = record; record != "" {
@@ -232,7 +241,7 @@ func (c *Calls) Failed(took time.Duration, message string) {
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
 // pause returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
-// record whose calls all failed instantly, because thousands of bad records would otherwise take hours.
+// earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take hours.
 func (c *Calls) pause(retry int) time.Duration {
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
 	if futile := c.Rules().Futile; futile != nil {
@@ -241,7 +250,8 @@ func (c *Calls) pause(retry int) time.Duration {
 	return pause - rand.N(pause/2+1)
 }
 
-// Pause counts a retry that the step makes itself, and returns how long to wait before it.
+// Pause records that the step is about to retry a call rather than postpone it, and returns how long to wait
+// first.
 func (c *Calls) Pause(retry int) time.Duration {
 	pause := c.pause(retry)
 	c.locked(func() {
@@ -254,7 +264,8 @@ func (c *Calls) Pause(retry int) time.Duration {
 // instant is the threshold for an instant failure. A call that fails this quickly can't have contacted a service.
 const instant = 10 * time.Millisecond
 
-// Retried counts records that had more than one call. The succeeded argument says whether the last call succeeded.
+// Retried adds to the number of records that had more than one call. The succeeded argument says whether the last
+// call succeeded, which affects the length of later pauses.
 func (c *Calls) Retried(records int64, succeeded bool) {
 	var lastCall time.Duration
 	c.locked(func() { c.report.Repeated, lastCall = c.report.Repeated+records, time.Since(c.retryAt) })
@@ -271,14 +282,15 @@ func (c *Calls) Retried(records int64, succeeded bool) {
 // record, finishes the output of the earlier ones, and returns nil.
 var ErrStopped = errors.New("the batch ends early")
 
-// GiveUp handles a record whose calls have all failed. It returns nil if the record was skipped, in which case the
-// step counts the record and continues. Otherwise it returns ErrStopped, or an error that Run must return. The
-// failure names the record in Detail.BadRecords.
+// GiveUp handles a record whose calls have all failed. If it skips the record, it returns nil, and the step must
+// count the record and continue. Otherwise it returns ErrStopped, or an error that Run must return. The caller
+// must list the record in failure.Detail.BadRecords.
 func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 	switch c := a.Calls; {
 	case c == nil:
 		return failure
-	case c.stop(at, failure): // the coordinator sets the record aside, so that it can be retried alone
+	// The batch ends before this record. The coordinator sets the record aside, so that it can be retried alone.
+	case c.stop(at, failure):
 		return ErrStopped
 	case bad.FailedRun && a.MaySkipRuns, !bad.FailedRun && a.MaySkip:
 		if c.rules.BeforeSkip != nil {
@@ -288,7 +300,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 		}
 		return a.Skip(bad)
 	}
-	// Don't retry the batch, because that would repeat the successful calls.
+	// Make the failure fatal, because retrying the batch would repeat the calls that succeeded.
 	failure.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 	return failure
 }

@@ -11,18 +11,19 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// NotableCall is how long a function's successful call must take to get an Item. Describing the records of faster
-// calls could slow the job down.
+// NotableCall is the minimum duration at which a function's successful call is tracked with an Item. Describing
+// the records of faster calls could slow the job down.
 const NotableCall = 100 * time.Millisecond
 
-// Item tracks the calls for one record, for the job's table of items. A nil Item ignores all calls.
+// Item tracks the calls of the user's code for one record, so that the job can list its failed, retried and slow
+// records. The methods of a nil Item do nothing.
 type Item struct {
 	calls    *Calls
 	record   *pb.BadRecord
 	attempts uint32
 	took     time.Duration
-	reason   string    // why the latest failed call failed
-	since    time.Time // the end of the latest call, or else the item's start
+	reason   string    // the error of the latest failed call
+	since    time.Time // when the latest call ended; before any call, when tracking began
 }
 
 // Item starts tracking a record. The record counts as running until Succeeded or GaveUp is called.
@@ -34,7 +35,7 @@ func (c *Calls) Item(record *pb.BadRecord) (it *Item) {
 	return it
 }
 
-// Called adds a call. The reason is empty if the call has succeeded.
+// Called records one call for the item. The reason is the call's error, or empty if it succeeded.
 func (it *Item) Called(took time.Duration, reason string) *Item {
 	it.locked(func() {
 		if it.attempts, it.took, it.since = it.attempts+1, it.took+took, time.Now(); reason != "" {
@@ -90,14 +91,15 @@ func (it *Item) message(state pb.ItemState) *pb.Item {
 	})
 }
 
-// keep adds an ended item, and drops the least notable one if there are too many.
+// keep adds a finished item to n.items, which is sorted by protocol.CompareItems. If the list gets too long, keep
+// drops the last entry.
 func (n *callNotes) keep(item *pb.Item) {
 	at, _ := slices.BinarySearchFunc(n.items, item, protocol.CompareItems)
 	n.items = slices.Insert(n.items, at, item)
 	n.items = n.items[:min(len(n.items), protocol.MaxCallItems)]
 }
 
-// Items returns the failed, retried and slowest items that have ended.
+// Items returns the most notable finished items: those that failed, were retried, or were slowest.
 func (c *Calls) Items() (items []*pb.Item) {
 	c.locked(func() { items = slices.Clone(c.items) })
 	return items
@@ -112,7 +114,8 @@ func (c *Calls) Running() (running *pb.Item) {
 		} else if c.report.SlowRecord == "" {
 			return
 		}
-		// A negative age means that the step is pausing before a retry.
+		// Count the call in progress. If the age is negative, no call is in progress, because the step is pausing
+		// before a retry.
 		if age := min(time.Since(it.since), time.Since(c.retryAt)); age >= 0 {
 			it.attempts, it.took = it.attempts+1, it.took+age
 		}

@@ -8,21 +8,22 @@ import (
 
 // LakeFile says how the rows of a Parquet file become rows of its Delta or Iceberg table.
 type LakeFile struct {
-	// Mapping is shared among files that are written the same way, so the pointers can be compared.
+	// Mapping matches the table's columns to the file's fields. Files that are written the same way share one
+	// Mapping, so the pointers can be compared.
 	Mapping *Mapping
-	// Values holds the columns whose value comes from the table's log, by name. A value is a text that must be
-	// cast to the column's type, or nil for NULL.
+	// Values holds the values that come from the table's log rather than from the file, by column name. Each value
+	// is a text that must be cast to the column's type, or nil for NULL.
 	Values map[string]*string
 	// Deleted has the numbers of the deleted rows. It is never nil, and must not be changed.
 	Deleted *roaring64.Bitmap
 }
 
-// Mapping finds a table's columns in a file.
+// Mapping says where in a Parquet file each column of its table is stored.
 type Mapping struct {
 	// Columns has one match for each column of the table.
 	Columns []Match
-	// NeedsOwnReader means that DuckDB's reader would rename one of the file's fields, or that such a field would
-	// hide a virtual column.
+	// NeedsOwnReader means that the file must be read with Millrace's reader instead of DuckDB's. Either DuckDB's
+	// reader would rename one of the file's fields, or one of the fields would hide a virtual column.
 	NeedsOwnReader bool
 }
 
@@ -41,8 +42,8 @@ func (m *Mapping) Column(name string) Match {
 type Match struct {
 	// Name and Type describe the field in the table.
 	Name, Type string
-	// Index is the position of the file's field in its parent. It is -1 if the file lacks the field, or if the
-	// value comes from the table's log.
+	// Index is the position of the file's field among its sibling fields. It is -1 if the file lacks the field, or
+	// if the value comes from the table's log.
 	Index int
 	// StoredName and StoredType describe the field in the file.
 	StoredName, StoredType string
@@ -51,5 +52,5 @@ type Match struct {
 	Children []Match
 }
 
-// IsMissing reports whether the file doesn't give the field's values.
+// IsMissing reports whether the field's values are absent from the file.
 func (m Match) IsMissing() bool { return m.Index < 0 }

@@ -1,5 +1,5 @@
-// Package processor defines a step of a stage: its input, its output and its failures. The packages
-// in processors implement steps. The plan decides which steps run, and over which input.
+// Package processor defines the interface of a step in a stage: its input, its output and its failures. The
+// packages under processors/ implement steps. The plan decides which steps run, and over which input.
 package processor
 
 import (
@@ -39,28 +39,29 @@ func (f StepFunc) Run(ctx context.Context, a *Attempt, in Input, out Output) err
 	return f(ctx, a, in, out)
 }
 
-// Close has nothing to free.
+// Close does nothing, because a StepFunc holds no resources.
 func (StepFunc) Close() error { return nil }
 
-// Records is a stream of Arrow record batches. All batches have the same schema, except for tables from a Python
-// function that declares no columns. A batch is valid until the next one is requested, unless the reader retains
-// it. The stream ends after its first error.
+// Records is a stream of Arrow record batches. All batches have the same schema, unless they come from a Python
+// function that returns tables and declares no columns. A batch is valid until the next one is requested, unless
+// the reader retains it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]
 
-// Placed is a record batch that can locate its rows in their file. The offset is -1 if it is unknown. Locating a
-// row costs as much as reading all rows before it.
+// Placed is a record batch that can report the file and the offset of each of its rows. The offset is -1 if it is
+// unknown. Locating a row costs as much as reading all rows before it.
 type Placed interface {
 	Place(row int) (file string, offset int64)
 }
 
 // Input is a step's input: parts of one format, in source order.
 type Input struct {
-	// Format of every part: LINES, CSV, JSON (text, by Part.Open), PARQUET (by
-	// Part.Path) or ARROW (by Part.Records). Never unspecified.
+	// Format is the format of every part, and is never unspecified. It determines how a part is read: LINES, CSV
+	// and JSON through Part.Open, PARQUET through Part.Path, and ARROW through Part.Records.
 	Format pb.Format
-	// Csv is the complete CSV dialect; nil for a program's output. For JSON it has the date formats.
+	// Csv is the CSV dialect, with every option set. For JSON input, it holds the date formats. It is nil if the
+	// input is a program's output.
 	Csv *pb.Csv
-	// Columns of the records, if known, with DuckDB's type names.
+	// Columns lists the columns of the records, if they are known. The types have DuckDB's names.
 	Columns []*workpb.Column
 	// Files means that each part is one file, and has one record that describes the file.
 	Files bool
@@ -80,16 +81,18 @@ type Input struct {
 	Follows bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
-	// Folder contains the files of Part.Path; empty if they are in the data roots.
+	// Folder is the folder that contains the files that Part.Path returns. It is empty if the files are in the
+	// worker's data roots.
 	Folder string
-	// MadeOf is the Part.Given of the single file from which earlier steps produced this input. It is empty if
-	// there is no such file.
+	// MadeOf names the file from which earlier steps produced this input, as the user wrote it (see Part.Given).
+	// It is empty unless the input came from exactly one file.
 	MadeOf string
 	// DirFolder is the folder to which the placeholder {dir} is relative.
 	DirFolder string
-	// Parts of the batch.
+	// Parts are the pieces of the batch, in source order.
 	Parts []Part
-	// Values replace the content of the only part, if the planner has selected the records by value.
+	// Values is set if the planner has already read the records and selected some by their values. The input then
+	// has a single part, and the step uses Values instead of reading that part.
 	Values []Value
 }
 
@@ -102,7 +105,7 @@ type Value struct {
 	// Whole, Columns and Number are the values of the placeholders {}, {name} and {#}.
 	Whole, Columns []string
 	Number         int64
-	// Fault says why the program can't be run for the record; usually empty.
+	// Fault says why the program can't be run for this record. It is empty for a valid record.
 	Fault string
 }
 
@@ -128,35 +131,41 @@ type Part struct {
 	Name string
 	// Given is the path as the user wrote it, for the column `filename`.
 	Given string
-	// Folders is the part of Given whose folder names become columns. It is empty if no folder name does.
+	// Folders is the part of the path in Given whose folder names become columns, as in year=2024/. It is empty if
+	// no folder name becomes a column.
 	Folders string
-	// Offset is the position of the part's first record in the file, in its fragment's unit.
+	// Offset is the position of the part's first record in the file. It counts bytes or rows, depending on how the
+	// file is split.
 	Offset int64
 	// Bytes is the part's approximate size, for progress.
 	Bytes int64
-	// Rows is the approximate number of records in outputs of an earlier stage; otherwise 0.
+	// Rows is the approximate number of records if the part is the output of an earlier stage. Otherwise it is 0.
 	Rows int64
-	// Whole means that the part is its whole file.
+	// Whole means that the part covers an entire file.
 	Whole bool
 
-	// File opens the part's whole file in the data roots; nil if there is no file.
+	// File opens the file that contains the part, which must be in the worker's data roots. It is nil if there is
+	// no file.
 	File func() (*os.File, error)
 	// Path returns a local path for the file, fetching the file if necessary. It is nil if Name is already a local
 	// path.
 	Path func() (string, error)
-	// Download copies an object to a new local file; nil unless the part is in a bucket, on a web server or in an archive.
+	// Download copies the part's whole file to a new local file at the given path. It is nil unless the file is in
+	// a bucket, on a web server or in an archive.
 	Download func(ctx context.Context, path string) error
 	// Borrow returns the path of a copy of the file, for a program to read. It is nil except on a host of `run
 	// --ssh`. The caller must call release, even after an error.
 	Borrow func(ctx context.Context) (path string, release func(), err error)
-	// Check returns INPUT_GONE if the file has changed since planning. Call it after reading by path.
+	// Check returns a failure of the class INPUT_GONE if the file has changed since planning. Call it after
+	// reading the file by its path.
 	Check func() error
 
 	// Open streams the part's text, and is nil if the part isn't text. The text is decompressed, and has no CSV
 	// header or byte order mark. It consists of whole records, and only the last record may lack its newline. A
 	// Read into a large buffer makes a single read from the file.
 	Open func(ctx context.Context) (io.ReadCloser, error)
-	// All is like Open, but includes the byte order mark, preamble and header; nil unless Whole.
+	// All is like Open, but includes the byte order mark, the preamble and the header. It is nil unless the part
+	// covers an entire file.
 	All func(ctx context.Context) (io.ReadCloser, error)
 	// Plain means that the file is local, and has the same bytes that All returns.
 	Plain bool
@@ -164,26 +173,30 @@ type Part struct {
 	Compressed bool
 	// Fields are the names in the header of this part's CSV file. It is nil if they match the input's Columns.
 	Fields []string
-	// Messages delimit the records of the text, if it comes from a topic.
+	// Messages marks where each message ends in the part's text, if the text comes from a topic.
 	Messages []Message
 	// Fetch streams the same text as Open, together with its message boundaries. It is nil unless the part is read
 	// directly from a topic. The envelope argument names the columns that Message.Envelope must have.
 	Fetch func(ctx context.Context, envelope []string) iter.Seq2[Fetched, error]
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
-	// Unread is like Records, but yields an *Unread; nil unless the part is a file that is one record.
+	// Unread is like Records, but yields an *Unread, which reads the file's content only on demand. It is nil
+	// unless the whole file is treated as one record.
 	Unread func(ctx context.Context) Records
-	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.
+	// FromRow and ToRow give the part's range of rows, [FromRow, ToRow). They are set for a Parquet file, and for
+	// a file that is treated as one record.
 	FromRow, ToRow int64
 	// Slice returns a part for a different range of rows in the same Parquet file.
 	Slice func(fromRow, toRow int64) Part
-	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
+	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns. It returns no names if the
+	// file can't be read.
 	Floats func() []string
-	// Object opens a Parquet file in a bucket, on a web server or in an archive; nil for other parts. Package excerpt turns
-	// such a part into parts that have Path and Floats.
+	// Object opens a Parquet file in a bucket, on a web server or in an archive. It is nil for other parts.
+	// Package excerpt converts such a part to parts that can be read locally, with Path and Floats set.
 	Object func() (Object, error)
-	// Resolve prepares a file of a Delta or Iceberg table for reading by path; nil for other parts. In its
-	// result, Lake is set, and FromRow and ToRow count the deleted rows too.
+	// Resolve prepares a file of a Delta or Iceberg table for reading by path, and is nil for other parts. The
+	// returned part has Lake set. Its FromRow and ToRow are row numbers in the file, which count the deleted rows
+	// too.
 	Resolve func(ctx context.Context) (Part, error)
 	Lake    *LakeFile
 }
@@ -192,17 +205,18 @@ type Part struct {
 type Object struct {
 	URL, Version string
 	Size         int64 // in bytes
-	// Copy writes exactly length bytes of this version, or fails. It is safe for concurrent use.
+	// Copy writes exactly length bytes of the object, starting at offset, or fails. It is safe for concurrent use.
 	Copy func(ctx context.Context, offset, length int64, to io.Writer) error
 }
 
-// Read is a batch's share of the outputs of earlier stages.
+// Read holds the records that one batch reads from the outputs of earlier stages.
 type Read struct {
 	// Table is the name under which queries see the records; empty for the input of the first step.
 	Table string
 	// Bytes and Records are the totals over all outputs that the lease lists, before any partition is selected.
 	Bytes, Records int64
-	// Broadcast identifies the records if every batch of the stage reads the same ones; otherwise it is empty.
+	// Broadcast is an ID for these records, if every batch of the stage reads the same records. Otherwise it is
+	// empty.
 	Broadcast string
 	// Parts have the batch's records.
 	Parts []Part
@@ -212,13 +226,14 @@ type Read struct {
 type Table struct {
 	// Name is the table's name in the job.
 	Name string
-	// Path is a program's copy of the table's file, or a folder with copies of its files.
+	// Path is where a program finds the table: a copy of the table's file, or a folder with copies of its files.
 	Path string
-	// Input holds the table's lines or records, for a function. It can be read any number of times.
+	// Input is how a function reads the table's lines or records. It can be read any number of times.
 	Input Input
 }
 
-// Attempt returns the attempt for reading the table's Input. It counts nothing, and skips no record.
+// Attempt returns an Attempt with which to read the table's Input. That Attempt doesn't count what is read, and
+// fails on any bad record.
 func (t Table) Attempt() *Attempt {
 	return &Attempt{Read: func(int64, int64) {}, Skip: func(bad *BadRecord) error {
 		return Fatal("the table %s has a bad record: %s", t.Name, bad.Reason).OfTable()
@@ -232,8 +247,8 @@ func None(schema *arrow.Schema) arrow.RecordBatch {
 	return builder.NewRecordBatch()
 }
 
-// Output receives a step's results. A step uses only one of the methods. A step that writes records writes at
-// least one batch, possibly empty, so that later steps learn the columns.
+// Output receives a step's results. A step calls either Write or WriteRecords, never both. If it writes records,
+// it must write at least one batch, possibly empty, so that later steps learn the columns.
 type Output interface {
 	// Write receives a program's bytes.
 	io.Writer
@@ -250,46 +265,49 @@ type Attempt struct {
 	JobID string
 	// Stage is the stage's name.
 	Stage string
-	// Batch is the batch's number in its job. Number counts the batch's attempts from 1.
+	// Batch is the batch's number in its job. Number says which attempt at the batch this is, counted from 1.
 	Batch  uint64
 	Number uint32
 	// The batch covers the positions [Position, EndPosition).
 	Position, EndPosition int64
-	// Threads that the step may use, at least 1.
+	// Threads is how many threads the step may use, at least 1.
 	Threads int
-	// LeasedGPUs are the GPUs of all steps of the stage.
+	// LeasedGPUs are the GPUs that the lease reserves for all steps of the stage together.
 	LeasedGPUs needs.Devices
 	// GPUs names the GPUs of this step's process.
 	GPUs []string
-	// MemoryBytes that the step may use.
+	// MemoryBytes is how much memory the step may use.
 	MemoryBytes int64
-	// TimeZone of the job; UTC when empty.
+	// TimeZone is the job's time zone. If it is empty, UTC is used.
 	TimeZone string
 	// TempDir returns the attempt's temporary folder, and creates it on the first call.
 	TempDir func() (string, error)
 
-	// Programs returns the working directory, which holds the files uploaded for the programs. If Programs is nil
-	// or returns "", programs run in the worker's directory.
+	// Programs returns the working directory for the job's programs, which holds the files that were uploaded with
+	// the job. If this field is nil, or the function returns "", programs run in the worker's directory.
 	Programs func() (folder string, err error)
 
 	// Tables are the small side tables of a program or a function.
 	Tables []Table
-	// TableFolder has the files of a program's Tables.
+	// TableFolder is the folder that holds the files of Tables, if the step is a program.
 	TableFolder string
 
-	// Read counts input: records and bytes read since the last call.
+	// Read reports progress. Its arguments are the records and bytes of input that the step has read since its
+	// previous call.
 	Read func(records, bytes int64)
 	// Status sets a short description of the step's current activity.
 	Status func(text string)
 	// Show sets the progress display's entry for the program with the given process ID. Passing nil removes the
 	// entry. Show may be nil.
 	Show func(pid int, news *pb.RunningProgram)
-	// Shutdown must be checked before a failure is blamed on a program or a Python function.
+	// Shutdown detects that the worker is shutting down. A step must check it before it blames a failure on a
+	// program or a Python function.
 	Shutdown Shutdown
 	// Track registers a function that returns the fraction of the step's work that is done, or 0 if that is
 	// unknown. After Track(nil), the function is no longer called. Track may be nil.
 	Track func(share func() float64)
-	// Stream reports the state of a stream. It retains its argument. It may be nil.
+	// Stream reports the status of a stream. It keeps its argument, so the caller must not modify the status
+	// afterwards. Stream may be nil.
 	Stream func(*pb.StreamStatus)
 	// LogNote adds a stream's note to the job's log. Unlike the text passed to Log, the note doesn't count as a
 	// program's output. It may be nil.
@@ -298,9 +316,9 @@ type Attempt struct {
 	Log func(text []byte)
 	// Count adds to a custom counter.
 	Count func(name string, delta int64)
-	// Note reports a note for the job's user; may be nil. Equal notes count as one.
+	// Note reports a note for the job's user. Duplicate notes are merged. Note may be nil.
 	Note func(*pb.Note)
-	// Delivered counts the records, bytes and files that a stream has sent to its sink since the last call.
+	// Delivered reports the records, bytes and files that a stream has sent to its sink since the previous call.
 	Delivered func(*pb.Counters)
 	// Last reports that no further batch or round follows, because the input of a serial stage has ended or an
 	// iteration has finished.
@@ -308,29 +326,34 @@ type Attempt struct {
 	// FinishOutput stores the output of a serial stage while the step keeps running. The step must not write
 	// afterwards. It may be nil.
 	FinishOutput func() error
-	// Executes means that the lease runs slices for a stream's keeper.
+	// Executes means that this attempt is an executor of a stream: it processes slices of input for the stream's
+	// keeper.
 	Executes bool
 	// StartOnly tells a Python function or a warm program to start its process, and to make no call.
 	StartOnly bool
-	// Reads are the outputs of earlier stages, in the order of StagePlan.reads.
+	// Reads holds the batch's input from earlier stages, in the order of StagePlan.reads.
 	Reads []Read
 	// OnlyBatch means that this is the stage's only batch, so nothing is worth caching for later batches.
 	OnlyBatch bool
-	// Replan replaces the stages after this one. Only a stage that replans may call it.
+	// Replan replaces all later stages of the job. A step may call it only if the plan marks its stage as
+	// replanning.
 	Replan func(stages []*workpb.StagePlan)
 	// Divisible means that the stage treats records independently, so the batch can be split.
 	Divisible bool
 	// MaySkip means that the job may skip bad records.
 	MaySkip bool
-	// MaySkipRuns replaces MaySkip for the items of failed runs.
+	// MaySkipRuns means that the job may skip a record on which a program has failed. It applies to such records
+	// instead of MaySkip.
 	MaySkipRuns bool
 	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
-	// *Failure that lists the bad records, and Run must return that.
+	// *Failure that lists the bad records, and Step.Run must return that failure.
 	Skip func(bad *BadRecord) error
-	// Unread overrides SkipUnread in a batch that may end before the bad record. It may be nil.
+	// Unread replaces the default behavior of SkipUnread if it is not nil. It is set for a batch that may end
+	// early, before the bad record.
 	Unread func(bad *BadRecord) error
 
-	// Single is set if the batch is one item.
+	// Single is set if the batch consists of a single item, such as one file. It holds the state that the steps
+	// share.
 	Single *Single
 	// Output is the output file of the single item, or of the latest item in a dry run. It is nil unless the job
 	// names its output files.
@@ -340,13 +363,13 @@ type Attempt struct {
 	Calls *Calls
 	// Permit waits until the step's rate allows one more call. It is nil if the step has no rate.
 	Permit func(ctx context.Context) error
-	// PermitStep implements Permit for every step. Its step argument is Step.job_stage. If it is nil, rates are
-	// ignored.
+	// PermitStep is like Permit, but can be used for any step of the stage. Its step argument is the step's
+	// job_stage number from the plan. If PermitStep is nil, rates are ignored.
 	PermitStep func(ctx context.Context, step uint32) error
 }
 
-// SkipUnread is like Skip, for an input record that the step doesn't count with Read. It counts the record as
-// read, because the allowed percentage of bad records refers to all records.
+// SkipUnread is like Skip, for an input record that the step hasn't counted with Read. It also counts the record
+// as read, because the limit on bad records is a percentage of all records, including the bad ones.
 func (a *Attempt) SkipUnread(bad *BadRecord) error {
 	if a.Unread != nil {
 		return a.Unread(bad)
@@ -357,7 +380,7 @@ func (a *Attempt) SkipUnread(bad *BadRecord) error {
 
 // BadRecord is a record that can't be read or processed.
 type BadRecord struct {
-	// File contains the record; empty if there is no file.
+	// File is the path of the file that contains the record. It is empty if there is no file.
 	File string
 	// Offset is the record's position in the file, in bytes or rows; -1 if it is unknown.
 	Offset int64
@@ -365,11 +388,13 @@ type BadRecord struct {
 	Record []byte
 	// Reason explains why the record is bad.
 	Reason string
-	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
+	// Cause is the text reader's error, such as reader.Misfits. It is nil if the record was readable, but a step
+	// rejected it.
 	Cause error
-	// FailedRun means that the record is the item of a failed run.
+	// FailedRun means that the record is bad because a program's run for it has failed.
 	FailedRun bool
-	// Call and Trace are set if a Python function has failed on the record. A program's Trace is its standard error.
+	// Call and Trace describe the failed call if a Python function has failed on the record. If a program has
+	// failed, Trace holds its standard error.
 	Call  *pb.PythonCall
 	Trace string
 	// Output is the end of the standard output of a program that has failed on the record.
@@ -382,7 +407,7 @@ type Failure struct {
 	Class pb.OutcomeClass
 	// Detail is the report for the user.
 	Detail *pb.Failure
-	// InTable means that the fault is in a table, and not in the batch's input.
+	// InTable means that the fault is in a side table, not in the batch's input.
 	InTable bool
 }
 
@@ -392,7 +417,8 @@ func (f *Failure) OfTable() *Failure {
 	return f
 }
 
-// WithKind sets the failure's note kind, with the reason as the note's only value, and returns the failure.
+// WithKind attaches a note of the given kind to the failure, and returns the failure. The note's "reason" is the
+// failure's message.
 func (f *Failure) WithKind(kind *note.Kind) *Failure {
 	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
 	return f
@@ -417,7 +443,7 @@ func Fail(class pb.OutcomeClass, format string, args ...any) *Failure {
 	return &Failure{Class: class, Detail: &pb.Failure{Message: fmt.Sprintf(format, args...), ExitStatus: -1}}
 }
 
-// Fatal returns a failure that a retry would repeat.
+// Fatal returns a failure that must not be retried, because a retry would fail in the same way.
 func Fatal(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_FATAL, format, args...)
 }

@@ -8,19 +8,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Shutdown distinguishes a failure of the user's code from the shutdown of its worker. Slurm, or a machine that
-// shuts down, signals the worker and its programs in any order, and a program may then exit with any status. The
-// zero value never detects a shutdown.
+// Shutdown distinguishes a failure of the user's code from the shutdown of its worker. When Slurm ends a job or a
+// machine shuts down, the worker and its programs are signalled in any order. A program may therefore exit, with
+// any status, before the worker gets its own signal. The zero value never detects a shutdown.
 type Shutdown struct {
-	// Begun is closed when the worker has got a signal to leave.
+	// Begun is closed when the worker has received a signal to shut down.
 	Begun <-chan struct{}
 	// HandBack cancels the attempt, so that another worker gets its batch.
 	HandBack func()
 }
 
-// Check returns nil if the failure f, which occurred after running for `ran`, is the fault of the user's code. If
-// the worker is shutting down instead, Check cancels the attempt and returns an error, which the step must return.
-// The failure may be nil if the process is still alive.
+// Check returns nil if the failure f is the fault of the user's code. If the worker is shutting down instead,
+// Check cancels the attempt and returns an error, which the step must return. The `ran` argument is how long the
+// code ran before it failed. The failure may be nil if the process is still alive.
 func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) error {
 	if s.Begun == nil {
 		return nil
@@ -44,25 +44,26 @@ func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) e
 	}
 }
 
-// After a failure, Check waits to see whether the worker gets a signal too, and the slot is idle meanwhile. So the
-// wait is long only if the failure looks like a signal, and no long wait within the last falseAlarmFor was a false
-// alarm.
+// After a failure, Check waits to see whether the worker gets a signal too. The slot is idle meanwhile, so the
+// wait is normally at most shortLag. It is longer if the failure looks like a signal. If such a long wait turns
+// out to be a false alarm, all waits are short for the time falseAlarmFor.
 const (
 	shortLag      = 250 * time.Millisecond
 	falseAlarmFor = 20 * time.Second
 )
 
-// falseAlarm is when a long wait last ended without a signal to this process.
+// falseAlarm is the last time that Check waited longer than shortLag for a signal, and none came.
 var falseAlarm atomic.Pointer[time.Time]
 
-// signalLag returns how long to wait after a failure for a signal to the worker.
+// signalLag returns how long Check should wait, after a failure, to see whether the worker gets a signal.
 func signalLag(f *pb.Failure, ran time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
 	switch signal, status, last := f.GetSignal(), f.GetExitStatus(), falseAlarm.Load(); {
 	case last != nil && time.Since(*last) < falseAlarmFor:
 	case signal == "SIGTERM", signal == "SIGHUP", status == afterSIGTERM, status == afterSIGHUP:
 		return 2 * time.Second
-	case status == 255: // ffmpeg's status after a signal, but also ssh's after any error
+	// ffmpeg exits with 255 after a signal. But so does ssh after any error, so wait less.
+	case status == 255:
 		return time.Second
 	}
 	return min(ran/10, shortLag)

@@ -10,7 +10,8 @@ import (
 // Single is the state that the steps share when a batch consists of one item. It needs no lock, because a step
 // starts only after the previous step has written something or has ended.
 type Single struct {
-	// Item is the input file's name, or the values of the first run.
+	// Item identifies the item in messages. It is the input file's name, or the values with which the first
+	// program was run.
 	Item string
 	// Made is the file or folder that the latest program has left for the next one.
 	Made string
@@ -21,8 +22,8 @@ type Single struct {
 
 // NamedOutput is the output file of one item.
 type NamedOutput interface {
-	// Claim names the file after the values of a run. It need not be called for a file that is named after an
-	// input file. It returns ErrNothingToDo if the file exists and the job skips existing outputs.
+	// Claim sets the output file's name from the values of a run. It need not be called if the output is named
+	// after an input file. It returns ErrNothingToDo if the file exists and the job skips existing outputs.
 	Claim(placeholder.Names, placeholder.Values) error
 	// Path returns the file's final path or URL.
 	Path() string
@@ -30,5 +31,5 @@ type NamedOutput interface {
 	Take(from fs.FS, name string) error
 }
 
-// ErrNothingToDo ends a batch of one item with success, and without an output. No later step starts.
+// ErrNothingToDo ends a single-item batch successfully, without an output. No later step starts.
 var ErrNothingToDo = errors.New("the item needs no run")

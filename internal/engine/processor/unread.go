@@ -6,14 +6,15 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// Unread is the record for one file, with NULL in place of the file's content. Only a Python step may receive an
-// Unread. That step reads the file only if the function or the output needs the content.
+// Unread is a record that describes one file whose content has not been read yet. Its content column is NULL. Only
+// a Python step may receive an Unread. That step reads the file only if the function or the output needs the
+// content.
 type Unread struct {
 	arrow.RecordBatch
 	// Bytes is the file's size.
 	Bytes int64
-	// Content returns the column with the content. It reads the file once, and is safe for concurrent use.
-	// A file that is too large for a record gives a failure of the class BAD_DATA.
+	// Content returns the column that holds the file's content. It reads the file only once, and is safe for
+	// concurrent use. If the file is too large for a record, it returns a failure of the class BAD_DATA.
 	Content func(context.Context) (arrow.Array, error)
 }
 
@@ -22,7 +23,8 @@ func (u *Unread) NewSlice(from, end int64) arrow.RecordBatch {
 	return KeepUnread(u, u.RecordBatch.NewSlice(from, end))
 }
 
-// KeepUnread returns derived, wrapped in an *Unread if original is an *Unread.
+// KeepUnread returns the batch `derived`, which was computed from the batch `original`. If `original` is an
+// *Unread, so is the result, unless it has no rows.
 func KeepUnread(original, derived arrow.RecordBatch) arrow.RecordBatch {
 	if u, ok := original.(*Unread); ok && derived.NumRows() > 0 {
 		return &Unread{derived, u.Bytes, u.Content}
@@ -30,5 +32,5 @@ func KeepUnread(original, derived arrow.RecordBatch) arrow.RecordBatch {
 	return derived
 }
 
-// UnreadOutput is an output that takes an *Unread, because a Python step reads it.
+// UnreadOutput marks an Output that accepts an *Unread, because the next step is a Python step.
 type UnreadOutput struct{ Output }

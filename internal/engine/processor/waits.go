@@ -18,13 +18,15 @@ const (
 	shortestPostponed = 20 * time.Millisecond
 )
 
-// seeking returns how long the batch took to find its first record. Each additional batch would cost the same.
+// seeking returns how long the batch took to reach its first record. It estimates the overhead of moving records
+// to a new batch.
 func (c *Calls) seeking() time.Duration {
 	r := c.Report()
 	return r.Began.Sub(c.created) - r.LoadingFirst
 }
 
-// LateIn returns the time until the step should call Release, and false if it never should.
+// LateIn returns the time until the step should call Release. The second result is false if the step should never
+// call it.
 func (c *Calls) LateIn() (time.Duration, bool) {
 	left, limited := c.Left()
 	if !limited || c.rules.Release == nil || c.asked.Load() {
@@ -33,8 +35,8 @@ func (c *Calls) LateIn() (time.Duration, bool) {
 	return left + max(lateAfter, c.seeking()), true
 }
 
-// WhenLate calls f in another goroutine when the time from LateIn has passed. The returned stop function cancels
-// the call, or waits until f has returned.
+// WhenLate calls f in another goroutine once the duration that LateIn returns has passed. The returned stop
+// function cancels the call. If f has already started, stop waits until f returns.
 func (c *Calls) WhenLate(f func()) (stop func()) {
 	wait, ever := c.LateIn()
 	if !ever {
@@ -49,8 +51,9 @@ func (c *Calls) WhenLate(f func()) (stop func()) {
 	}
 }
 
-// Release gives the records after `last` to other batches, if these records have positions. The step must not have
-// touched any of them, and must wait for Release to return before it starts the next record.
+// Release gives the records after `last` to other batches. That works only if these records have their own
+// positions in the input. The step must not have started on any of them, and must wait for Release to return
+// before it starts the next record.
 func (c *Calls) Release(last Mark) {
 	if !c.asked.Swap(true) && c.rules.Release(last) {
 		c.kept.Store(last.Index + 1)
@@ -67,9 +70,9 @@ func (c *Calls) Released(index int64) bool {
 	return kept > 0 && index >= kept
 }
 
-// Postpone ends the batch before a failed record, so that the pause before the retry doesn't occupy a slot. It
-// reports whether it ended the batch. If so, the step ends the record's Item with ErrStopped. The failure argument
-// is as for GiveUp.
+// Postpone tries to end the batch before a failed record, so that a later batch makes the retry and the pause
+// doesn't occupy a slot. It reports whether it ended the batch. If so, the step must pass ErrStopped to GaveUp on
+// the record's Item. The failure argument is as for GiveUp.
 func (c *Calls) Postpone(retry int, at Mark, failure *Failure) bool {
 	if !c.Rules().MayPostpone {
 		return false

@@ -20,7 +20,7 @@ import (
 type kind uint8
 
 const (
-	kindText kind = iota // also types without a parser here, such as UUID
+	kindText kind = iota // text, and types that this package can't parse, such as UUID
 	kindJSON
 	kindBoolean
 	kindInteger
@@ -38,13 +38,13 @@ const (
 type builder struct {
 	column  *Column
 	options *Options
-	typ     string // DuckDB's name
+	typ     string // the name of the type in DuckDB
 	field   arrow.Field
 	kind    kind
 	width   int // bytes per value; 0 if values vary in size
 	size    int // the length of a fixed-size list; 0 for other types
-	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
-	// key and value.
+	// children has the builders for a struct's fields, for a list's elements, or for a map's entries. A map entry
+	// is a struct of key and value.
 	children []*builder
 	versions *versions // nil unless the column has Versions
 
@@ -53,14 +53,16 @@ type builder struct {
 	rows  int
 	nulls []int32 // the rows that are NULL
 	data  []byte
-	ends  []int32 // for text, lists and maps: 0, then each row's end in data or in the child
+	// ends is used for text, lists and maps. It starts with 0, followed by the offset at which each row ends in
+	// data or in the child builder.
+	ends []int32
 
 	spareData, spareEnds spares
 }
 
 // spares keeps the buffers of released batches for reuse. Allocating new buffers would take an eighth of a simple
-// query's time. Each column has its own spares, because buffer sizes differ between columns. A sync.Pool, which
-// masks uses, would cost memory for each column on each core.
+// query's time. Each column has its own spares, because buffer sizes differ between columns. It is not a
+// sync.Pool, because that would cost memory for each column on each core.
 type spares struct {
 	*memory.GoAllocator
 	free chan []byte
@@ -76,18 +78,18 @@ func (s spares) Free(buffer []byte) {
 	}
 }
 
-// take returns an empty buffer. A new one has room for a little more than size bytes.
+// take returns an empty buffer. If it must allocate one, the buffer has room for a little more than size bytes.
 func (s spares) take(size int) []byte {
 	select {
 	case buffer := <-s.free:
 		return buffer[:0]
 	default:
-		return make([]byte, 0, max(size+size/8, 16)) // a decimal needs 16 bytes
+		return make([]byte, 0, max(size+size/8, 16)) // at least 16 bytes, the size of one decimal
 	}
 }
 
-// newBuilder makes the builder for values of a type. Only JSON has nested values: in other
-// formats they stay text.
+// newBuilder returns a builder for values of a type. Nested types are parsed only from JSON. In other formats,
+// their values are kept as text.
 func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	typ = strings.TrimSpace(typ)
 	b := &builder{column: column, options: o, typ: typ, field: arrow.Field{Name: name, Type: TypeOf(typ), Nullable: true}}
@@ -126,7 +128,7 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	return b
 }
 
-// nest makes the children of a nested type.
+// nest creates the child builders for a nested type.
 func (b *builder) nest() {
 	child := func(name, typ string) arrow.Field {
 		b.children = append(b.children, newBuilder(name, typ, b.column, b.options))
@@ -154,7 +156,8 @@ func (b *builder) nest() {
 	}
 }
 
-// exact reports whether the builder's values need no cast to have their type.
+// exact reports whether the builder produces values of the wanted type. If not, it produces text that still needs
+// a cast.
 func (b *builder) exact() bool {
 	inexact := func(child *builder) bool { return !child.exact() }
 	return (b.kind != kindText || b.typ == "VARCHAR") && !slices.ContainsFunc(b.children, inexact)
@@ -230,7 +233,7 @@ func (b *builder) appendBoolean(text []byte) bool {
 	return ok
 }
 
-// parseBoolean reads a truth value. A guessed column accepts only true and false.
+// parseBoolean parses a boolean. If the column's type was guessed, it accepts only the words true and false.
 func parseBoolean(text []byte, guessed bool) (value, ok bool) {
 	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"}
 	if guessed {
@@ -255,7 +258,7 @@ func (b *builder) appendNull() {
 			child.appendNull()
 		}
 	default:
-		for range b.size { // a NULL array has elements too
+		for range b.size { // a fixed-size list needs its elements even if it is NULL
 			b.children[0].appendNull()
 		}
 		b.ends = append(b.ends, b.ends[len(b.ends)-1]+int32(b.size))

@@ -11,8 +11,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// convert parses the table's rows into the columns. If it was already called for this table, it replaces the rows
-// from that call. It returns the values that don't fit, by row index.
+// convert parses the rows of the current CSV table, and appends their values to the columns. A second call for the
+// same table replaces the values from the first call. It returns the values that don't fit their types, by row
+// index.
 func (d *Decoder) convert() (misfits map[int]Misfits) {
 	s := &d.csv
 	refuse := func(row int, m Misfit) {
@@ -56,11 +57,11 @@ type cells struct {
 	*Dialect
 	text    []byte
 	rows    []row
-	ends    []uint32 // the table's ends, starting at this field
+	ends    []uint32 // table.ends, shifted by this field's index
 	quoted  bool     // cells may be in quotes
 	doubled bool     // cells may have doubled quotes
 	returns bool     // cells may end in carriage returns
-	ascii   bool     // cells need no check of their encoding
+	ascii   bool     // the text is all ASCII, so cells need no UTF-8 check
 }
 
 func (d *Decoder) cells(field int) *cells {
@@ -104,8 +105,9 @@ func (d *Dialect) isNull(value []byte) bool {
 	return len(value) == 0 || slices.Contains(d.Nulls, asString(value))
 }
 
-// appendUsual appends cells, starting at the given row, for as long as they have the most common form of their
-// type. It returns the first row that is left for appendValue. These loops are the hot path.
+// appendUsual is the fast path for conversion. Starting at the given row, it appends cells as long as they are
+// written in the most common way for their type. It returns the first row that it didn't convert, which the caller
+// passes to appendValue.
 func (c *cells) appendUsual(b *builder, row int) int {
 	plainNumbers := c.DecimalMark|c.Thousands == 0
 	switch {
@@ -156,11 +158,12 @@ func (c *cells) appendTexts(b *builder, row int) int {
 	return row
 }
 
-// shortText is how many bytes one instruction moves.
+// shortText is the number of bytes that one CPU instruction can copy.
 const shortText = 16
 
-// shortTexts appends cells to data, and records their ends, for as long as they are short and there is room. It
-// returns their count and the new size of data. It calls no functions, so its variables stay in registers.
+// shortTexts copies cells to data, and records their end offsets. It stops at the first long cell, or when data is
+// full. It returns the number of copied cells and the new size of data. It calls no functions, so its variables
+// stay in registers.
 func (c *cells) shortTexts(data []byte, ends []int32, rows []row) (n, size int) {
 	ends, size, data = ends[:len(rows)], len(data), data[:cap(data)]
 	for i := range rows {
@@ -189,7 +192,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 	for ok, again := false, 0; ; n++ {
 		if n >= again {
 			n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float)
-			// Wait 8 rows before trying again, because the column may have no tiny numbers at all.
+			// Wait 8 rows before trying the fast path again, because the column may have no numbers that are short
+			// enough for it.
 			again = n + 8
 		}
 		if n == len(values) {
@@ -203,8 +207,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 	return row + n
 }
 
-// tinyNumbersPlain converts cells for as long as they are unsigned numbers of up to eight bytes, and returns their
-// count. It calls no functions, so its variables stay in registers.
+// tinyNumbersPlain converts cells until it meets one that is not an unsigned number of up to eight characters. It
+// returns the number of converted cells. It calls no functions, so its variables stay in registers.
 func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
 	rows = rows[:len(values)]
 	for i := range values {
@@ -215,7 +219,7 @@ func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, f
 			return i
 		}
 		x, places := binary.LittleEndian.Uint64(text[from:from+8])^ones*'0', 0
-		if byte(x) == 0 && size > 1 && byte(x>>8) != point { // a leading zero
+		if byte(x) == 0 && size > 1 && byte(x>>8) != point { // leave a number with a leading zero to the slow path
 			return i
 		}
 		if x <<= uint(8-size) * 8 & 63; float && x>>56 != point {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// ErrComment is the error for a comment line that CheckComments refuses.
+// ErrComment is the error for a comment line that has as many fields as a record, if CheckComments is set.
 var ErrComment = errors.New("it could be a comment or a record")
 
 // FieldCount is the error for a CSV record with too few or too many fields.
@@ -42,7 +42,8 @@ type csvState struct {
 // table locates the fields of CSV records. One byte separates each field from the next.
 type table struct {
 	text []byte
-	// ends has the place of the byte before the first field, and then the end of each field.
+	// ends has offsets into the text: first the offset of the byte before the first field, and then the end of
+	// each field.
 	ends []uint32
 	rows []row
 	// raw means that fields still have their quotes, and that the last field still has its carriage returns.
@@ -51,8 +52,8 @@ type table struct {
 
 // row is a record of a table. The assembly code knows its layout.
 type row struct {
-	first    uint32 // index into ends of the byte before its first field
-	from, to uint32 // its place in the block
+	first    uint32 // the index in table.ends of the entry just before the row's first field
+	from, to uint32 // the row's byte range in the block
 }
 
 type badRow struct {
@@ -94,8 +95,8 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	return used
 }
 
-// matchFields finds each column among the fields of the current file. The field names are unique even in lower
-// case.
+// matchFields finds the index of each column among the fields of the current file. It assumes that no two field
+// names differ only in case.
 func (d *Decoder) matchFields() {
 	s, fields := &d.csv, d.file.Fields
 	if fields == nil {
@@ -105,7 +106,7 @@ func (d *Decoder) matchFields() {
 		return
 	}
 	s.fields, s.places = fields, make([]int, len(d.builders))
-	numbers := make(map[string]int, len(fields)) // field numbers start at 1
+	numbers := make(map[string]int, len(fields)) // holds index+1, so that 0 means not found
 	for i, name := range fields {
 		numbers[sqlname.Fold(name)] = i + 1
 	}
@@ -121,8 +122,9 @@ func (s *csvState) start(text []byte, raw bool) *table {
 	return &s.table
 }
 
-// splitByMasks is the fast way to fill the table. It returns false if the text needs splitByScanning. The `made`
-// argument holds the masks that the scanner has already computed for the text, or is nil.
+// splitByMasks is the fast way to fill the table: it finds the separators with bit masks. It returns false if the
+// text needs splitByScanning instead. The `made` argument holds the masks that the scanner has already computed
+// for the text, or is nil.
 func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	s := &d.csv
 	if made != nil {
@@ -152,8 +154,9 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	return int(r.from), true
 }
 
-// addUsualRows adds a row for each line end, beginning with r, and stops at the first line that doesn't have `width`
-// fields. It returns the remaining line ends, and the start of the next row.
+// addUsualRows adds a row for each entry of lines, which lists line ends. The first row starts where r starts. It
+// stops at the first line that doesn't have `width` fields, and returns the remaining line ends and the start of
+// the next row.
 func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row) {
 	t.rows = slices.Grow(t.rows, len(lines))
 	rows, ends, size, n := t.rows[len(t.rows):][:len(lines)], t.ends, uint32(len(t.text)), 0
@@ -177,7 +180,8 @@ func (d *Decoder) addOddRow(r row) bool {
 	if d.isBlank(record) {
 		return true
 	}
-	_, _ = d.options.scanCSV(record, true, func(raw []byte, _ bool) { // the masks have checked the quotes
+	// Ignore the error, because computing the masks has already checked the quotes.
+	_, _ = d.options.scanCSV(record, true, func(raw []byte, _ bool) {
 		if fields++; len(raw) > 0 {
 			filled = fields
 		}
@@ -190,13 +194,14 @@ func (d *Decoder) addOddRow(r row) bool {
 	return fields > len(s.fields) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
-// isBlank reports whether a line is skipped. With one column, an empty line is a NULL.
+// isBlank reports whether a line is blank and should be skipped. If the file has only one column, an empty line is
+// not skipped, because it stands for a NULL.
 func (d *Decoder) isBlank(record []byte) bool {
 	return len(d.csv.fields) != 1 && len(TrimLineEnd(record[d.options.skipIndent(record):])) == 0
 }
 
-// checkCount checks a record's number of fields. The filled argument is that number without trailing empty fields,
-// which are ignored if they are surplus.
+// checkCount returns an error if a record has too few or too many fields. The filled argument is the number of
+// fields without trailing empty ones. Extra fields are allowed if they are empty.
 func (d *Decoder) checkCount(fields, filled int) error {
 	width := len(d.csv.fields)
 	if fields < width && !d.options.NullPadding || filled > width && !d.options.Lenient {
@@ -211,7 +216,7 @@ func (d *Decoder) couldBeRecord(line []byte) bool {
 	return err == nil && len(fields) == len(d.csv.fields)
 }
 
-// splitByScanning fills the table from text of any dialect, with a copy of each value.
+// splitByScanning is the slow way to fill the table. It works for any dialect, and copies each value.
 func (d *Decoder) splitByScanning(text []byte) (used int) {
 	s, fields, filled := &d.csv, 0, 0
 	t := s.start(s.copied[:0], false)

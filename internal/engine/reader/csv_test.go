@@ -31,7 +31,7 @@ func textOptions(d Dialect, n int) Options {
 // outcome is a row, or a bad record.
 type outcome struct {
 	offset int64
-	text   string // the values with | between them, or ! and the record
+	text   string // a row's values joined by "|", or "!" followed by a bad record
 }
 
 func (o outcome) String() string { return fmt.Sprintf("%d:%q", o.offset, o.text) }
@@ -50,7 +50,8 @@ func readOutcomes(o Options, text []byte, blockSize int) (all []outcome, err err
 		}
 		for len(block.Text) > 0 {
 			rest := decoder.Add(block, &File{})
-			clear(block.Text[:len(block.Text)-len(rest.Text)]) // the batch must have its own copy
+			// Overwrite the consumed text, to check that the batch has its own copy.
+			clear(block.Text[:len(block.Text)-len(rest.Text)])
 			all, block = append(all, outcomesOf(decoder.Take())...), rest
 		}
 	}
@@ -134,7 +135,7 @@ func randomCSVDialect(random *rand.Rand) Dialect {
 	}
 }
 
-// randomCSV returns a table and its text. Its writer shares no code with the reader.
+// randomCSV returns random rows and their CSV text. The code that writes the text is independent of the reader.
 func randomCSV(random *rand.Rand, d Dialect, rows, width int) (want []string, text []byte) {
 	letters := pick(random, []string{"a", "1", "é"}, []string{"a", "bcdefghijklmnopq", ",", "\"", "'", "\n", "\r", " ", "\t", "\\", "#", "::"}, []string{"\"", "\n", ","})
 	always, end, quote := random.IntN(3) == 0, pick(random, "\n", "\r\n"), string(d.Quote)
@@ -187,7 +188,7 @@ func mutate(random *rand.Rand, text []byte) []byte {
 	return text
 }
 
-// modelOutcomes reads one record at a time, without masks, blocks or columns.
+// modelOutcomes is the reference implementation. It reads one record at a time, without masks, blocks or columns.
 func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
 	for at := 0; at < len(text); {
 		record := text[at : at+d.End(text[at:], true)]
@@ -246,7 +247,8 @@ func FuzzCSV(f *testing.F) {
 	})
 }
 
-// checkAsStandardLibrary compares with encoding/csv, if that accepts the text.
+// checkAsStandardLibrary checks that the reader agrees with encoding/csv. It skips texts that encoding/csv
+// refuses.
 func checkAsStandardLibrary(t *testing.T, text []byte) (compared bool) {
 	records, err := csv.NewReader(bytes.NewReader(text)).ReadAll()
 	// Skip texts with a carriage return, which encoding/csv may drop inside quotes.
@@ -286,7 +288,7 @@ func TestStartsAreThoseOfTheWholeFile(t *testing.T) {
 		var text []byte
 		for len(text) < 5*firstWindow {
 			_, more := randomCSV(random, d, random.IntN(600), 3)
-			if random.IntN(4) == 0 { // a value that looks like many records
+			if random.IntN(4) == 0 { // sometimes add a value that looks like many records
 				more = d.AppendRecord(nil, []string{"1", strings.Repeat(pick(random, "a,b,c\n", "a,b,c\r", `"",""`+"\n"), random.IntN(1500))})
 			}
 			text = append(text, more...)
@@ -317,7 +319,7 @@ func checkStarts(t *testing.T, random *rand.Rand, d Dialect, text []byte) {
 	}
 }
 
-// As in DuckDB, case is ignored only for ASCII letters.
+// Columns are matched with a file's own header by name. As in DuckDB, case is ignored only for ASCII letters.
 func TestFieldsOfOtherHeaders(t *testing.T) {
 	o := Options{Dialect: rfc4180}
 	for _, name := range []string{"id", "É", "é"} {
@@ -434,7 +436,7 @@ func BenchmarkCSV(b *testing.B) {
 	}
 }
 
-// Columns of short numbers, with an occasional misfit, give the same values as strconv.
+// Short numbers are parsed to the same values as by strconv, even if the column occasionally has an invalid value.
 func TestTinyNumbers(t *testing.T) {
 	random := rand.New(rand.NewPCG(2, 2))
 	for round := range 4000 {

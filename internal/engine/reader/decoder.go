@@ -16,16 +16,16 @@ import (
 type Source uint8
 
 const (
-	// Field is the CSV or JSON field that Column.Key names.
+	// Field takes the value from the CSV or JSON field whose name is Column.Key.
 	Field Source = iota
 	// Record is a whole line or a whole JSON value.
 	Record
 	// Offset is the record's place in its file, as a BIGINT.
 	Offset
-	// Constant is the value in File.Constants under the column's name.
+	// Constant takes the value from File.Constants, where it is stored under the column's name.
 	Constant
-	// Envelope is the field of Message.Envelope that Column.Key names. It is NULL for a record that doesn't come
-	// from a message.
+	// Envelope takes the value from the field of Message.Envelope whose name is Column.Key. The value is NULL if
+	// the record doesn't come from a message.
 	Envelope
 )
 
@@ -40,25 +40,28 @@ type Column struct {
 	Key string
 	// TimeFormat is the strptime format of dates and times; empty for ISO 8601.
 	TimeFormat string
-	// Guessed means that the type comes from a sample. A value then doesn't fit if the type would lose information,
-	// such as a number's leading zeros, or the last digits of a long integer in a DOUBLE.
+	// Guessed means that the type was inferred from a sample. A value is then refused if the type would lose
+	// information. Examples are a number with leading zeros, and an integer that is too long for a DOUBLE.
 	Guessed bool
-	// OfSchema means that the type comes from a schema, and later schemas may have wider ones. A number that the type
-	// would round then doesn't fit.
+	// OfSchema means that the type comes from a schema, and that a later version of the schema may widen it. A
+	// number is then refused if the type would round it.
 	OfSchema bool
-	// Empty means that the column is VARCHAR only because the sample had no values for it. A number then counts as
-	// a misfit, because it would be compared as text.
+	// Empty means that the column is VARCHAR only because the sample had no values for it. A number in such a
+	// column is refused, because queries would compare it as text.
 	Empty bool
-	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
+	// Closed makes a record bad if a JSON object in this column has a field that is not in the column's STRUCT
+	// type.
 	Closed bool
-	// Versions lists the sample's decimals, separated by spaces, if they may be version numbers. A later value doesn't
-	// fit if it spells one of these numbers differently, as 1.10 does for 1.1.
+	// Versions is set if the column's values may be version numbers. It lists the decimals in the sample,
+	// separated by spaces. A later value is refused if it is a different spelling of one of these numbers, such as
+	// 1.10 for 1.1.
 	Versions string
-	// OrderGuessed means that nothing shows whether TimeFormat has the right order of day and month.
+	// OrderGuessed means that the sample doesn't show whether the day or the month comes first, so TimeFormat may
+	// have them swapped.
 	OrderGuessed bool
 
-	// Doubt and Date are results of detection that are shown in notes. Date is an example of a value in the
-	// guessed TimeFormat.
+	// Doubt and Date are set by detection, for use in notes to the user. Date is a sample value in the guessed
+	// TimeFormat.
 	Doubt Doubt
 	Date  string
 }
@@ -72,12 +75,13 @@ type Options struct {
 	Fields []string
 	// Closed makes a JSON object bad if it has a field that is not in Fields.
 	Closed bool
-	// NotesUnknown keeps a record with unknown fields, although Closed is set. Batch.Ignored lists these fields.
+	// NotesUnknown overrides Closed: a record with unknown fields is kept, and Batch.Ignored lists these fields.
 	NotesUnknown bool
-	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
+	// AnyValues means that a JSON record may be any JSON value, not only an object. Without it, that holds only if
+	// a column has the Source Record.
 	AnyValues bool
-	// Zone is the time zone of timestamps without an offset, or nil for UTC. It matters only if a declared type
-	// has a zone and a value doesn't, or the reverse.
+	// Zone is the time zone of timestamps without an offset, or nil for UTC. It is used only if a value has no
+	// offset but its declared type has a zone, or the other way round.
 	Zone *time.Location
 	// Fallback is optional. It is called for each JSON value that doesn't fit its type, and may return a
 	// replacement text. It also parses BLOB and INTERVAL values, for which it returns the bytes that Arrow stores.
@@ -88,16 +92,18 @@ type Options struct {
 // File describes the file that a block comes from.
 type File struct {
 	Name string
-	// Fields replaces Options.Fields for a CSV file with another header. Columns that it lacks are NULL.
+	// Fields replaces Options.Fields for a CSV file that has a different header. A wanted column is NULL if this
+	// list lacks its field.
 	Fields []string
-	// Constants has the values of Constant columns. A missing one is NULL.
+	// Constants has the values for columns whose Source is Constant, by column name. A column without an entry is
+	// NULL.
 	Constants map[string]string
 }
 
 // Bad is a record that can't be read.
 type Bad struct {
 	File string
-	// Offset is the record's place in its file, in bytes; -1 if that is unknown.
+	// Offset is the record's byte offset in its file, or -1 if that is unknown.
 	Offset int64
 	// Record is the record's text, without its line end.
 	Record []byte
@@ -108,18 +114,20 @@ type Bad struct {
 // Misfit is a value that doesn't fit its column's type.
 type Misfit struct {
 	Column *Column
-	// Type is the type that the value should have: the column's, or a part of it if that is nested.
+	// Type is the type that the value should have. For a value inside a nested column, it is the type of that
+	// element or field, not of the whole column.
 	Type  string
 	Value string
-	// Wider is a type that holds both the column's values and this value without loss. It is VARCHAR if the
-	// column's type would change the value, as with 007. In all other cases where only text would do, it is empty.
+	// Wider is a type that holds both the column's values and this value without loss. It is VARCHAR only if the
+	// column's type could parse the value but would change it, as with 007. If the value needs text for any other
+	// reason, Wider is empty.
 	Wider string
 	// Format is the value's actual TimeFormat, if the value shows that the guessed order of day and month is
 	// wrong.
 	Format string
 }
 
-// Misfits are the values of one record that don't fit; at least one.
+// Misfits lists the values of one record that don't fit their types. It is never empty.
 type Misfits []Misfit
 
 // Error describes the first value.
@@ -135,17 +143,19 @@ func (b *builder) misfit(value []byte) Misfit {
 	return Misfit{Column: b.column, Type: b.typ, Value: string(value), Wider: b.wider(value), Format: b.otherFormat(value)}
 }
 
-// Batch is a record batch with the places of its rows, and the bad records among them.
+// Batch is a record batch that also knows the file and offset of each row. It lists the bad records that were
+// found between these rows.
 type Batch struct {
 	arrow.RecordBatch
 	// Bad lists the bad records, in the order of the text.
 	Bad []Bad
-	// DroppedNanos has the undeclared columns that lost digits beyond microseconds, each with its time type.
+	// DroppedNanos lists the undeclared columns in which a time lost digits beyond microseconds. The Type of each
+	// entry is the type of that time.
 	DroppedNanos []Column
 	// DroppedFields is true if a lenient dialect dropped a record's surplus fields, and at least one of them had a
 	// value.
 	DroppedFields bool
-	// Ignored has the unknown fields that the decoder's earlier batches didn't have.
+	// Ignored lists the unknown JSON fields that the decoder saw for the first time in this batch.
 	Ignored []Ignored
 
 	offsets []int64
@@ -153,21 +163,22 @@ type Batch struct {
 	spares  spares // spare buffers for offsets
 }
 
-// Recycle releases the batch, and lets its decoder reuse the memory. Columns that were retained
-// stay valid, but the places of the rows don't.
+// Recycle releases the batch, and lets its decoder reuse the memory. Retained columns stay valid, but Place must
+// not be called afterwards.
 func (b *Batch) Recycle() {
 	b.spares.Free(arrow.Int64Traits.CastToBytes(b.offsets))
 	b.offsets = nil
 	b.Release()
 }
 
-// fileEnd names the file of the rows between the previous fileEnd and end.
+// fileEnd says which file a range of rows came from. The range stops before row `end`, and starts where the
+// previous fileEnd stops.
 type fileEnd struct {
 	name string
 	end  int
 }
 
-// Place returns a row's file, and its offset in bytes: -1 if that is unknown.
+// Place returns a row's file, and the row's byte offset in that file. The offset is -1 if it is unknown.
 func (b *Batch) Place(row int) (file string, offset int64) {
 	i := sort.Search(len(b.files), func(i int) bool { return b.files[i].end > row })
 	return b.files[i].name, b.offsets[row]
@@ -214,7 +225,7 @@ func NewDecoder(o Options) *Decoder {
 	return d
 }
 
-// leaves returns how many values one NULL adds to a builder and its children.
+// leaves returns how many values must be appended to a builder and its children to store one NULL.
 func (b *builder) leaves() int {
 	if b.size > 0 {
 		return 1 + min(b.size*b.children[0].leaves(), maxPadding)
@@ -231,8 +242,8 @@ func (b *builder) leaves() int {
 // Schema returns the schema of the batches.
 func (d *Decoder) Schema() *arrow.Schema { return d.schema }
 
-// Exact reports whether all columns have their types in the batches. If not, some values are
-// text that is left for DuckDB to cast.
+// Exact reports whether the decoder produces every column in its wanted type. If not, some columns hold text that
+// DuckDB must still cast.
 func (d *Decoder) Exact() bool {
 	return !slices.ContainsFunc(d.builders, func(b *builder) bool { return !b.exact() })
 }
@@ -281,7 +292,7 @@ func (d *Decoder) firstPiece(block Block) Block {
 	return Block{Text: block.Text[:size], Offset: block.Offset}
 }
 
-// room returns how many more records the batch takes.
+// room returns how many more records fit into the batch.
 func (d *Decoder) room() int { return d.limit - len(d.batch.offsets) - len(d.batch.Bad) }
 
 // Take returns the batch and starts a new one. The batch is valid until it is recycled.
@@ -303,7 +314,8 @@ func (d *Decoder) Take() *Batch {
 	return &batch
 }
 
-// addPlace fills a column that describes where the new rows come from.
+// addPlace appends values for the new rows to a column that doesn't come from the records' text, such as an Offset
+// or Constant column.
 func (d *Decoder) addPlace(b *builder, offsets []int64) {
 	switch b.column.Source {
 	case Offset:

@@ -17,21 +17,23 @@ type Sample struct {
 
 // Given holds the CSV options that a job specifies. Detection doesn't change them.
 type Given struct {
-	// Dialect has the job's values. Only the fields that have a flag below can be detected.
+	// Dialect holds the values that the job specifies. Detection may fill in a field only if the field has a Has
+	// flag below and that flag is false.
 	Dialect
 	// These flags say which fields of Dialect are given.
 	HasDelimiter, HasQuote, HasEscape, HasComment, HasLineEnd, HasSkip, HasHeader bool
-	// DateFormat and TimestampFormat replace the strptime formats that are tried beside ISO 8601.
+	// DateFormat and TimestampFormat are strptime formats. If set, they replace the default formats that detection
+	// tries in addition to ISO 8601.
 	DateFormat, TimestampFormat string
 }
 
-// delimiters are the candidates for detection. The first wins a tie.
+// delimiters are the delimiters that detection tries. In a tie, the earlier one wins.
 var delimiters = []string{",", "|", ";", "\t"}
 
-// excelDelimiter matches the first line by which Excel names a file's delimiter.
+// excelDelimiter matches a first line such as "sep=;", with which Excel declares a file's delimiter.
 var excelDelimiter = regexp.MustCompile(`^\x{feff}?sep=([,|;\t])[\r\n]`)
 
-// windowBytes is about how much text each delimiter is tried on.
+// windowBytes is roughly how many bytes of a sample are used to test each delimiter.
 const windowBytes = 64 << 10
 
 // DetectCSV finds one dialect for the samples of one or more files. It always returns a result. Records that don't
@@ -85,22 +87,23 @@ type detector struct {
 type trial struct {
 	Dialect
 	layouts []*layout // one for each sample
-	lost    int       // records that are bad or skipped
-	flawed  int       // records that break the rules for quotes
-	quoted  int       // quoted fields in the records that are not flawed
+	lost    int       // the number of records that are bad or skipped
+	flawed  int       // the number of records with invalid quoting
+	quoted  int       // the number of quoted fields in records with valid quoting
 	spans   bool      // a record has several lines
-	fields  int       // the sum of the samples' widths
+	fields  int       // the number of columns, summed over all samples
 }
 
 var quotedField = regexp.MustCompile(`(^|[,|;\t\r\n])(?:"[^"]*")+`)
 
-// endsInReturns reports whether a lone carriage return ends the first line and most other lines. Lines inside
-// quotes don't count.
+// endsInReturns reports whether lines end in a lone carriage return. That must be true of the first line and of
+// most other lines. Line breaks inside quotes don't count.
 func endsInReturns(samples []Sample) bool {
 	votes := 0
 	for _, s := range samples {
 		text := s.Text[:min(len(s.Text), windowBytes+max(bytes.IndexByte(s.Text, '\r'), 0))]
-		if bytes.Count(text, []byte("\r")) == bytes.Count(text, []byte("\r\n")) { // the usual case, without a search for quotes
+		// Fast path: the text has no lone carriage return, so there is no need to look for quotes.
+		if bytes.Count(text, []byte("\r")) == bytes.Count(text, []byte("\r\n")) {
 			votes -= min(bytes.Count(text, []byte("\n")), 1)
 			continue
 		}
@@ -124,8 +127,8 @@ func (d *detector) contains(s string) bool {
 	return slices.ContainsFunc(d.samples, func(sample Sample) bool { return bytes.Contains(sample.Text, []byte(s)) })
 }
 
-// delimiters returns the candidates that occur in the samples. It also adds one candidate that doesn't occur, to
-// test the possibility that each line is a single field.
+// delimiters returns the candidate delimiters that occur in the samples. It also adds one candidate that doesn't
+// occur, to test the possibility that each line is a single field.
 func (d *detector) delimiters() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
@@ -137,7 +140,8 @@ func (d *detector) delimiters() (list []string) {
 			list, absent = append(list, delimiter), absent || !occurs
 		}
 	}
-	if len(list) == 0 { // the job uses every candidate for something else
+	// No candidate is left, because the job's options give each of them another meaning.
+	if len(list) == 0 {
 		return []string{"\x1f"}
 	}
 	return list
@@ -147,7 +151,8 @@ func (d *detector) inNumbers(delimiter string) bool {
 	return delimiter[0] == d.DecimalMark || delimiter[0] == d.Thousands
 }
 
-// startsWithOneField reports whether the first line is a number, or lacks a delimiter.
+// startsWithOneField reports whether the first line looks like a single field: either the whole line is a number,
+// or it doesn't contain the delimiter.
 func (d *detector) startsWithOneField(delimiter byte) bool {
 	text, plain := d.samples[0].Text, d.Dialect
 	plain.Header = false
@@ -157,8 +162,8 @@ func (d *detector) startsWithOneField(delimiter byte) bool {
 	return types != 0 || bytes.IndexByte(first, delimiter) < 0
 }
 
-// tryQuotes returns the best trial for a delimiter. It defaults to the quotes of RFC 4180, even if the samples
-// contain no quotes.
+// tryQuotes tries different quote and escape characters with one delimiter, and returns the best result. It
+// defaults to the quotes of RFC 4180, even if the samples contain no quotes.
 func (d *detector) tryQuotes(delimiter string) *trial {
 	if d.HasQuote {
 		return d.tryEscapes(delimiter, d.Quote)
@@ -171,8 +176,8 @@ func (d *detector) tryQuotes(delimiter string) *trial {
 			return single
 		}
 	}
-	// Try without quotes only if flawed records outnumber quoted fields. One broken record must not turn the
-	// quotes of all other records into text.
+	// Consider turning quoting off only if records with invalid quoting outnumber the quoted fields. One broken
+	// record must not turn the quotes of all other records into text.
 	if best.flawed > best.quoted && !d.Lenient {
 		if none := d.try(delimiter, 0, 0); none.lost < best.lost {
 			return none
@@ -209,8 +214,8 @@ func (d *detector) try(delimiter string, quote, escape byte) *trial {
 	return t
 }
 
-// compare is positive if trial a has the better delimiter. Several columns with some bad records are better than a
-// single column with none.
+// compare returns a positive number if trial a has a better delimiter than trial b. A delimiter that gives several
+// columns and some bad records beats one that gives a single column and no bad records.
 func (d *detector) compare(a, b *trial) int {
 	count := func(is bool) int {
 		if is {
@@ -232,8 +237,9 @@ func (d *detector) compare(a, b *trial) int {
 
 var commaNumber = regexp.MustCompile(`^-?[\d.]+,\d+$`)
 
-// typedShare returns the share of numbers and times among the fields of one record. A wrong
-// delimiter joins them with other text.
+// typedShare returns the fraction of fields that are not plain text, such as numbers and times, in the first
+// sample's last record. A wrong delimiter gives a low fraction, because it leaves such values joined to other
+// text.
 func (t *trial) typedShare() float64 {
 	l := t.layouts[0]
 	if len(l.records) == 0 {
@@ -249,7 +255,8 @@ func (t *trial) typedShare() float64 {
 	return float64(typed) / float64(max(min(len(values), headerRecords), 1))
 }
 
-// needsCloserLook reports whether the text beyond the window may show other quotes or comments.
+// needsCloserLook reports whether detection should read more of the samples than the first d.window bytes, because
+// the rest may reveal different quoting or comments.
 func (d *detector) needsCloserLook(t *trial) bool {
 	if !slices.ContainsFunc(d.samples, func(s Sample) bool { return len(s.Text) > d.window }) {
 		return false
@@ -261,7 +268,7 @@ func (d *detector) needsCloserLook(t *trial) bool {
 		!(d.HasQuote && d.HasEscape) && d.contains(`"`) && slices.ContainsFunc(d.samples, irregular)
 }
 
-// table completes the dialect of the best trial.
+// table builds the detection result from the best trial, and fills in the remaining fields of its dialect.
 func (d *detector) table(best *trial) *Table {
 	leader := best.layouts[0]
 	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, leader: leader, width: leader.width, places: map[string]int{}}
@@ -279,8 +286,8 @@ func (d *detector) table(best *trial) *Table {
 		// If possible, treat comments at the top as a preamble rather than setting Comment, because a later record
 		// may begin with #.
 		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
-		// That is unsafe without a header: a file outside the sample could have fewer comment lines, and would
-		// silently lose records.
+		// Skipping a fixed number of lines is unsafe if there is no header. A file outside the sample could have
+		// fewer comment lines, and would silently lose records.
 		if varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0; varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
 			t.Comment, t.Skip = '#', d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {

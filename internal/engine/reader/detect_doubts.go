@@ -73,7 +73,8 @@ func isUsualName(field string) bool {
 	return len(words) == 1 && slices.Contains(usualNames(), words[0])
 }
 
-// textTraits are the traits in which a column's name often differs from all its values.
+// textTraits are tests of how a text is written. A column's name often gets a different result than all of the
+// column's values.
 var textTraits = []func(text string) bool{
 	func(text string) bool { first, _ := utf8.DecodeRuneInString(text); return unicode.IsUpper(first) },
 	func(text string) bool { return strings.ContainsFunc(text, unicode.IsLower) },
@@ -85,8 +86,9 @@ var textTraits = []func(text string) bool{
 // manyValues is how many values are needed before equal lengths or repeated values count as evidence.
 const manyValues = 8
 
-// standsOut reports whether a field is written unlike all the values below it, or doesn't occur among these values
-// although they keep repeating.
+// standsOut reports whether a field of the first record differs from the values below it, as a column name would.
+// Either the field is written in a different style than all the values, or the values keep repeating and the field
+// is not among them.
 func standsOut(field string, values []string) bool {
 	all := func(are func(value string) bool) bool {
 		return !slices.ContainsFunc(values, func(value string) bool { return !are(strings.TrimSpace(value)) })
@@ -103,7 +105,7 @@ func standsOut(field string, values []string) bool {
 	})
 }
 
-// rareDelimiters are never chosen by detection, because values often contain them.
+// rareDelimiters are delimiters that detection may suggest but never chooses, because values often contain them.
 var rareDelimiters = []string{"\x01", "\x1f", "^", "~", "#", "§", "¦", "::"}
 
 // proseDelimiters are rare delimiters that also occur in ordinary sentences.
@@ -122,7 +124,8 @@ func RareDelimiterIn(record []byte) string {
 // otherDelimiter returns a delimiter that fits the samples about as well as the best trial's; "" if
 // there is none.
 func (d *detector) otherDelimiter(best *trial, trials []*trial) string {
-	if d.HasDelimiter || best.Delimiter == "\t" && best.layouts[0].width > 1 { // values rarely have tabs
+	// The delimiter is certain if the job gives it, or if it is a tab, because values rarely contain tabs.
+	if d.HasDelimiter || best.Delimiter == "\t" && best.layouts[0].width > 1 {
 		return ""
 	}
 	if best.layouts[0].width == 1 {
@@ -137,15 +140,16 @@ func (d *detector) otherDelimiter(best *trial, trials []*trial) string {
 	return d.betterDelimiter(best.layouts[0])
 }
 
-// layoutWith returns the layout of the first sample's start with a rare delimiter.
+// layoutWith reads the start of the first sample with the given delimiter, and returns the resulting layout.
 func (d *detector) layoutWith(delimiter string) *layout {
 	given := d.Given
 	given.Delimiter, given.Quote = delimiter, '"'
 	return newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
 }
 
-// betterDelimiter returns a rare delimiter that fits every line, if the chosen delimiter loses records or gives
-// fewer columns. The chosen delimiter may then really be part of the values. Otherwise it returns "".
+// betterDelimiter returns one of the rareDelimiters if it looks better than the chosen delimiter, and ""
+// otherwise. It looks better if it fits every line, while the chosen delimiter loses records or gives fewer
+// columns. The chosen delimiter may then really be part of the values.
 func (d *detector) betterDelimiter(chosen *layout) string {
 	for _, delimiter := range rareDelimiters {
 		if bytes.Index(chosen.records[0].text, []byte(delimiter)) <= 0 {
@@ -170,7 +174,8 @@ func (d *detector) rareDelimiter(one *trial) string {
 		return ""
 	}
 	for _, delimiter := range slices.Concat(rareDelimiters, proseDelimiters) {
-		if delimiter != Whitespace && bytes.Index(records[0].text, []byte(delimiter)) == 0 { // as in #ff0000 or ~/notes
+		// Skip a character that starts the record, as in #ff0000 or ~/notes. It is probably part of the value.
+		if delimiter != Whitespace && bytes.Index(records[0].text, []byte(delimiter)) == 0 {
 			continue
 		}
 		l := d.layoutWith(delimiter)
@@ -178,7 +183,7 @@ func (d *detector) rareDelimiter(one *trial) string {
 			continue
 		}
 		if last := asString(records[len(records)-1].text); delimiter == "#" && (strings.Contains(last, " #") || strings.Contains(last, "://")) {
-			continue // as in Issue #7, or in a URL
+			continue // the # is probably part of a value, as in "Issue #7" or a URL
 		}
 		typed := slices.ContainsFunc(l.columnsBelow(l.body(), l.width), func(values []string) bool { return l.usualLook(values) != looksText })
 		aligned := slices.ContainsFunc(l.body(), func(r shape) bool { return strings.Contains(strings.TrimSpace(asString(r.text)), "  ") })
@@ -190,8 +195,8 @@ func (d *detector) rareDelimiter(one *trial) string {
 }
 
 // otherSkip looks for a table that begins further down than the best trial's table. It returns the number of lines
-// above that table, or 0 if there is none. Detection doesn't skip these lines, because they outnumber the table's
-// lines, or look like a table themselves.
+// above that later table, or 0 if there is none. The result is only a suggestion. Detection doesn't skip these
+// lines itself, because they outnumber the later table's lines, or look like a table too.
 func (d *detector) otherSkip(best *trial, trials []*trial) int {
 	chosen := best.layouts[0]
 	if d.HasSkip || len(chosen.records) == 0 {
@@ -207,11 +212,12 @@ func (d *detector) otherSkip(best *trial, trials []*trial) int {
 	return 0
 }
 
-// laterTable looks for a second table that begins below the chosen one and reaches the sample's end. It returns that
-// table's offset, or 0. It needs two of three signs: a blank line above the table, an evident header, and more columns
-// than the chosen table.
+// laterTable looks for a second table that begins below the chosen table and reaches the sample's end. It returns
+// the second table's offset, or 0. A second table must show two of three signs: a blank line above it, an obvious
+// header, and more columns than the chosen table.
 func (l *layout) laterTable(chosen *layout) int {
-	from := len(l.records) - 1 // the first of the final records that all have the same width
+	// Find where the final run of records with the same number of fields begins.
+	from := len(l.records) - 1
 	for from > 0 && l.records[from-1].fields == l.records[from].fields && !l.records[from-1].flawed {
 		from--
 	}
@@ -237,7 +243,7 @@ func (l *layout) laterTable(chosen *layout) int {
 // nullWords has the words that programs write for a missing value, in lower case.
 var nullWords = []string{"na", "n/a", "#n/a", "n.a.", "<na>", "nat", "null", "(null)", "none", "nil", `\n`, "missing", "-", "--", "?", "."}
 
-// MeansNull reports whether a value is a usual way to write a missing one.
+// MeansNull reports whether a text is a common way to write a missing value, such as n/a.
 func MeansNull(value string) bool {
 	return slices.Contains(nullWords, strings.ToLower(strings.TrimSpace(value)))
 }

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// headerRecords is how many records the first line is compared with.
+// headerRecords is the number of records with which the first line is compared, to decide whether it is a header.
 const headerRecords = 64
 
 // look is the rough kind of a value. Unlike a type, it ignores leading zeros and formats.
@@ -22,7 +22,8 @@ const (
 	looks
 )
 
-// header reports whether the first record is a header, and whether the values prove that.
+// header reports whether the first record is a header. evident is true if the values prove the answer, and false
+// if the answer is only a guess.
 func (l *layout) header(records []shape) (is, evident bool) {
 	switch {
 	case l.HasHeader && !l.Header:
@@ -39,9 +40,9 @@ func (l *layout) hasEvidentHeader(records []shape) bool {
 	return evident
 }
 
-// compareFirst decides whether the first record is a header, by comparing it with the records below. It is a header if
-// a field looks unlike its column. It is data if it has a number or a time above a column of the same kind. If all
-// columns are text, it is a header.
+// compareFirst decides whether the first record is a header, by comparing each field with the values below it. The
+// record is a header if a field is of a different kind than these values, such as a word above numbers. It is data
+// if it has a number above numbers, or a time above times. If all columns are text, it is taken to be a header.
 func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	width := records[0].fields
 	// A single field above a wider table is not a header. It is a title that could not be skipped.
@@ -56,14 +57,16 @@ func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	for i, name := range names {
 		own, usual := l.lookOf(name), l.usualLook(columns[i])
 		switch {
-		case l.isNull([]byte(name)): // pandas writes no name above its row numbers
+		// An empty name is plausible above text, or above the row numbers that pandas writes in the first column.
+		case l.isNull([]byte(name)):
 			is = is && (usual == looksText || i == 0 && columns[0][0] == "0")
 		case len(columns[i]) == 0:
 			is = is && own != looksNumber && own != looksTime
 		case usual == looksText:
 		case own == usual:
 			is = false
-		case !slices.Contains(columns[i], name): // a word such as n/a also occurs below
+		// A name of a different kind proves a header, unless it also occurs among the values, as n/a might.
+		case !slices.Contains(columns[i], name):
 			return true, true
 		}
 	}
@@ -90,8 +93,8 @@ func (l *layout) columnsBelow(records []shape, width int) [][]string {
 	return columns
 }
 
-// namesYears reports whether the last names are two or more years in order, above other values,
-// as in country,2024,2025.
+// namesYears reports whether the names end with two or more years in order, as in country,2024,2025. At least half
+// of the values below each such name must be something other than years.
 func namesYears(names []string, columns [][]string) bool {
 	isYear := func(value string) bool {
 		n, err := strconv.Atoi(strings.TrimSpace(value))
@@ -114,7 +117,8 @@ func namesYears(names []string, columns [][]string) bool {
 	return !isNumber
 }
 
-// numbersColumns reports whether the names are ,0,1,… above row numbers, as pandas writes them.
+// numbersColumns reports whether the names are the default header that pandas writes: an empty name above the row
+// numbers, followed by 0, 1 and so on.
 func numbersColumns(names []string, columns [][]string) bool {
 	for i, name := range names[min(1, len(names)):] {
 		if name != strconv.Itoa(i) {
@@ -124,7 +128,8 @@ func numbersColumns(names []string, columns [][]string) bool {
 	return len(names) > 1 && names[0] == "" && len(columns[0]) > 0 && columns[0][0] == "0"
 }
 
-// usualLook returns the look of more than half of the values, or else text.
+// usualLook returns the kind that more than half of the values have. If there is no such kind, it returns
+// looksText.
 func (l *layout) usualLook(values []string) look {
 	var counts [looks]int
 	for _, value := range values {
@@ -154,10 +159,10 @@ func (l *layout) lookOf(text string) look {
 	return looksText
 }
 
-// The formats that are tried in CSV.
+// csvDates and csvTimestamps are the time formats that detection tries for CSV values.
 var csvDates, csvTimestamps = usualFormats("DATE"), usualFormats("TIMESTAMP")
 
-// rules returns the rules for the types of columns.
+// rules returns the rules for guessing the column types.
 func (l *layout) rules() *guessRules {
 	if l.types != nil {
 		return l.types
@@ -179,8 +184,9 @@ func (l *layout) rules() *guessRules {
 	return l.types
 }
 
-// StartsWithHeader reports whether a file has a header, although the table's dialect has none. That is so if its first
-// record has a word above each column of numbers, times or booleans, and that word is not among the column's values.
+// StartsWithHeader reports whether a file has a header even though the table's dialect says that there is none. It
+// looks at the columns of numbers, times and booleans. In each of these columns, the first record must have a word
+// that doesn't occur among the column's values.
 func (t *Table) StartsWithHeader(s Sample) bool {
 	text, l := t.Records(s).Text, t.leader
 	names, _ := t.Fields(text[:max(t.End(text, true), 0)])

@@ -7,9 +7,10 @@ import (
 )
 
 const (
-	// fewestRecords is the minimum number of records to read from a sample, even if they exceed the window.
+	// fewestRecords is the minimum number of records to read from a sample, even if that exceeds the limit on
+	// bytes.
 	fewestRecords = 20
-	// shortPreamble is how many more lines than its table a preamble may have.
+	// shortPreamble is the maximum number of lines by which a preamble may be longer than the table below it.
 	shortPreamble = 8
 	// longestPreamble is the maximum number of lines in a preamble, not counting comments.
 	longestPreamble = 100
@@ -22,12 +23,12 @@ type shape struct {
 	fields int
 	filled int  // the number of fields, without trailing empty ones
 	quoted int  // the number of quoted fields
-	flawed bool // it breaks the rules for quotes
-	spans  bool // it has several lines
-	hash   bool // it begins with #, and may be a comment
+	flawed bool // the record has invalid quoting
+	spans  bool // the record spans several lines
+	hash   bool // the record begins with #, and may be a comment
 }
 
-// layout locates the table in a sample, in one dialect.
+// layout describes where the table starts in a sample and how wide it is, when the sample is read in one dialect.
 type layout struct {
 	*Given
 	text     []byte // the sample, after the lines that the job skips
@@ -70,8 +71,8 @@ func newLayout(given *Given, sample Sample, window int) *layout {
 
 func isHash(r shape) bool { return r.hash }
 
-// scan finds the records in a window of the sample. It is strict even for a lenient dialect, because flaws help to
-// distinguish dialects.
+// scan finds the records in the first `window` bytes of the sample. It checks quotes strictly even for a lenient
+// dialect, because quoting errors help to tell dialects apart.
 func (l *layout) scan(sample Sample, window int) {
 	d := l.Dialect
 	d.Header, d.Lenient = false, false
@@ -123,9 +124,9 @@ func (l *layout) preamble(records []shape) int {
 	return 0
 }
 
-// beginsTable reports whether the records are a header followed by its table. The length and width arguments
-// describe the preamble above them. If both the header and the table are only text, the table must have no bad
-// records, and be at least as long as the preamble.
+// beginsTable reports whether the records are a header followed by its rows. The length and width arguments
+// describe the preamble above the records. If the values don't prove the header, as when all of them are text,
+// stricter rules apply: no row may be bad, and there must be at least as many rows as preamble lines.
 func (l *layout) beginsTable(records []shape, length, width int) bool {
 	rows := 0
 	for _, r := range records[1:] {
@@ -144,7 +145,8 @@ func (l *layout) beginsTable(records []shape, length, width int) bool {
 	return evident || header && !isProse(names) && width == 1 && rows == len(records)-1 && rows >= length
 }
 
-// isProse reports whether a space follows a delimiter, as in Smith, John.
+// isProse reports whether the fields look like ordinary prose, because a space follows a delimiter, as in "Smith,
+// John".
 func isProse(fields []string) bool {
 	return slices.ContainsFunc(fields, func(field string) bool { return strings.HasPrefix(field, " ") })
 }

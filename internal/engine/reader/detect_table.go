@@ -18,23 +18,24 @@ const mostCells = 8 << 20
 // Table is a detected CSV dialect. It also collects the columns of files, matched by name, and their types.
 type Table struct {
 	Dialect
-	// Leader is the index of the sample that decided about the preamble and the header.
+	// Leader is the index of the sample from which the preamble and the header were detected.
 	Leader int
 	// Quoted means that the samples have fields in quotes.
 	Quoted bool
-	// HeaderInDoubt means that the samples leave open whether the first line is a header.
+	// HeaderInDoubt means that the samples don't show clearly whether the first line is a header.
 	HeaderInDoubt bool
-	// OtherDelimiter fits the samples about as well as Delimiter. It is empty if none does.
+	// OtherDelimiter is a second delimiter that fits the samples about as well as Delimiter. It is empty if there
+	// is none.
 	OtherDelimiter string
-	// OtherSkip is the number of lines above an alternative, later start of the table. It is 0 if there is no
-	// alternative.
+	// OtherSkip is set if the real table may start further down. It is the number of lines above that later start,
+	// or 0.
 	OtherSkip int
 
 	leader  *layout
-	typed   map[int][]string // the first values of each non-text column in the leader
+	typed   map[int][]string // the first values of each non-text column in the sample at index Leader
 	width   int              // the number of columns in a file without a header
 	names   []string
-	guesses []guess        // one for each name
+	guesses []guess        // the type guess for each column name
 	places  map[string]int // the index of each name, by its lower-case form
 }
 
@@ -57,7 +58,8 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 	return Distinct(names), true
 }
 
-// Distinct numbers duplicate names as DuckDB does, ignoring case: a, a_1. It changes its argument.
+// Distinct makes names unique by numbering duplicates as DuckDB does: a second "a" becomes "a_1". It ignores case,
+// and modifies its argument.
 func Distinct(names []string) []string {
 	used := make(map[string]int, len(names))
 	for i, name := range names {
@@ -93,7 +95,8 @@ func (t *Table) Add(s Sample, names []string) {
 	}
 }
 
-// Records returns a sample without its head, and without a last record that may be incomplete.
+// Records returns the records of a sample. It omits any preamble and header, and a last record that may be cut
+// off.
 func (d *Dialect) Records(s Sample) Block {
 	start, _ := d.Head(s.Text, true)
 	block := Block{Text: s.Text}.From(start)
@@ -108,7 +111,8 @@ func (d *Dialect) Records(s Sample) Block {
 	return block
 }
 
-// addCells adds the values of a column. It skips invalid UTF-8, which is bad in every type.
+// addCells refines the guess with the values of a column. It skips values with invalid UTF-8, because no type
+// would accept them.
 func (g *guess) addCells(c *cells) {
 	plain := c.DecimalMark|c.Thousands == 0 && len(c.Nulls) == 0
 	for row := 0; row < len(c.rows) && !g.isText(); row++ {
@@ -128,7 +132,8 @@ func (g *guess) addCells(c *cells) {
 	}
 }
 
-// mostVersionBytes limits the total size of all columns' Versions, because they are part of a job's plan.
+// mostVersionBytes limits the total size of Column.Versions over all columns, because these lists are stored in
+// the job's plan.
 const mostVersionBytes = 32 << 10
 
 // Columns returns the columns of all files that were added, in the order of their first appearance.
@@ -150,8 +155,8 @@ func (t *Table) Columns() []Column {
 }
 
 // FolderType returns the type of a column whose values come from folder names. It is VARCHAR unless all values are
-// booleans, numbers, dates or timestamps. The type must preserve the text of a number with a fraction, so that the
-// versions 1.1 and 1.10 stay distinct.
+// booleans, numbers, dates or timestamps. Numbers with a fraction get a number type only if that type preserves
+// their spelling, so that the versions 1.1 and 1.10 stay distinct.
 func FolderType(values []string) string {
 	all := func(test func(string) bool) bool {
 		return len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool { return !test(value) })
@@ -180,7 +185,7 @@ func FitsFolder(c Column, value string) bool {
 	return newBuilder(c.Name, c.Type, &c, &Options{}).appendValue([]byte(value))
 }
 
-// folderDigits is the precision of a folder's DECIMAL.
+// folderDigits is the precision of a DECIMAL column whose values come from folder names.
 const folderDigits = 18
 
 // isShortestFloat reports whether text is exactly how a DOUBLE is printed, apart from a final ".0".

@@ -41,7 +41,8 @@ func detectText(text string, given Given) detection {
 	return d
 }
 
-// String shows what differs from RFC 4180, the columns, and the numbers of good and bad records.
+// String shows how the dialect differs from RFC 4180. It also shows the columns, and the numbers of good and bad
+// records.
 func (d detection) String() string {
 	var parts []string
 	add := func(differs bool, format string, args ...any) {
@@ -237,7 +238,8 @@ func TestDetectRandomTables(t *testing.T) {
 		if d.Header {
 			text = d.AppendRecord([]byte(strings.ReplaceAll(pick(random, "", "Report\n", "# one\n# two\n"), "\n", string(d.Newline()))), names)
 		}
-		// The first record shows the quote and the escape.
+		// The first record contains the delimiter and a quote, so that detection can find the quote and escape
+		// characters.
 		rows := [][]string{slices.Concat([]string{"a" + d.Delimiter + string(d.Quote) + "b", "1"}, make([]string, len(columns)-2))}
 		for range 8 + random.IntN(20) {
 			row := make([]string, len(columns))

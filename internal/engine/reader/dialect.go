@@ -27,7 +27,7 @@ const Whitespace = `\s+`
 // BOM is the byte order mark of UTF-8.
 const BOM = "\xef\xbb\xbf"
 
-// Dialect describes how a text is written. Fields of other formats are ignored.
+// Dialect describes how a text is written. Fields that don't apply to the text's format are ignored.
 type Dialect struct {
 	Format Format
 	// MaxRecord is the maximum length of a record, in bytes. It must be positive.
@@ -37,14 +37,15 @@ type Dialect struct {
 	Delimiter string
 	// Quote encloses CSV fields; 0 for none. Inside quotes, two quotes stand for one.
 	Quote byte
-	// Escape makes a following Quote or Escape literal inside quotes; 0 for none.
+	// Escape is the escape character inside quotes, or 0 for none. A Quote or Escape that follows it is taken
+	// literally.
 	Escape byte
 	// Comment is the byte that begins a CSV comment line, or 0 for none.
 	Comment byte
 	// CheckComments turns a comment line into a bad record if the line has as many fields as a record.
 	CheckComments bool
-	// CarriageReturn means that \r ends CSV lines. Otherwise \n does, and any \r before it
-	// is ignored.
+	// CarriageReturn means that CSV lines end in \r. Otherwise they end in \n, and any \r before the \n is
+	// ignored.
 	CarriageReturn bool
 	// Skip is the number of preamble lines at the start of a CSV file.
 	Skip int
@@ -52,9 +53,9 @@ type Dialect struct {
 	Header bool
 	// Lenient accepts unescaped quotes inside quoted CSV fields, and ignores surplus fields.
 	Lenient bool
-	// NullPadding accepts CSV records without their last fields, which are then NULL.
+	// NullPadding accepts CSV records that have too few fields. The missing fields at the end are NULL.
 	NullPadding bool
-	// Nulls are the CSV values that mean NULL. An empty field always does.
+	// Nulls are the CSV values that mean NULL. An empty field always means NULL.
 	Nulls []string
 	// DecimalMark and Thousands are the separators in CSV numbers. A DecimalMark of 0 means a point, and a
 	// Thousands of 0 means no separator.
@@ -76,9 +77,9 @@ func (d *Dialect) Newline() byte {
 	return '\n'
 }
 
-// End returns the length of the first record of text, with its line end. It returns -1 if
-// more text is needed; last means that none follows. Empty lines and comments count
-// as records here.
+// End returns the length of the first record of text, including its line end. It returns -1 if
+// more text is needed. The `last` argument says that no more text follows. Empty lines and
+// comments count as records here.
 //
 // End defines where records begin. Everything else in this package agrees with it.
 func (d *Dialect) End(text []byte, last bool) int {
@@ -130,7 +131,7 @@ func (d *Dialect) lineRecords(text []byte) bool {
 	return !d.hasQuote(text) && (d.Format != JSON || !d.Documents) && (d.Format != Lines || d.RecordStart == nil)
 }
 
-// Whole returns the length and the number of the complete records at the start of text.
+// Whole finds the complete records at the start of text. It returns their total size in bytes, and their number.
 func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
 	size, records, m := d.whole(text, last)
 	if m != nil {
@@ -155,9 +156,8 @@ func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 	}
 }
 
-// Head returns the length of the text before a file's first record: a byte order mark, and in
-// CSV the preamble and the header. It also returns the header. The length is -1 if more text
-// is needed.
+// Head returns the length of the text before a file's first record. That text is any byte order mark, and in CSV
+// also the preamble and the header. The length is -1 if more text is needed. Head also returns the header line.
 func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 	if bytes.HasPrefix(text, []byte(BOM)) {
 		size = len(BOM)

@@ -8,9 +8,9 @@ import (
 
 // The ways in which a CSV record can break the rules for quotes.
 var (
-	// ErrOpenQuote is the error for a quote that is not closed within MaxRecord bytes, or is closed only by a
-	// stray quote on a later line. The record then ends at the next newline, so that it doesn't swallow other
-	// records.
+	// ErrOpenQuote is the error for a quote that is not closed within MaxRecord bytes. It also applies if the
+	// supposed closing quote is a stray quote on a later line. The record then ends at the next newline, so that
+	// it doesn't swallow other records.
 	ErrOpenQuote = errors.New("a quoted value has no end")
 	// ErrStrayQuote is the error for text after a closing quote. The rest of the field is read as if it were
 	// unquoted.
@@ -28,14 +28,15 @@ func (d *Dialect) Fields(record []byte) (values []string, err error) {
 	return values, err
 }
 
-// scanCSV returns the length of the first record of text, as End does. It calls field, if that
-// is not nil, with each field's text without its enclosing quotes.
+// scanCSV returns the length of the first record of text, as End does. If the `field` callback is not nil, scanCSV
+// calls it with the text of each field, without the enclosing quotes.
 func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, flaw error) {
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
 	line := 0 // where the line's content ends
-	// searched is the offset up to which an earlier search found no quote that ends a field.
+	// searched avoids repeated searches for a closing quote in a lenient dialect. An earlier search found none
+	// before this offset.
 	searched := 0
 	for at := d.skipIndent(text); ; {
 		start, open, closing := at, d.openingQuote(text, at), -1
@@ -64,7 +65,8 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 				}
 			}
 			if first := d.lineEnd(text[:stray], open, false); first >= 0 && (closing < 0 || d.startsField(text[:stray])) {
-				return first, ErrOpenQuote // the quote that seemed to close it belongs to a later record
+				// The supposed closing quote belongs to a later record, so this record has an unclosed quote.
+				return first, ErrOpenQuote
 			}
 		}
 		if field != nil && closing >= 0 {
@@ -86,8 +88,8 @@ func (d *Dialect) skipIndent(text []byte) int {
 	return len(text) - len(bytes.TrimLeft(text, " \t"))
 }
 
-// openingQuote returns the place of the quote that opens the field at text[at], perhaps
-// after spaces; -1 if the field is not quoted.
+// openingQuote returns the offset of the opening quote of the field that begins at text[at]. Spaces may precede
+// the quote. It returns -1 if the field is not quoted.
 func (d *Dialect) openingQuote(text []byte, at int) int {
 	for at < len(text) && text[at] == ' ' && d.Delimiter[0] != ' ' {
 		at++
@@ -98,8 +100,8 @@ func (d *Dialect) openingQuote(text []byte, at int) int {
 	return -1
 }
 
-// closingQuote returns the place of the quote that closes the one at open; -1 if there is
-// none within MaxRecord bytes.
+// closingQuote returns the offset of the quote that matches the opening quote at text[open]. It returns -1 if
+// there is none within MaxRecord bytes.
 func (d *Dialect) closingQuote(text []byte, open int) int {
 	limit := open + 1 + int(min(int64(len(text)-open-1), d.MaxRecord))
 	for at := open + 1; at < limit; at++ {
@@ -152,8 +154,9 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	return at + i, len(line) - len(rest)
 }
 
-// lenientEnd is like fieldEnd, for use after a stray quote. The field extends to the first quote on the line that
-// ends a field. If there is no such quote, closing is -1, and the field is treated as unquoted.
+// lenientEnd is like fieldEnd, for a field that contains a stray quote. It looks on the same line for the first
+// quote that is followed by the end of a field, and ends the field there. If there is no such quote, closing is
+// -1, and the field is treated as unquoted.
 func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	for at := from; at >= 0; at = next {
 		if end, next = d.fieldEnd(line, at); end > at && line[end-1] == d.Quote {
@@ -164,13 +167,13 @@ func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	return -1, end, next
 }
 
-// startsField reports whether a field could begin after text.
+// startsField reports whether text ends with a delimiter or a newline, so that a new field could begin after it.
 func (d *Dialect) startsField(text []byte) bool {
 	c := text[len(text)-1]
 	return c == d.Newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
 }
 
-// unescape appends the value of the text between two quotes.
+// unescape removes the escapes from raw, the text between a field's quotes, and appends the result to a buffer.
 func (d *Dialect) unescape(to, raw []byte) []byte {
 	if !d.escapes() && bytes.IndexByte(raw, d.Quote) < 0 {
 		return append(to, raw...)

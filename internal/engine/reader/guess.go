@@ -12,21 +12,24 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// typeSet is a bit set of types. Lower bits are preferred.
+// typeSet is a bit set of column types. If several types fit, the type with the lowest bit is chosen.
 type typeSet uint64
 
-// The types that need no TimeFormat. The bits above them stand for guessRules.formats.
+// These bits stand for the types that need no TimeFormat. Each higher bit stands for one entry of
+// guessRules.formats.
 const (
 	asBoolean typeSet = 1 << iota
 	asBigint
 	asHugeint
 	asDouble
-	asLongNumber // text, because no number type holds all digits or preserves a code such as 12e3
+	// asLongNumber stands for numbers that are kept as text, because a number type would lose digits or change a
+	// code such as 12e3.
+	asLongNumber
 	asTime
 	asDate
 	asTimestamp
 	asTimestampTZ
-	asMixedTimes // text, because only some times have a zone
+	asMixedTimes // times that are kept as text, because only some of them have a zone
 	asFirstFormat
 
 	asNumber = asBigint | asHugeint | asDouble | asLongNumber
@@ -41,14 +44,15 @@ type timeFormat struct{ typ, format string }
 // guessRules say which types a guess chooses from.
 type guessRules struct {
 	never typeSet
-	// first holds the job's own formats, which are preferred. With such a format, 20260102 may be a date.
+	// first is the set of time formats that the job specifies. They are preferred to all other types, so a value
+	// such as 20260102 can be a date rather than a number.
 	first   typeSet
 	formats []timeFormat
 	dialect Dialect // for the separators in numbers
 }
 
-// timeRules are the rules for JSON strings. They allow only ISO 8601, the only format that proves a string to be a
-// time.
+// timeRules are the rules for guessing the type of JSON strings. They recognize times only in ISO 8601, because no
+// other format proves that a string is a time.
 var timeRules = guessRules{never: asBoolean | asNumber}
 
 // usualFormats returns the formats that are tried for DATE or TIMESTAMP, the preferred one first.
@@ -75,11 +79,11 @@ func usualFormats(typ string) (all []timeFormat) {
 type guess struct {
 	rules    *guessRules // may be nil until a value is added
 	ruledOut typeSet
-	seen     bool // a value was added for which mayBeName is false
+	seen     bool // some value was added, not counting ambiguous ones such as nan (mayBeName)
 	fraction bool // a number was not written as an integer
 	nanos    bool // a time has digits beyond microseconds
 	decimals decimals
-	name     string // the first number for which mayBeName is true
+	name     string // the first number that could also be a name or a code, such as nan
 	code     string // the first value such as 12e3, whose exponent suggests a code
 	// date is a value in one of the rules' formats, preferably a value for which the order of day and month
 	// matters.
@@ -112,7 +116,8 @@ func (g *guess) add(value []byte) {
 	g.ruledOut |= ^(fits & left)
 }
 
-// addNumber returns the types that a value suggests as a number, and notes how it is written.
+// addNumber returns the number types that suit a value. It also records how the value is written, such as whether
+// it has a fraction.
 func (g *guess) addNumber(value []byte) typeSet {
 	d := &g.rules.dialect
 	types, fraction := d.numberTypes(value)
@@ -121,7 +126,8 @@ func (g *guess) addNumber(value []byte) typeSet {
 		g.seen, g.fraction, g.code = true, true, cmp.Or(g.code, string(value))
 		return asLongNumber
 	case types == 0:
-	// JSON's syntax, or the job's number separators, show that the value is meant as a number.
+	// Treat the value as a number without further checks. JSON's syntax, or the job's options for number
+	// separators, show that it is meant as one.
 	case d.Format == JSON || d.DecimalMark|d.Thousands != 0:
 		g.seen, g.fraction = true, g.fraction || fraction
 	case !fraction:
@@ -148,7 +154,8 @@ func (g *guess) isText() bool { return g.ruledOut == math.MaxUint64 }
 
 func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) &^ r.never }
 
-// merge adds the values of another guess with the same rules. It is for JSON, which has no versions.
+// merge combines another guess with the same rules into g. It doesn't merge the data about version numbers,
+// because it is used only for JSON, where that data is not needed.
 func (g *guess) merge(other guess) {
 	g.rules, g.name = cmp.Or(g.rules, other.rules), cmp.Or(g.name, other.name)
 	g.ruledOut, g.seen, g.fraction = g.ruledOut|other.ruledOut, g.seen || other.seen, g.fraction || other.fraction
@@ -157,7 +164,8 @@ func (g *guess) merge(other guess) {
 // left returns the types that all values fit. The set is empty if there were no values.
 func (g *guess) left() typeSet {
 	left := ^g.ruledOut
-	if !g.fraction && g.name == "" { // integers that are too long for HUGEINT stay exact as text
+	// All values are integers, so rule out DOUBLE. Integers that are too long for HUGEINT then stay exact as text.
+	if !g.fraction && g.name == "" {
 		left &^= asDouble | asLongNumber
 	}
 	switch {
@@ -178,7 +186,7 @@ func (r *guessRules) typeAt(bit int) (typ, format string) {
 	return f.typ, f.format
 }
 
-// result returns the type and its TimeFormat. Without values the type is VARCHAR.
+// result returns the guessed type and its TimeFormat. If no values were added, the type is VARCHAR.
 func (g *guess) result() (typ, format string) {
 	left := g.left()
 	if left == 0 || left&-left == asDouble && g.decimals.mayBeVersions() && g.decimals.twins() != nil {
@@ -191,11 +199,11 @@ func (g *guess) result() (typ, format string) {
 type Doubt struct {
 	// Has completes the sentence "The column has …". It is empty if the guessed type is certain.
 	Has string
-	// Other is the other type.
+	// Other is the type that the column may need instead.
 	Other string
 }
 
-// doubt returns the doubt about the result.
+// doubt returns a reason why the guessed type may be wrong, if there is one.
 func (g *guess) doubt() Doubt {
 	switch left := g.left(); left & -left {
 	case asLongNumber:
@@ -236,7 +244,7 @@ func (g *guess) doubtAboutDouble() Doubt {
 	return Doubt{}
 }
 
-// numberTypes returns the number types that a value suggests. A code such as 007 suggests none.
+// numberTypes returns the number types that suit a value. It returns no types for a code such as 007.
 func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
 		value, _ = d.plainNumber(nil, value)
@@ -274,8 +282,7 @@ func unsigned(number []byte) []byte {
 	return number
 }
 
-// timeTypes returns the types that a value suggests as a date or time. It may omit types that
-// are not wanted.
+// timeTypes returns the date and time types that suit a value. It may omit types that are not in the set `wanted`.
 func (r *guessRules) timeTypes(value []byte, wanted typeSet) (types typeSet) {
 	if r.first == 0 && isVersion(value) {
 		return 0
@@ -310,8 +317,8 @@ func isVersion(value []byte) bool {
 	return len(rest) == 0 && len(third) < 4 && min(len(first), len(second), len(third)) < 2
 }
 
-// momentTypes returns the types that a value suggests in ISO 8601. No type holds both times with a
-// zone and times without one: it would have to assume a zone.
+// momentTypes returns the types that suit a value in ISO 8601. Times with a zone and times without a zone get
+// different types, because a common type would have to assume a zone.
 func momentTypes(value []byte) typeSet {
 	if len(value) == 10 {
 		if _, ok := usualDate(value); ok {
@@ -364,7 +371,8 @@ func (b *builder) widerNumber(value []byte) string {
 	}
 	n, ok := parseNumeral(value)
 	if ok && n.isCode(b.options.Format) && b.column.Guessed {
-		if n.plus { // the value may be a phone number, or just a positive number
+		// With a leading plus, the value may be a phone number or just a positive number.
+		if n.plus {
 			return ""
 		}
 		return "VARCHAR"

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// These texts take a moment in linear time. In quadratic time they exceed the timeout of go test.
+// Reading these texts is quick if it takes linear time. A quadratic algorithm would exceed the timeout of go test.
 func TestHostileCSVTakesLinearTime(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	strict, lenient := rfc4180, rfc4180
@@ -64,7 +64,8 @@ func TestLargeBlocksAreReadInPieces(t *testing.T) {
 	}
 }
 
-// Each misfit in a STRUCT has its own copy of the whole type.
+// The memory for one record's misfits must be limited, because each misfit in a STRUCT holds its own copy of the
+// whole type.
 func TestJSONMisfitsAreBounded(t *testing.T) {
 	var fields, values []string
 	for i := range 2000 {
@@ -100,7 +101,7 @@ func checkAnyDialect(t *testing.T, text []byte, delimiter string, quote, escape,
 		Format: CSV, Delimiter: delimiter, Quote: quote, Escape: escape, Comment: comment, MaxRecord: 8 << (flags >> 4),
 		Lenient: flags&1 != 0, NullPadding: flags&2 != 0, CarriageReturn: flags&4 != 0,
 	}
-	// Jobs can't have these dialects.
+	// Skip the dialects that a job can't specify.
 	if delimiter == "" || strings.ContainsAny(delimiter+string([]byte{quote, escape, comment}), "\r\n") ||
 		quote != 0 && strings.IndexByte(delimiter, quote) >= 0 || delimiter == Whitespace && (quote == ' ' || quote == '\t') {
 		return

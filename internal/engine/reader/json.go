@@ -22,13 +22,13 @@ const (
 // jsonState converts JSON records for a Decoder.
 type jsonState struct {
 	jsonParser
-	fields *jsonObject // the Field columns; nil if records are whole values
-	whole  []*jsonNode // the Record columns
-	weight int         // roughly the bytes of the batch
+	fields *jsonObject // the columns whose Source is Field; nil if records are read as whole values
+	whole  []*jsonNode // the columns whose Source is Record
+	weight int         // the approximate size of the batch, in bytes
 	layout jsonLayout
 
 	ignored []Ignored // the unknown fields so far
-	taken   int       // how many of these fields earlier batches have reported
+	taken   int       // how many entries of ignored were reported with earlier batches
 
 	// The following fields describe the current record.
 	misfits     Misfits
@@ -37,12 +37,12 @@ type jsonState struct {
 	lastWider   string
 	padding     int
 	scratch     []byte
-	// undecided means that an unknown field has no type yet. No layout is learned then, because it would skip the
-	// field's later values.
+	// undecided is true if an unknown field has not yet had a value that shows its type. The decoder then doesn't
+	// learn a jsonLayout, because that fast path would skip the field's later values.
 	undecided bool
 }
 
-// prepare connects the columns to the parts of a record.
+// prepare builds the jsonNodes that route each part of a JSON record to its column.
 func (s *jsonState) prepare(d *Decoder) {
 	var fields []*jsonNode
 	for _, b := range d.builders {
@@ -97,7 +97,8 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	return used
 }
 
-// wantsLayout reports whether the current record's layout is worth learning.
+// wantsLayout reports whether the decoder should build a jsonLayout, the template for its fast path, from the
+// current record.
 func (s *jsonState) wantsLayout() bool {
 	onlyFields := s.fields != nil && s.whole == nil
 	return len(s.layout.pieces) == 0 && s.layout.pays() && onlyFields && !s.undecided

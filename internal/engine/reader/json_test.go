@@ -62,7 +62,8 @@ func (r jsonResult) String() string {
 	return strings.Join(lines, " | ")
 }
 
-// jsonOptions makes options from columns such as "a BIGINT", and from words for the settings.
+// jsonOptions builds Options from two strings: a list of columns such as "a BIGINT", and a list of settings such
+// as "guessed".
 func jsonOptions(columns, settings string) (o Options) {
 	has := func(word string) bool { return strings.Contains(settings, word) }
 	o.Documents, o.Closed, o.AnyValues, o.Fields = has("documents"), has("closed"), has("whole"), []string{"known"}
@@ -130,7 +131,8 @@ func TestJSONMisfitsNameWiderTypes(t *testing.T) {
 	}
 }
 
-// Each empty object needs a NULL in every field of its STRUCT.
+// The number of NULLs that one record may add must be limited, because each empty object needs a NULL in every
+// field of its STRUCT.
 func TestJSONPaddingIsBounded(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	fields := make([]string, 1000)
@@ -187,7 +189,7 @@ func TestIsDocuments(t *testing.T) {
 	}
 }
 
-// These are the cases in which detection differs from DuckDB's, or has no counterpart there.
+// TestDetectJSON covers the cases in which detection differs from DuckDB's, or which DuckDB doesn't handle.
 func TestDetectJSON(t *testing.T) {
 	for text, want := range map[string]string{
 		`{"a":null,"b":[],"c":{"d":null}}`:                                    "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",

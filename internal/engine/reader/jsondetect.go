@@ -26,7 +26,8 @@ func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 			}
 			continue
 		}
-		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text), math.MaxInt64)) // a sample may end anywhere
+		// Use the text even after an error, because a sample may end in the middle of an array.
+		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text), math.MaxInt64))
 		for len(text) > 0 {
 			end := jsonEnd(text, true)
 			d.addRecord(text[skipSpace(text, 0):end])
@@ -43,16 +44,16 @@ func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 	return d.root.columns(), d.firstErr
 }
 
-// jsonDetector collects the shape of records.
+// jsonDetector infers the fields and types of JSON records.
 type jsonDetector struct {
 	jsonParser
 	root     jsonShape
-	good     bool // a record was well-formed
+	good     bool // at least one record was well-formed
 	firstErr error
 	scratch  []byte
 }
 
-// addRecord adds the values of a line or a document, unless one is malformed.
+// addRecord adds the values of a line or a document. If any of the values is malformed, it adds none.
 func (d *jsonDetector) addRecord(record []byte) {
 	d.jsonParser = jsonParser{text: record}
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
@@ -69,7 +70,7 @@ func (d *jsonDetector) addRecord(record []byte) {
 // add adds the well-formed value at offset `at` to a shape, and returns the value's end.
 func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 	switch c := d.text[at]; {
-	case d.depth > maxTypeDepth+1: // no type is that deep
+	case d.depth > maxTypeDepth+1: // skip the value, because detected types are never nested this deeply
 		return d.skip(at)
 	case c == '{':
 		return d.addObject(s, at)
@@ -101,7 +102,7 @@ func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 func (d *jsonDetector) addObject(s *jsonShape, at int) int {
 	s.kinds |= isObject
 	s.objects++
-	next := 0 // the index of the field that is likely to come
+	next := 0 // the index of the field that probably comes next
 	return d.members(at, func(key []byte, at int) int {
 		if next >= len(s.fields) || s.fields[next].key != string(key) || s.fields[next].backslash {
 			var ok bool
@@ -125,7 +126,8 @@ func (s *jsonShape) columns() []Column {
 	if s.kinds != isObject || s.mapValues() != nil {
 		return []Column{s.column(Column{Name: "json", Source: Record})}
 	}
-	// If several keys differ only in case, the first field with that key gets the name.
+	// SQL names ignore case. If several keys differ only in case, the first of them keeps its name, and the others
+	// get a numeric suffix.
 	taken := map[string]*shapeField{}
 	for _, f := range s.fields {
 		if name := sqlname.Fold(f.key); taken[name] == nil && isName(f.key) {

@@ -15,8 +15,8 @@ func IsDocuments(start []byte) bool {
 		return false
 	}
 	if n := bytes.Count(p.text, newline); n > 0 && p.text[0] == '{' && n == bytes.Count(p.text, []byte("}\n{")) {
-		// Each newline separates two objects. These must be top-level values, because nested objects would need a
-		// comma between them.
+		// Every newline lies between two objects, so the text is JSON lines. The objects can't be nested in
+		// another value, because they would then need commas between them.
 		return false
 	}
 	_, later, _ := bytes.Cut(p.text, newline)
@@ -59,12 +59,12 @@ func jsonEnd(text []byte, last bool) int {
 	return -1
 }
 
-// framer finds the end of a JSON value using only its quotes and brackets, so that even a malformed value has an
-// end. An unclosed string ends at the next newline.
+// framer finds the end of a JSON value by looking only at quotes and brackets. It therefore finds an end even for
+// a malformed value. An unclosed string ends at the next newline.
 type framer struct {
 	depth           int
 	quoted, escaped bool
-	nested          bool // an object or array in the value has ended
+	nested          bool // the value contains a complete nested object or array
 	word            bool // the value is a number or a word
 }
 
@@ -108,9 +108,9 @@ func (f *framer) end(text []byte) int {
 // BrokenJSON is the error for a top-level JSON array that lacks a comma, an element or its closing bracket. It is
 // also the error for an unterminated value that may have swallowed other records.
 type BrokenJSON struct {
-	// Offset is the place of the fault in the text that the scanner reads, in bytes.
+	// Offset is the byte offset of the error in the text that the scanner reads.
 	Offset int64
-	// Missing names the expected text.
+	// Missing describes the text that was expected at Offset, such as "a closing brace".
 	Missing string
 }
 
@@ -118,18 +118,19 @@ func (b *BrokenJSON) Error() string {
 	return fmt.Sprintf("malformed JSON: the text lacks %s at byte %d", b.Missing, b.Offset)
 }
 
-// unwrapArrays replaces the brackets and commas of top-level arrays with spaces. Their elements
-// then follow each other as values, at their original offsets. It fails with *BrokenJSON.
+// unwrapArrays replaces the brackets and commas of top-level arrays with spaces. The elements then follow
+// each other as separate values, at their original offsets. A malformed array gives a *BrokenJSON.
 //
-// It fails with *TooLong if an array on one line has more than maxRecord bytes, and a later line
-// has another value. Such a text is JSON lines, but IsDocuments can't see the array's end.
+// An array on a single line gives a *TooLong if it exceeds maxRecord bytes and another value follows on a
+// later line. Such a text is really JSON lines. IsDocuments can't tell, because it doesn't see the end of
+// the first line.
 func unwrapArrays(in io.Reader, maxRecord int64) io.Reader {
 	return &unwrapper{in: in, maxRecord: maxRecord}
 }
 
 type unwrapper struct {
 	in        io.Reader
-	offset    int64 // of the next byte to read
+	offset    int64 // the offset of the next byte to read
 	value     framer
 	inValue   bool
 	inArray   bool
@@ -138,7 +139,7 @@ type unwrapper struct {
 	maxRecord  int64
 	arrayStart int64    // the offset of the last array
 	wrapped    bool     // a newline has occurred since arrayStart
-	long       *TooLong // the last array, if it is too long and on one line
+	long       *TooLong // set if the last array is on one line and exceeds the record limit
 }
 
 func (u *unwrapper) Read(text []byte) (int, error) {
@@ -148,13 +149,14 @@ func (u *unwrapper) Read(text []byte) (int, error) {
 	}
 	if u.offset += int64(n); err == io.EOF && u.inArray {
 		err = &BrokenJSON{u.offset, "its closing bracket"}
-	} else if err == io.EOF && u.inValue && u.value.depth > 0 && u.value.nested { // it may have swallowed other records
+	} else if err == io.EOF && u.inValue && u.value.depth > 0 && u.value.nested { // an unclosed value may have swallowed other records
 		err = &BrokenJSON{u.offset, "a closing brace"}
 	}
 	return n, err
 }
 
-// blank unwraps the next piece of text in place. On failure, it returns the offset of the fault.
+// blank replaces the brackets and commas of top-level arrays with spaces, in the next piece of text. On failure,
+// it returns the offset of the error.
 func (u *unwrapper) blank(text []byte) (at int, err error) {
 	for at < len(text) {
 		switch c, offset := text[at], u.offset+int64(at); {

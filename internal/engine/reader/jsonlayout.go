@@ -12,15 +12,16 @@ import (
 // from which the layout was learned. All other lines, and all bad lines, are left to addJSONLine.
 type jsonLayout struct {
 	pieces       []jsonPiece // empty if there is no layout
-	absent       int         // how many columns the layout has no value for
+	absent       int         // the number of columns whose key the layout lacks
 	hits, misses int         // how many lines of the current batch matched, and how many didn't
 }
 
-// jsonPiece is up to 16 bytes of a layout, and the value after them.
+// jsonPiece is one piece of a layout: up to 16 bytes of fixed text, and a description of the value that follows
+// them.
 type jsonPiece struct {
 	jsonStep
 	value pieceValue
-	depth int // of the value
+	depth int // the nesting depth of the value
 }
 
 // pieceValue says what to do with the value after a jsonPiece.
@@ -29,8 +30,8 @@ type pieceValue uint8
 const (
 	noValue pieceValue = iota
 	unwantedValue
-	textValue   // of a VARCHAR
-	numberValue // of a BIGINT or DOUBLE
+	textValue   // append the value to a VARCHAR column
+	numberValue // append the value to a BIGINT or DOUBLE column
 	otherValue
 )
 
@@ -48,7 +49,7 @@ func (l *jsonLayout) restart() {
 	l.hits, l.misses = 0, 0
 }
 
-// add appends the pieces for a text, and returns the last one.
+// add splits a fixed text into pieces, appends them to the layout, and returns the last piece.
 func (l *jsonLayout) add(text []byte) *jsonPiece {
 	for {
 		l.pieces = append(l.pieces, jsonPiece{})
@@ -60,9 +61,9 @@ func (l *jsonLayout) add(text []byte) *jsonPiece {
 	}
 }
 
-// learn makes a valid line's layout the current one. The line must be one object. Each wanted key must match its
-// column's key exactly, and belong to only one column. The keys of nested objects that no column wants become a part
-// of the layout.
+// learn builds the layout from a valid line. This succeeds only if the line is one object, and each wanted key
+// belongs to a single column and matches it exactly, including case. If no column wants a nested object, that
+// object's keys become part of the layout's fixed text.
 func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 	p, last := jsonParser{text: line}, 0
 	l.absent = len(fields.nodes)
@@ -105,8 +106,8 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 	l.pieces, l.misses = l.pieces[:0], l.misses+1
 }
 
-// addMatchingLine adds the next line if it has the layout and is good, and returns the line's end.
-// Otherwise it adds nothing, and returns failed.
+// addMatchingLine adds the next line if it matches the layout and is a valid record, and returns the line's end.
+// Otherwise it adds nothing, and returns the constant `failed`.
 func (d *Decoder) addMatchingLine(block Block) (end int) {
 	s, row := &d.json, len(d.batch.offsets)
 	end = s.addPieces(block.Text, s.start)
@@ -168,14 +169,15 @@ func (s *jsonState) addPieces(text []byte, at int) int {
 // window is the text at the start of a value. Its fixed size lets the compiler omit most bounds checks.
 type window [32]byte
 
-// word returns eight bytes.
+// word returns the eight bytes at offset `at`, as a little-endian number.
 func (w *window) word(at int) uint64 { return binary.LittleEndian.Uint64(w[at : at+8]) }
 
 // endsNumber reports whether the byte at offset `at` is a comma or a closing brace.
 func (w *window) endsNumber(at int) bool { return w[at] == ',' || w[at] == '}' }
 
-// usualSize returns the size of true, false, null, or an unsigned number of up to 16 digits and 8
-// decimal places. It returns 0 for other values.
+// usualSize returns the length in bytes of the value at the start of the window, if that value is true, false,
+// null or a simple number. A simple number is unsigned, and has up to 16 digits and 8 decimal places. For other
+// values, usualSize returns 0.
 func usualSize(w *window) int {
 	x := w.word(0)
 	size := leadingDigits(x)
@@ -197,8 +199,9 @@ func usualSize(w *window) int {
 	return size
 }
 
-// appendShortString appends a string of up to 16 ASCII characters without escapes to a VARCHAR, and
-// returns its size with the quotes. It returns 0 for other values.
+// appendShortString is the fast path for a VARCHAR column. It handles strings of up to 16 ASCII characters without
+// escapes, and returns the string's length including the quotes. For other values, it appends nothing and returns
+// 0.
 func (b *builder) appendShortString(w *window) int {
 	x, y := w.word(1), w.word(9)
 	n := bits.TrailingZeros64(specialBytes(x)|x&(ones<<7)) / 8
@@ -221,7 +224,7 @@ func (b *builder) appendTinyNumber(w *window) int {
 	digits, size := whole, whole
 	if b.kind == kindFloat && w[whole] == '.' && w[whole+1]-'0' <= 9 {
 		before := uint64(1)<<(8*whole&63) - 1
-		x = x&before | x>>8&^before // without the point
+		x = x&before | x>>8&^before // remove the decimal point
 		digits = leadingDigits(x)
 		size = digits + 1
 	}

@@ -6,21 +6,25 @@ import (
 	"testing"
 )
 
-// layoutLine returns a line with an unwanted value, and one for each column of layoutOptions.
+// layoutLine returns a JSON line with a value for each column of layoutOptions, plus one value that no column
+// reads.
 func layoutLine(unwanted, integer, double, text string) string {
 	return fmt.Sprintf(`{"known": {"a key of more than 16 bytes":%s},"i":%s,"d":%s,"s":%s}`+"\n", unwanted, integer, double, text)
 }
 
 var layoutOptions = jsonOptions("i BIGINT, d DOUBLE, s VARCHAR, absent BIGINT", "guessed closed")
 
-// checkAfterLayout checks that a learned layout doesn't change the results. The lines must give the same rows and
-// bad records after the line `first` as after an empty object, whose layout matches no other line.
+// checkAfterLayout checks that the jsonLayout fast path doesn't change the results. It reads the lines twice. One
+// run starts with the line `first`, from which the layout is learned. The other starts with an empty object, whose
+// layout matches no other line. Both runs must give the same rows and bad records.
 func checkAfterLayout(t *testing.T, first, lines string) {
 	t.Helper()
-	if strings.Contains(lines, "NaN") || strings.Contains(lines, "Infinity") { // readJSON cannot print them
+	// Skip these lines, because readJSON can't print NaN and Infinity.
+	if strings.Contains(lines, "NaN") || strings.Contains(lines, "Infinity") {
 		return
 	}
-	lines += first // so that no value is near the end
+	// Append a line, so that no tested value is near the end of the text, where the fast path is not used.
+	lines += first
 	got := readJSON(t, layoutOptions, first+lines, 1<<10)
 	want := readJSON(t, layoutOptions, "{}"+strings.Repeat(" ", len(first)-3)+"\n"+lines, 1<<10)
 	if got.rows[0] = want.rows[0]; got.String() != want.String() || fmt.Sprint(got.offsets) != fmt.Sprint(want.offsets) {
@@ -59,7 +63,7 @@ func TestLayoutFollowsTheLines(t *testing.T) {
 		hits, misses int
 	}{
 		{layoutLine("null", "1", "2", `"a"`), lines - 1, 0},
-		{`{"s":"b"}` + "\r\n", 0, 17}, // the batch gives up the layout
+		{`{"s":"b"}` + "\r\n", 0, 17}, // too many lines miss the old layout, so it is dropped
 		{`{"s":"b"}` + "\r\n", lines - 1, 0},
 	} {
 		decoder.Add(Block{Text: []byte(strings.Repeat(c.line, lines))}, &File{})

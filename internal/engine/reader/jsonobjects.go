@@ -30,26 +30,26 @@ type jsonObject struct {
 	nodes  []*jsonNode
 	named  map[string]*jsonNode // by key; nil for a field that is known but not wanted
 	closed bool
-	parent *jsonNode // nil for a record
+	parent *jsonNode // the node of the STRUCT; nil for a top-level record
 
 	notesUnknown bool            // see Options.NotesUnknown
-	reported     map[string]bool // the unknown keys that were noted
+	reported     map[string]bool // the unknown keys that were already reported
 
-	steps  map[string]*jsonStep // by their text
+	steps  map[string]*jsonStep // the cached steps, by their text
 	cached int                  // the approximate size of steps, in bytes
 	start  jsonStep             // start.next is the first step of the previous object
 }
 
-// maxCachedSteps bounds the memory for the steps of unknown keys in one jsonObject, in bytes.
+// maxCachedSteps limits how many bytes one jsonObject spends on caching the jsonSteps of unknown keys.
 const maxCachedSteps = 256 << 10
 
-// jsonStep is the text that precedes a value in an object: the brace or comma, the key, the colon and white space.
-// Most objects repeat the steps of the previous object, so one comparison usually replaces parsing and looking up
-// a key.
+// jsonStep is the text that precedes a value in an object: the brace or comma, the key, the colon and any white
+// space. Most objects have the same sequence of these texts as the previous object. So one comparison with the
+// predicted text usually replaces parsing the key and looking it up.
 type jsonStep struct {
 	text    string
 	words   [2]uint64 // the text, if it has at most 16 bytes
-	masks   [2]uint64 // select the bytes of words that the text fills
+	masks   [2]uint64 // bit masks that cover the used bytes of words
 	next    *jsonStep // the step that followed this one last time
 	node    *jsonNode // nil if the value is not wanted
 	inexact bool      // the key matches the node's key only if case is ignored
@@ -58,7 +58,8 @@ type jsonStep struct {
 
 func (s *jsonStep) setText(text []byte) {
 	if s.text = string(text); len(text) > 16 {
-		s.words[0] = 1 // never matches, because the masks are 0
+		// The text is too long for isShortAt. With all masks 0, this value ensures that isShortAt never matches.
+		s.words[0] = 1
 		return
 	}
 	for i, c := range text {
@@ -67,8 +68,8 @@ func (s *jsonStep) setText(text []byte) {
 	}
 }
 
-// isShortAt reports whether a short step matches the text at offset `at`. It makes no function call, and may miss
-// a match.
+// isShortAt is a fast test for whether the step's text occurs at offset `at`. It makes no function calls. It
+// misses a match if the step is longer than 16 bytes, or if fewer than 16 bytes of text remain.
 func (s *jsonStep) isShortAt(text []byte, at int) bool {
 	text = text[at:]
 	return len(text) >= 16 && (binary.LittleEndian.Uint64(text)&s.masks[0]^s.words[0])|(binary.LittleEndian.Uint64(text[8:])&s.masks[1]^s.words[1]) == 0
@@ -123,14 +124,14 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 	return s.pad(o, row, at)
 }
 
-// jsonValue is the place of a node's value.
+// jsonValue pairs a node with the offset of its value in the text.
 type jsonValue struct {
 	node *jsonNode
 	at   int
 }
 
-// inexactFields appends the values whose keys match only if case is ignored, unless the object also has the exact
-// key.
+// inexactFields appends the values whose keys differ in case from their column's key. It skips such a value if the
+// object also has the exact key.
 func (s *jsonState) inexactFields(values []jsonValue, row int) bool {
 	for _, v := range slices.DeleteFunc(values, func(v jsonValue) bool { return v.node.rows > row }) {
 		if s.field(v.node, v.at, row) == failed {
@@ -151,7 +152,8 @@ func (s *jsonState) field(n *jsonNode, at, row int) int {
 	return s.value(n, at)
 }
 
-// pad appends NULL to the fields that an object lacks. It returns end unless it fails.
+// pad appends a NULL for each field that an object lacks. It returns the `end` argument, or the constant `failed`
+// on error.
 func (s *jsonState) pad(o *jsonObject, row, end int) int {
 	for _, n := range o.nodes {
 		if n.rows == row && s.null(n, end) == failed {
@@ -161,8 +163,9 @@ func (s *jsonState) pad(o *jsonObject, row, end int) int {
 	return end
 }
 
-// nextStep parses the step that follows `after`, and returns it with the offset of its value. At the end of the
-// object, the step is nil.
+// nextStep parses the text from the end of one value of an object to the start of the next value. It returns the
+// jsonStep for that text, and the offset of the next value. The `after` argument is the previous step. At the end
+// of the object, the returned step is nil.
 func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *jsonStep, at int) {
 	key, at := s.nextKey(from, after == &o.start)
 	if key == nil {

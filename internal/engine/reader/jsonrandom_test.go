@@ -68,7 +68,8 @@ func randomObjects(r *rand.Rand, depth int) func() any {
 	}
 }
 
-// randomJSON returns records, and their text as lines or as one kind of documents.
+// randomJSON returns random records and their text. The text is JSON lines, or if `documents` is set, one of the
+// forms that need Dialect.Documents.
 func randomJSON(r *rand.Rand, documents bool) (records []any, text []byte) {
 	record := randomObjects(r, 3)
 	for range 1 + r.IntN(20) {
@@ -169,8 +170,9 @@ func FuzzJSON(f *testing.F) {
 	})
 }
 
-// checkAnyJSON checks what must hold for any text. The block size changes nothing. A record is
-// malformed exactly if encoding/json says so. Rows and bad records cover the text.
+// checkAnyJSON checks three properties that must hold for any text. The results don't depend on the block size. A
+// record is malformed exactly if encoding/json refuses it. Every record of the text becomes either a row or a bad
+// record.
 func checkAnyJSON(t *testing.T, text []byte, documents bool, size int) {
 	t.Helper()
 	o := Options{Dialect: Dialect{Documents: documents}}

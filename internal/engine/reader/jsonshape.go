@@ -20,24 +20,27 @@ const (
 	isObject
 )
 
-// DuckDB's rules for when objects are a MAP and not a STRUCT.
+// These thresholds follow DuckDB's rules for detecting objects as a MAP rather than a STRUCT.
 const (
-	rareKeys    = 0.1 // the average key is in less than this share of the objects
-	manyKeys    = 200 // or there are this many keys,
-	similarKeys = 0.8 // and their values are this similar
+	// Objects are a MAP if the average key occurs in less than this fraction of them.
+	rareKeys = 0.1
+	// Objects are also a MAP if they have at least this many distinct keys, and the keys' values are similar.
+	manyKeys = 200
+	// This is the minimum average similarity of the values for the rule of manyKeys.
+	similarKeys = 0.8
 )
 
 const (
 	// maxFields is the most fields that a detected STRUCT or record has.
 	maxFields = 10_000
-	// maxTypeDepth is how deeply detected types are nested. Values below that have the type JSON.
-	// Arrow's readers refuse more than 64 levels, and a MAP takes two.
+	// maxTypeDepth is the maximum nesting depth of a detected type. Deeper values get the type JSON. Arrow's
+	// readers refuse more than 64 levels, and each MAP counts as two levels.
 	maxTypeDepth = 30
 )
 
 var numberRules = guessRules{never: ^asNumber, dialect: Dialect{Format: JSON}}
 
-// jsonShape describes all values that a sample has at one place, such as one field of its records.
+// jsonShape summarizes all values that occur at one path in a sample's records, such as all values of one field.
 type jsonShape struct {
 	kinds   jsonKinds
 	numbers guess
@@ -54,7 +57,7 @@ type shapeField struct {
 	key        string
 	backslash  bool // the key contains a backslash, so its JSON text differs from it
 	count      int  // the number of objects that have the field
-	lastObject int  // the number of the last object that had it
+	lastObject int  // the sequence number of the last object that had the field
 }
 
 func (s *jsonShape) elements() *jsonShape {
@@ -64,7 +67,8 @@ func (s *jsonShape) elements() *jsonShape {
 	return s.element
 }
 
-// field returns the index of a field, and adds it if it is new. It copies the key.
+// field returns the index of the field with the given key. If the field is new, it is added with a copy of the
+// key.
 func (s *jsonShape) field(key string) int {
 	i, known := s.index[key]
 	if !known {
@@ -89,8 +93,8 @@ func (s *jsonShape) addString(text []byte) {
 	}
 }
 
-// mayBeTime returns false for strings that a time type would accept, but that should stay text: versions such as
-// 2026.1.5, and times with nanoseconds.
+// mayBeTime reports whether a string may be detected as a time. It returns false for strings that should stay text
+// although a time type would accept them: versions such as 2026.1.5, and times with nanoseconds.
 func mayBeTime(text []byte) bool {
 	digits, rest := cutDigits(text)
 	return len(digits) > 0 && len(rest) > 0 && (rest[0] == '-' || rest[0] == ':') && !hasNanoseconds(text)
@@ -111,7 +115,8 @@ func (s *jsonShape) merge(other *jsonShape) {
 	}
 }
 
-// mapValues returns the shape of all fields together if the objects should be a MAP, and nil if not.
+// mapValues decides whether the objects should be a MAP rather than a STRUCT. If so, it returns the shape of the
+// map's values, which combines all fields. Otherwise it returns nil.
 func (s *jsonShape) mapValues() *jsonShape {
 	var share, similarity float64
 	for _, f := range s.fields {
@@ -140,8 +145,8 @@ func (s *jsonShape) allFields() *jsonShape {
 	return all
 }
 
-// similarity returns the fraction of a merged shape that one of its parts covers, up to 1. It returns minus infinity
-// if the merge would change the part's type.
+// similarity measures how closely `part` resembles s, a shape into which `part` was merged. The result is the
+// fraction of s that `part` covers, at most 1. It is minus infinity if merging changed the type of `part`.
 func (s *jsonShape) similarity(part *jsonShape) float64 {
 	switch {
 	case part.kinds == 0:
@@ -159,7 +164,7 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 	return 1
 }
 
-// column completes a column with the type for this shape.
+// column returns c with its type set to the type for this shape.
 func (s *jsonShape) column(c Column) Column {
 	var t typeNamer
 	if c.Type = t.name(s, 0); t.has != "" {
@@ -172,10 +177,10 @@ func (s *jsonShape) column(c Column) Column {
 	return c
 }
 
-// typeNamer names the type of one column.
+// typeNamer builds the SQL type name for one column.
 type typeNamer struct {
-	other bool   // use Doubt.Other for each doubtful part of the type
-	has   string // Doubt.Has of the first doubtful part
+	other bool   // where the guessed type is in doubt, use the alternative, Doubt.Other
+	has   string // the reason for the first doubt, from Doubt.Has
 }
 
 func (t *typeNamer) name(s *jsonShape, depth int) string {
@@ -185,7 +190,7 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	case s.kinds == isBoolean:
 		return "BOOLEAN"
 	case s.kinds == isNumber:
-		// Fall back to JSON, because VARCHAR would turn long numbers into strings.
+		// If no number type fits, fall back to JSON. VARCHAR would turn long numbers into strings.
 		return t.guessed(&s.numbers, "JSON")
 	case s.kinds == isString && !s.notUUID:
 		return "UUID"
@@ -196,7 +201,8 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 	case s.kinds == isObject:
 		return t.objectType(s, depth)
 	}
-	return "VARCHAR" // all values are null, and later ones of any kind can be read as text
+	// The sample has only nulls. Choose VARCHAR, because a later value of any kind can be read as text.
+	return "VARCHAR"
 }
 
 // guessed returns the type that a guess has found. If that type is VARCHAR, it returns the `text` argument

@@ -26,7 +26,7 @@ type jsonParser struct {
 	start int // the offset of the current record
 	depth int
 	err   error
-	fault int // the place of a syntax error
+	fault int // the offset of a syntax error
 }
 
 // failed is returned instead of an offset after an error.
@@ -37,7 +37,8 @@ func (p *jsonParser) fail(err error) int {
 	return failed
 }
 
-// expected fails with a syntax error.
+// expected records a syntax error which says that `what` was expected at offset `at`. It returns the constant
+// `failed`.
 func (p *jsonParser) expected(at int, what string) int {
 	if p.fault = at; at >= len(p.text) {
 		return p.fail(fmt.Errorf("malformed JSON: expected %s, but the record ends", what))
@@ -45,7 +46,7 @@ func (p *jsonParser) expected(at int, what string) int {
 	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.start, p.text[at:at+1]))
 }
 
-// peek returns a byte of the text, and 0 beyond its end.
+// peek returns the byte at offset `at`, or 0 if that is beyond the end of the text.
 func (p *jsonParser) peek(at int) byte {
 	if uint(at) < uint(len(p.text)) {
 		return p.text[at]
@@ -100,7 +101,8 @@ func (p *jsonParser) skip(at int) int {
 	return p.expected(at, "a value")
 }
 
-// skipObject is like members, without a visitor. It has a fast path for keys without escapes.
+// skipObject returns the end of the object at offset `at`. It is like the method members without a callback, and
+// has a fast path for keys without escapes.
 func (p *jsonParser) skipObject(at int) int {
 	if p.depth++; p.depth > maxDepth {
 		return p.fail(errDepth)
@@ -166,18 +168,19 @@ func plainEnd(text []byte, at int) int {
 	return at
 }
 
-// specialBytes sets the top bit of the first quote, backslash or control character among eight bytes. A borrow can
-// set spurious bits, but only in later bytes.
+// specialBytes finds the first quote, backslash or control character among the eight bytes of x, and sets that
+// byte's top bit in the result. Later bytes may have spurious bits, caused by borrows in the subtraction.
 func specialBytes(x uint64) uint64 {
 	// XOR with 0x02 turns the quote (0x22) into 0x20, just above the control characters, so one subtraction finds
 	// both.
 	return ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7)
 }
 
-// escapes has the meaning of each byte that may follow a backslash, other than u.
+// escapes maps the character after a backslash to the byte that the escape stands for. It doesn't cover \u.
 var escapes = [256]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
 
-// escapedRune reads \uXXXX at the start of text; -1 if there is something else.
+// escapedRune parses an escape \uXXXX at the start of text. It returns -1 if text doesn't start with such an
+// escape.
 func escapedRune(text []byte) rune {
 	if len(text) < len(`\u0000`) || text[0] != '\\' || text[1] != 'u' {
 		return -1
@@ -229,13 +232,14 @@ func digitsAt(text []byte, at int) int {
 	return leadingDigits(binary.LittleEndian.Uint64(text[at : at+8]))
 }
 
-// leadingDigits counts the digits that eight bytes begin with.
+// leadingDigits returns how many of the eight bytes in x are digits, up to the first byte that is not.
 func leadingDigits(x uint64) int {
 	x ^= ones * '0'
 	return bits.TrailingZeros64((x|(x+ones*6))&(ones*0xf0)) / 8
 }
 
-// elements calls visit at each element of an array. Visit returns the element's end.
+// elements calls visit with the offset of each element of an array. visit must return the offset at which that
+// element ends.
 func (p *jsonParser) elements(at int, visit func(at int) int) int {
 	if p.depth++; p.depth > maxDepth {
 		return p.fail(errDepth)
@@ -255,8 +259,8 @@ func (p *jsonParser) elements(at int, visit func(at int) int) int {
 	return at + 1
 }
 
-// members calls visit at each value of an object, with the key as it is written between its
-// quotes. Visit returns the value's end.
+// members calls visit for each member of an object. It passes the key, still escaped, and the offset of the value.
+// visit must return the offset at which that value ends.
 func (p *jsonParser) members(at int, visit func(key []byte, at int) int) int {
 	if p.depth++; p.depth > maxDepth {
 		return p.fail(errDepth)
@@ -300,8 +304,8 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	return p.text[at+1 : end-1], skipSpace(p.text, next+1)
 }
 
-// unescapeJSON appends the value of a string that skipString has accepted. If quoted, it keeps
-// the escapes that JSON needs. It returns false for half of a surrogate pair.
+// unescapeJSON appends the content of a string that skipString has accepted, with its escapes decoded. If `quoted`
+// is set, it keeps the escapes that JSON requires. It returns false if the string has an unpaired surrogate.
 func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 	for {
 		at := bytes.IndexByte(text, '\\')
@@ -327,8 +331,8 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 	}
 }
 
-// compactJSON appends a value that skip has accepted, without white space and needless escapes.
-// It returns false for half of a surrogate pair.
+// compactJSON appends a value without white space and needless escapes. The value must have been validated by
+// jsonParser.skip. It returns false if a string has an unpaired surrogate.
 func compactJSON(to, value []byte) (_ []byte, ok bool) {
 	p := jsonParser{text: value}
 	for at := 0; at < len(value); {

@@ -14,11 +14,11 @@ type jsonNode struct {
 	root    *builder  // the builder of the whole column
 	key     string    // the node's key in the enclosing object
 	twin    *jsonNode // another column with the same key
-	padding int       // how many values a NULL takes
+	padding int       // how many values must be appended to store one NULL
 	short   bool      // the type is BIGINT or DOUBLE
 
-	fields  *jsonObject // of a STRUCT
-	element *jsonNode   // of a list, or the value of a MAP
+	fields  *jsonObject // set for a STRUCT: its fields
+	element *jsonNode   // set for a list or a MAP: the node for its elements or values
 }
 
 func newJSONNode(b, root *builder, key string) *jsonNode {
@@ -76,7 +76,8 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	switch {
 	case text[0] == 'n':
 	case n.column.Guessed && n.kind == kindText && (n.isStrict() || n.typ != "VARCHAR"):
-		// Don't store a number as a string, because it would then compare and print differently.
+		// Refuse the number rather than store it as a string, because a string would compare and print
+		// differently.
 		s.misfit(n, text, "JSON")
 	case n.column.Empty && n.wider(text) != "":
 		s.misfit(n, text, n.wider(text))
@@ -95,8 +96,8 @@ func (n *jsonNode) isStrict() bool {
 
 var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
 
-// withoutNaN replaces NaN with null, for types other than floats. If the value stays JSON, infinities become null
-// too.
+// withoutNaN replaces NaN with null in a value for a column that is not a float. If staysJSON is set, it replaces
+// infinities too.
 func withoutNaN(value []byte, staysJSON bool) []byte {
 	if !bytes.Contains(value, []byte("NaN")) && !(staysJSON && bytes.Contains(value, []byte("Infinity"))) {
 		return value
@@ -109,8 +110,9 @@ func withoutNaN(value []byte, staysJSON bool) []byte {
 	})
 }
 
-// tinyJSONNumber returns the bits of a DOUBLE or BIGINT, and its size, if text begins with a
-// number that ends with a comma or a brace within eight bytes. Otherwise the size is 0.
+// tinyJSONNumber is a fast path for a short number at the start of text. A comma or a brace must follow the number
+// within the first eight bytes. It returns the bits of the DOUBLE or BIGINT, and the number's length in bytes. For
+// any other text, the length is 0.
 func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
 	if len(text) < 8 {
 		return 0, 0
@@ -123,7 +125,8 @@ func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
 	return 0, 0
 }
 
-// null appends NULL and returns end. It fails if the record has become too large.
+// null appends a NULL and returns the `end` argument. It fails if the record needs too many NULLs (see
+// maxPadding).
 func (s *jsonState) null(n *jsonNode, end int) int {
 	if s.padding += n.padding; s.padding > maxPadding {
 		return s.fail(errTooLarge)
@@ -206,7 +209,8 @@ func (s *jsonState) mapValue(n *jsonNode, at int) int {
 	return end
 }
 
-// repeated returns a value that occurs twice in the rows starting at `from`. The builder must not be nested.
+// repeated looks for a duplicate among the builder's rows, starting at row `from`, and returns the duplicated
+// value. The builder's type must not be nested.
 func (b *builder) repeated(from int) (value []byte, found bool) {
 	values := make([][]byte, 0, 16)
 	for row := from; row < b.rows; row++ {
@@ -229,8 +233,8 @@ func (b *builder) repeated(from int) (value []byte, found bool) {
 // type.
 const maxMisfitBytes = 1 << 20
 
-// misfit records a value that doesn't fit. The wider argument is a type for the node that would hold the value, or
-// empty.
+// misfit records a value that doesn't fit the node's type. The `wider` argument is a wider type that would hold
+// the value, or "" if there is none.
 func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
 	// Skip a repeat of the last misfit: the elements of a list often fail in the same way.
 	if s.misfits != nil && s.lastNode == n && s.lastWider == wider || s.misfitBytes > maxMisfitBytes {

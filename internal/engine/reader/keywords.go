@@ -11,8 +11,8 @@ import (
 
 var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
-// FieldName returns the name of a STRUCT's field as DuckDB prints it. Types are compared as
-// text, so needless quotes would make a difference.
+// FieldName returns the name of a STRUCT's field as DuckDB prints it, with quotes only where DuckDB adds them.
+// Types are compared as text, so needless quotes would make equal types differ.
 func FieldName(name string) string {
 	if _, keyword := slices.BinarySearch(keywords(), sqlname.Fold(name)); !keyword && plainName.MatchString(name) {
 		return name

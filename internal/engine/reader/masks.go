@@ -8,10 +8,11 @@ import (
 	"sync"
 )
 
-// wordBytes is how much text one word of masks covers.
+// wordBytes is the number of text bytes that one word covers, with one bit per byte.
 const wordBytes = 64
 
-// word has one bit for each of 64 bytes of CSV. The assembly code knows its layout.
+// word holds the bit masks for 64 bytes of CSV text, with one bit per byte in each mask. The assembly code depends
+// on its layout.
 type word struct {
 	separators uint64 // delimiters and newlines
 	newlines   uint64
@@ -28,8 +29,8 @@ type masks struct {
 	open    bool // the text ends inside quotes
 }
 
-// index finds the separators outside quotes. It returns false for text that only scanCSV reads
-// correctly, such as text with comments, escapes, or quotes in the middle of fields.
+// index computes the masks that mark the separators outside quotes. It returns false if the text needs the slower
+// scanCSV. That is the case for comments, escapes, and quotes in the middle of a field.
 func (m *masks) index(d *Dialect, text []byte) bool {
 	if len(d.Delimiter) != 1 || d.hasComments(text) || d.CarriageReturn && bytes.HasSuffix(text, newline) {
 		return false
@@ -62,14 +63,16 @@ func (d *Dialect) hasComments(text []byte) bool {
 	return d.Comment != 0 && (d.IsComment(text) || bytes.Contains(text, []byte{d.Newline(), d.Comment}))
 }
 
-// dropQuoted clears the separators inside quotes. It returns false unless each quote is at one
-// end of a field, or doubled.
+// dropQuoted clears the bits of separators that lie inside quotes. It returns false if it finds a quote that
+// neither opens a field, closes a field, nor is doubled.
 func (m *masks) dropQuoted(text []byte) bool {
-	var inside, afterClose uint64 // carried over from the word before
+	var inside, afterClose uint64 // the quoting state at the end of the previous word
 	afterSeparator, doubled := uint64(1), uint64(0)
 	for i := range m.words {
 		w := &m.words[i]
-		in := w.quotes ^ w.quotes<<1 // becomes the prefix XOR: ones from an opening quote to its end
+		// Compute the prefix XOR of the quote bits. It sets all bits from each opening quote up to its closing
+		// quote.
+		in := w.quotes ^ w.quotes<<1
 		in ^= in << 2
 		in ^= in << 4
 		in ^= in << 8
@@ -107,7 +110,8 @@ func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
 	return separators, newlines
 }
 
-// appendPlacesPlain is the portable implementation of places, for words that begin at offset base in the text.
+// appendPlacesPlain is the portable implementation of masks.places. The base argument is the offset in the text at
+// which the first word begins.
 func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
 	for _, w := range words {
 		for rest := w.separators; rest != 0; rest &= rest - 1 {
@@ -123,7 +127,8 @@ func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32)
 
 var spareMasks = sync.Pool{New: func() any { return new(masks) }}
 
-// wholeByMasks is like Whole, for CSV that masks can index. For other text, it finds no records.
+// wholeByMasks is a fast version of Whole that uses bit masks. If masks.index can't handle the text, it reports no
+// records.
 func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
 	if m = spareMasks.Get().(*masks); !m.index(d, text) {
 		spareMasks.Put(m)
@@ -140,8 +145,8 @@ func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
 // ones has a one in each of its eight bytes.
 const ones = 0x0101010101010101
 
-// classifyPlain fills one word for each 64 bytes of text, eight bytes at a time. It reports
-// whether the text has quotes, and bytes beyond ASCII.
+// classifyPlain computes the masks for a text, one word for each 64 bytes. It processes eight bytes at a time. It
+// reports whether the text has quotes, and whether it has non-ASCII bytes.
 func classifyPlain(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
 	var quotes, all uint64
 	d, n, q := ones*uint64(delimiter), ones*uint64(newline), ones*uint64(quote)
@@ -164,5 +169,5 @@ func classifyPlain(text []byte, delimiter, newline, quote byte, words []word) (q
 // zeroBytes sets the top bit of each byte of x that is zero, and no other bit.
 func zeroBytes(x uint64) uint64 { return ^((x&(ones*0x7f) + ones*0x7f) | x | ones*0x7f) }
 
-// packBits gathers the top bits of eight bytes.
+// packBits packs the top bit of each of the eight bytes of x into the low eight bits of the result.
 func packBits(x uint64) uint64 { return x >> 7 * 0x0102040810204080 >> 56 }

@@ -29,7 +29,8 @@ func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]u
 	return separators[:s], newlines[:n]
 }
 
-// placesBMI writes the places of one mask of each of n words, and returns their number.
+// placesBMI writes the text offset of each set bit to places, and returns the number of offsets. It reads n words,
+// and in each word only the field to which mask points.
 //
 //go:noescape
 func placesBMI(mask *uint64, n int, places *uint32, base uint32) int

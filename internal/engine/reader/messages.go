@@ -10,22 +10,25 @@ type Fault string
 
 func (f Fault) Error() string { return string(f) }
 
-// ErrNotOneRecord is the error for a message of CSV or JSON that doesn't end where its first record ends.
+// ErrNotOneRecord is the error for a CSV or JSON message that doesn't consist of exactly one record.
 var ErrNotOneRecord = errors.New("the message is not exactly one record")
 
-// Message delimits a record that came from a topic. Its text may have any bytes, and a newline follows it.
+// Message describes one record that came from a topic. In the block's text, the record may contain any bytes, and
+// is followed by a newline.
 type Message = struct {
-	// Bytes is the message's length in the text, with that newline.
+	// Bytes is the message's length in the block's text, including the newline that follows it.
 	Bytes int
-	// Position is the message's offset plus one.
+	// Position is the message's offset in the topic, plus one.
 	Position int64
-	// Envelope is a JSON object with the values of the Envelope columns; empty if the job reads none.
+	// Envelope is a JSON object with the values for the columns whose Source is Envelope. It is empty if the job
+	// reads no such column.
 	Envelope string
-	// Fault says why the message is a bad record, whatever its text is; usually empty.
+	// Fault is usually empty. If it is set, the message is a bad record regardless of its text, and Fault is the
+	// reason.
 	Fault string
 }
 
-// Next removes the block's first record. It returns that record without its line end, and its place.
+// Next removes the block's first record. It returns the record without its line end, and the record's offset.
 func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
 	if len(b.Messages) > 0 {
 		m := b.Messages[0]
@@ -38,8 +41,9 @@ func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
 	return record, offset
 }
 
-// addMessages adds some of a block's messages, and returns the rest. Each row first gets its byte offset in the block,
-// which is then replaced by the offset of its message.
+// addMessages adds a block's messages to the batch until the batch is full, and returns the rest of the block.
+// Decoding gives each row its byte offset in the block. addMessages then replaces that with the message's offset
+// in the topic.
 func (d *Decoder) addMessages(block Block) (rest Block) {
 	rows, bad := len(d.batch.offsets), len(d.batch.Bad)
 	used := d.addValues(Block{Text: block.Text, Messages: block.Messages})
@@ -58,7 +62,7 @@ func (d *Decoder) addMessages(block Block) (rest Block) {
 	return Block{Text: block.Text[used:], Messages: cursor.seek(int64(used))}
 }
 
-// addValues adds the text of messages, and returns how many bytes it has used.
+// addValues decodes the text of a block's messages into the batch, and returns how many bytes it has used.
 func (d *Decoder) addValues(block Block) (used int) {
 	if d.options.Format == Lines {
 		return d.addLines(block)
@@ -90,10 +94,10 @@ func (d *Decoder) isRecord(m *Message, text []byte) bool {
 	return m.Fault == "" && d.options.End(text[:m.Bytes], false) == m.Bytes
 }
 
-// messageCursor finds the messages of a block by offset. The offsets must be ascending.
+// messageCursor finds the messages of a block by byte offset. Successive lookups must use ascending offsets.
 type messageCursor struct {
 	rest []Message
-	at   int64 // the place of rest[0]
+	at   int64 // the byte offset of rest[0] in the block
 }
 
 // seek returns the remaining messages, starting with the one that contains the given offset.
@@ -104,7 +108,8 @@ func (c *messageCursor) seek(place int64) []Message {
 	return c.rest
 }
 
-// prepareEnvelopes connects the Envelope columns, if there are any, to the fields of envelopes.
+// prepareEnvelopes sets up the decoding of Message.Envelope into the columns whose Source is Envelope, if there
+// are any.
 func (d *Decoder) prepareEnvelopes() {
 	var nodes []*jsonNode
 	for _, b := range d.builders {

@@ -48,7 +48,8 @@ func shortNumber(text []byte) (digits uint64, places int, ok bool) {
 	return digits, places, true
 }
 
-// shortBits returns the bits of a DOUBLE or a BIGINT that is a shortNumber with an optional minus.
+// shortBits parses a number that shortNumber accepts, with an optional minus sign. It returns the number's bits as
+// a DOUBLE if float is set, and as a BIGINT otherwise.
 func shortBits(text []byte, float bool) (value uint64, ok bool) {
 	var minus uint64
 	if len(text) > 0 && text[0] == '-' {
@@ -64,10 +65,11 @@ func shortBits(text []byte, float bool) (value uint64, ok bool) {
 // The next three functions convert eight digits at once (SWAR). Each byte of x holds the value of a digit, or the
 // constant `point`. The first character is in the lowest byte.
 
-// point is the value that a decimal point has after digits are converted to their values.
+// point is the result of converting '.' like a digit, by XOR with '0'.
 const point = '.' ^ '0'
 
-// cutPoint removes the first point, and returns how many digits follow it.
+// cutPoint removes the first decimal point from the digits in x. It also returns how many digits followed the
+// point.
 func cutPoint(x uint64) (digits uint64, places int) {
 	points := zeroBytes(x ^ ones*point)
 	if points == 0 {
@@ -85,7 +87,8 @@ func joinDigits(x uint64) uint64 {
 	return x * 42949672960001 >> 32
 }
 
-// appendNumber appends a number. Only FLOAT and DOUBLE round.
+// appendNumber parses and appends a number. FLOAT and DOUBLE may round it. Other types refuse a number that they
+// can't hold exactly.
 func (b *builder) appendNumber(text []byte) bool {
 	if b.options.Format == CSV && b.options.DecimalMark|b.options.Thousands != 0 {
 		var buffer [48]byte
@@ -116,7 +119,8 @@ func (b *builder) appendPlainNumber(text []byte) bool {
 		return false
 	case b.kind == kindFloat:
 		return (ok || isSpecialFloat(text)) && b.appendFloat(text, n)
-	case b.kind == kindInteger && b.column.Guessed && n.bareExponent && b.options.Format != JSON: // it may be a code
+	// Refuse a value such as 12e3 in a guessed integer column, because it may be a code rather than a number.
+	case b.kind == kindInteger && b.column.Guessed && n.bareExponent && b.options.Format != JSON:
 		return false
 	}
 	value, exact := n.scaled(b.scale())
@@ -131,7 +135,8 @@ func (b *builder) scale() int {
 	return 0
 }
 
-// appendExact appends an integer, or a decimal's digits, if the type has room for it.
+// appendExact appends an integer, or the unscaled value of a decimal. It returns false if the value is out of
+// range for the type.
 func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
 	value := magnitude
 	if negative {
@@ -163,13 +168,14 @@ func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
 
 func (b *builder) appendFloat(text []byte, n numeral) bool {
 	size := 8 * b.width
-	// Parse as a DOUBLE, because a schema's FLOAT is written with all digits of the equal DOUBLE.
+	// If the type comes from a schema, parse even a FLOAT as a DOUBLE. In such input, each FLOAT is written with
+	// all digits of the equal DOUBLE.
 	if b.column.OfSchema {
 		size = 64
 	}
 	value, err := strconv.ParseFloat(asString(text), size)
 	switch {
-	case err != nil: // too large
+	case err != nil: // the number is too large for the type
 		return false
 	case b.column.Guessed && n.isRounded(value):
 		return false
@@ -183,7 +189,8 @@ func (b *builder) appendFloat(text []byte, n numeral) bool {
 	return true
 }
 
-// rounds reports whether a schema's column would round a wider float, or a long integer.
+// rounds reports whether storing a number in this float column would round it. That happens to a DOUBLE value in a
+// FLOAT column, and to a long integer. It is used for columns whose type comes from a schema.
 func (b *builder) rounds(n numeral, value float64) bool {
 	narrows := b.width == 4 && float64(float32(value)) != value && !math.IsNaN(value)
 	return narrows || n.integer && n.isRounded(value)
@@ -200,8 +207,8 @@ type numeral struct {
 	negative, plus  bool
 	whole, fraction []byte
 	exponent        int
-	integer         bool // it has no point and no exponent
-	bareExponent    bool // it is only digits around an e, as a code may be
+	integer         bool // the number has no point and no exponent
+	bareExponent    bool // only digits around an e, as in 12e3, which may be a code
 }
 
 // parseNumeral reads a decimal number with an optional sign, point and exponent.
@@ -236,9 +243,10 @@ func cutDigits(text []byte) (digits, rest []byte) {
 // scaled returns the number's magnitude times 10^scale, if that is an integer below 2^127.
 func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {
 	var high, low uint64
-	kept := len(n.whole) + n.exponent + scale // digits before the shifted point
+	kept := len(n.whole) + n.exponent + scale // the number of digits before the point, after scaling
 	written := len(n.whole) + len(n.fraction)
-	for i := range min(max(kept, written), written+40) { // 40 more zeros overflow any number but 0
+	// Append at most 40 zeros. That many are enough to overflow any number other than 0.
+	for i := range min(max(kept, written), written+40) {
 		var digit uint64
 		if i < len(n.whole) {
 			digit = uint64(n.whole[i] - '0')
@@ -258,8 +266,9 @@ func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {
 	return decimal128.New(int64(high), low), high <= math.MaxInt64
 }
 
-// plainNumber appends text with a decimal point and without thousands separators. It returns
-// false unless the separators are between groups of digits, as in 1,234,567 or 12,34,567.
+// plainNumber rewrites a number in standard notation, with a decimal point and without thousands separators, and
+// appends it to a buffer. It returns false if a thousands separator is not between groups of digits, as it is in
+// 1,234,567 or 12,34,567.
 func (d *Dialect) plainNumber(to, text []byte) (plain []byte, ok bool) {
 	fraction := false
 	for i, c := range text {

@@ -18,7 +18,7 @@ import (
 
 var decimalNumber = regexp.MustCompile(`^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,3})?$`)
 
-// exactTypes gives the scale and the range of digits of each type.
+// exactTypes gives each type's scale, and its smallest and largest unscaled value.
 var exactTypes = map[string]struct {
 	scale    int64
 	from, to string
@@ -52,7 +52,7 @@ func wantNumber(typ, text string) string {
 	return value.Num().String()
 }
 
-// gotNumber reads a text as a CSV field, with text after it for the code that looks ahead.
+// gotNumber parses a text as a CSV field. It adds more text after the field, because the fast paths read ahead.
 func gotNumber(d Dialect, c Column, text string) string {
 	c.Key = "n"
 	decoder := NewDecoder(Options{Dialect: d, Fields: []string{"n", "more"}, Columns: []Column{c}})

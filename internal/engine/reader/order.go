@@ -36,7 +36,7 @@ func OtherOrder(format string) string {
 
 var orderSwapper = strings.NewReplacer("%d", "%m", "%m", "%d")
 
-// ISODate returns the date of a value in a TimeFormat, as YYYY-MM-DD.
+// ISODate parses a value with a TimeFormat, and returns its date as YYYY-MM-DD.
 func ISODate(value, format string) string {
 	m, _ := parseMoment([]byte(value), format)
 	return time.Unix(m.seconds, 0).UTC().Format(time.DateOnly)
@@ -59,8 +59,9 @@ type tableOrder struct {
 	shown bool
 }
 
-// orderIn finds the order of a table's columns. The job's format decides, or else the first column
-// that fits only one order. Otherwise the day comes first, unless times have AM and PM.
+// orderIn decides whether the day or the month comes first in a table's dates. If the job specifies a format, that
+// format decides. Otherwise the first column that fits only one order decides. If there is no such column, the day
+// comes first, unless the times use AM and PM.
 func (r *guessRules) orderIn(columns []guess) tableOrder {
 	day, month := r.having(dayFirst), r.having(monthFirst)
 	evidence := []typeSet{r.first & (day | month) & -(r.first & (day | month))}
@@ -82,8 +83,8 @@ func (r *guessRules) orderIn(columns []guess) tableOrder {
 	return order
 }
 
-// apply gives a column of dates or times the table's order, unless it has the job's format. A
-// column that fits only the opposite order is text.
+// apply picks a format with the table's order of day and month for a date or time column. A column in the job's
+// own format is left unchanged. If the column's values fit only the opposite order, its type becomes VARCHAR.
 func (o tableOrder) apply(g *guess, c *Column) {
 	left := g.left()
 	if c.TimeFormat == "" || left&g.rules.first != 0 {

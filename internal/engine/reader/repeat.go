@@ -24,7 +24,7 @@ func Repeat(text, typ string, rows int) (arrow.Array, error) {
 
 func unescapeBlob(typ string, text []byte, _ bool) ([]byte, bool) {
 	return regexp.MustCompile(`\\x[[:xdigit:]]{2}`).ReplaceAllFunc(text, func(escape []byte) []byte {
-		value, _ := hex.DecodeString(string(escape[2:])) // the pattern has checked it
+		value, _ := hex.DecodeString(string(escape[2:])) // can't fail, because the pattern matches only hex digits
 		return value
 	}), typ == "BLOB"
 }

@@ -8,12 +8,14 @@ import (
 // Block is a run of whole records.
 type Block struct {
 	Text []byte
-	// Offset is the place of Text in its file, in bytes; -1 if that is unknown.
+	// Offset is the byte offset of Text in its file, or -1 if that is unknown.
 	Offset int64
-	// Messages delimit the records and replace Offset, if the text comes from a topic.
+	// Messages is set if the text comes from a topic. It then gives the bounds and the offset of each record, and
+	// Offset is not used.
 	Messages []Message
 
-	// masks index Text, if the scanner had to compute them. Decoder.Add takes ownership of them.
+	// masks is the index of the separators in Text, if the scanner had to compute it. Decoder.Add takes ownership
+	// of it.
 	masks *masks
 }
 
@@ -30,9 +32,9 @@ func (b Block) From(n int) Block { return Block{Text: b.Text[n:], Offset: b.Offs
 
 // TooLong is the error for a record that is longer than the dialect's MaxRecord.
 type TooLong struct {
-	// Offset is the record's place in its file, in bytes; -1 if that is unknown.
+	// Offset is the record's byte offset in its file, or -1 if that is unknown.
 	Offset int64
-	// Limit is MaxRecord.
+	// Limit is the dialect's MaxRecord, in bytes.
 	Limit int64
 }
 
@@ -47,12 +49,12 @@ func (t *TooLong) Error() string {
 type Scanner struct {
 	dialect *Dialect
 	in      io.Reader
-	rest    Block // read, and not yet returned
+	rest    Block // text that was read but not yet returned
 	err     error // why reading has ended
 }
 
-// NewScanner scans a text that begins with a record, not with a header. Offset is the text's
-// place in its file, or -1.
+// NewScanner returns a scanner for a text that begins with a record, not with a header. The offset argument is the
+// text's byte offset in its file, or -1 if that is unknown.
 func NewScanner(d *Dialect, in io.Reader, offset int64) *Scanner {
 	if d.Format == JSON && d.Documents {
 		in = unwrapArrays(in, d.MaxRecord)
@@ -89,7 +91,7 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 	}
 }
 
-// fill reads until text is full or reading has ended.
+// fill reads into the spare capacity of text, until the buffer is full or the input has ended.
 func (s *Scanner) fill(text []byte) []byte {
 	for len(text) < cap(text) && s.err == nil {
 		var n int
@@ -99,7 +101,8 @@ func (s *Scanner) fill(text []byte) []byte {
 	return text
 }
 
-// allowed returns the length of the records before the first one that is too long.
+// allowed returns the byte offset of the first record that exceeds MaxRecord. If no record does, it returns the
+// length of all records.
 func (d *Dialect) allowed(records []byte) int {
 	for at := 0; int64(len(records)-at) > d.MaxRecord; {
 		end := at + d.End(records[at:], true)

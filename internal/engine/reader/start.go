@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// firstWindow is how far Start first looks back from a cut, in bytes.
+// firstWindow is how many bytes before a cut Start examines on its first try.
 const firstWindow = 4 << 10
 
 // Start returns the offset of the first record that begins at or after cut, or size if there
@@ -17,10 +17,11 @@ const firstWindow = 4 << 10
 //
 // In CSV, a line may either begin a record or lie inside quotes. Start follows both interpretations from a
 // line before the cut, and looks further back until they agree or one of them is impossible. It never
-// guesses. In a file without quotes, this reads MaxRecord bytes, or the text after known
+// guesses. In a file without quotes, it has to read MaxRecord bytes, or the text from offset `known` on
 // if that is shorter.
 //
-// The error is a *TooLong or an error of the file. In JSON documents, only the first record counts as a start.
+// The error is a *TooLong or an error from reading the file. If Documents is set, the file can't be cut, so
+// only its first record counts as a start.
 func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error) {
 	s := seeker{d, file, size}
 	switch {
@@ -48,7 +49,8 @@ func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error)
 		// No closing quote is within reach, so the line can't be inside a quoted field.
 		case quote < 0 && searched == reach:
 			return s.follow(s.from(line+1), line+1, cut)
-		// Reading from the known start costs less than searching further.
+		// No quote was found so far. Reading forward from the known record start now costs less than searching
+		// further for a quote.
 		case quote < 0:
 			return s.follow(s.from(known), known, cut)
 		}
@@ -77,16 +79,18 @@ func (s seeker) unquotedStart(cut int64) (int64, error) {
 	case s.Format != Lines || s.RecordStart == nil:
 		return line + 1, nil
 	}
-	// Start at the newline, which stands in for the record that contains the cut.
+	// Start reading at the newline. It is parsed as an empty line, which stands in for the record that contains
+	// the cut.
 	return s.follow(s.from(line), line, line+1)
 }
 
-// prove reads from the start of a line twice: once assuming that it is outside quotes, and once inside. If both
-// readings give the same first record start at or after cut, it returns that start. The quote argument is the
-// offset of the first quote after the line's start.
+// prove tries to find the first record start at or after cut. It reads from the start of a line twice: once
+// assuming that the line starts outside quotes, and once assuming that it starts inside. The result is proven if
+// both readings agree. The quote argument is the offset of the first quote after the line's start.
 func (s seeker) prove(line, quote, cut int64) (start int64, proven bool, err error) {
 	if start, err = s.follow(s.from(line), line, cut); err == nil && start <= quote {
-		return 0, false, nil // the other reading is still inside quotes there
+		// The readings can't agree. If the line starts inside quotes, this offset is still inside them.
+		return 0, false, nil
 	}
 	// Prepend a quote, so that the line is read as if it were inside quotes.
 	other, otherErr := s.follow(io.MultiReader(strings.NewReader(string([]byte{s.Quote})), s.from(line)), line-1, cut)
@@ -121,7 +125,7 @@ func (s seeker) follow(text io.Reader, at, cut int64) (int64, error) {
 	return at, nil
 }
 
-// find returns the place of the first byte c between two places; -1 if there is none.
+// find returns the offset of the first byte c in the range [from, to) of the file, or -1 if there is none.
 func (s seeker) find(c byte, from, to int64) (int64, error) {
 	buffer := seekBuffers.Get().(*[seekBytes]byte)
 	defer seekBuffers.Put(buffer)

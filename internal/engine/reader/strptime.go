@@ -26,7 +26,7 @@ type formatted struct {
 	hour, minute, second      int
 	half                      int // 1 for AM, 2 for PM
 	location                  *time.Location
-	unknown                   string // a specifier
+	unknown                   string // a specifier of the format that is not supported
 }
 
 // parseFormatted reads a timestamp in a strptime format, with DuckDB's specifiers.
@@ -64,7 +64,8 @@ func (f *formatted) read(format string, all bool) {
 			}
 		case '%':
 			start := i
-			if i++; strings.HasPrefix(format[i:], "-") { // without padding, which is optional anyway
+			// Skip the flag "-", as in %-d. It means no padding, and padding is optional anyway.
+			if i++; strings.HasPrefix(format[i:], "-") {
 				i++
 			}
 			if i == len(format) || !f.readPart(format[i]) {
@@ -127,7 +128,8 @@ func (f *formatted) readPart(specifier byte) bool {
 	return true
 }
 
-// name reads one of n names, in full or as its first three letters, and returns its index.
+// name reads a name such as a month or a weekday, and returns its index among the n names that nameOf gives. If
+// `full` is set, it expects the whole name. Otherwise it expects the first three letters.
 func (p *timeText) name(n int, full bool, nameOf func(int) string) int {
 	for i := range n {
 		if name := nameOf(i); full && p.skipWord(name) || !full && p.skipWord(name[:3]) {

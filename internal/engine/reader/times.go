@@ -18,12 +18,12 @@ const daySeconds = 24 * 60 * 60
 
 // moment is a date, a time of day or a timestamp, as it is written.
 type moment struct {
-	seconds  int64 // on the wall clock, since 1970 or since midnight
+	seconds  int64 // wall-clock seconds since 1970, or since midnight for a time of day
 	nanos    int32
 	offset   int32 // in seconds east of UTC
-	zoned    bool  // it has an offset
-	clock    bool  // it has a time of day
-	infinite int8  // 1 for infinity, -1 for its negative
+	zoned    bool  // the text has a UTC offset or a zone
+	clock    bool  // the text has a time of day
+	infinite int8  // 1 for infinity, -1 for -infinity, otherwise 0
 }
 
 // appendTime appends a date, a time of day or a timestamp.
@@ -45,7 +45,7 @@ func (b *builder) appendTime(text []byte) bool {
 		}
 		if zone := b.options.Zone; zone != nil && t.TimeZone != "" && !m.zoned {
 			m.offset = offsetIn(zone, m.seconds)
-		} else if zone != nil && t.TimeZone == "" && m.zoned { // SQL reads a TIMESTAMP as a local time in the job's zone
+		} else if zone != nil && t.TimeZone == "" && m.zoned { // convert to the job's zone, in which SQL reads a TIMESTAMP
 			_, offset := time.Unix(m.seconds-int64(m.offset), 0).In(zone).Zone()
 			m.offset -= int32(offset)
 		}
@@ -59,13 +59,14 @@ func (b *builder) appendTime(text []byte) bool {
 	return true
 }
 
-// mixesZones reports whether a moment has a zone and the column's guessed type has none, or the reverse.
+// mixesZones reports whether a value disagrees with the column's guessed type about time zones: one of them has a
+// zone, and the other doesn't.
 func (b *builder) mixesZones(m moment) bool {
 	return b.column.Guessed && m.infinite == 0 && m.zoned != (b.typ == TimestampTZ)
 }
 
-// appendTicks appends a moment after subtracting its offset. As in DuckDB, types with microseconds drop finer
-// digits, while coarser types refuse them.
+// appendTicks subtracts a moment's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
+// microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
 func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	seconds, nanos := m.seconds-int64(m.offset), int64(m.nanos)
 	var ticks int64
@@ -89,8 +90,8 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	return true
 }
 
-// takeDroppedNanos returns the type of a part of the builder that has dropped nanoseconds since the last call, or
-// "" if there is none.
+// takeDroppedNanos checks whether the builder or any of its children has dropped nanoseconds since the last call.
+// It returns the type of the builder that did, or "" if none did.
 func (b *builder) takeDroppedNanos() (typ string) {
 	if b.droppedNanos {
 		typ, b.droppedNanos = b.typ, false
@@ -155,7 +156,7 @@ func parseISO(text []byte) (m moment, ok bool) {
 	return m, ok && p.done()
 }
 
-// parseTimeOfDay reads a time without a date and an offset.
+// parseTimeOfDay parses a time of day that has neither a date nor a UTC offset.
 func parseTimeOfDay(text []byte, format string) (m moment, ok bool) {
 	if format != "" {
 		m, ok = parseFormatted(text, format)
@@ -169,18 +170,18 @@ func parseTimeOfDay(text []byte, format string) (m moment, ok bool) {
 
 // usualDate reads YYYY-MM-DD at the start of text, as days since 1970.
 func usualDate(text []byte) (days int64, ok bool) {
-	x := binary.LittleEndian.Uint64(text) ^ 0x2d_3030_2d_30303030 // "0000-00-"
+	x := binary.LittleEndian.Uint64(text) ^ 0x2d_3030_2d_30303030 // XOR with "0000-00-" turns digits into their values
 	tens, units := text[8]-'0', text[9]-'0'
 	if (x|(x+ones*6))&(ones*0xf0)|x&0xff_0000_ff_00000000 != 0 || tens > 9 || units > 9 {
 		return 0, false
 	}
-	x = x*10 + x>>8 // each byte and the next as a number of two digits
+	x = x*10 + x>>8 // combine each digit with the next one into a two-digit number
 	return civilDays(int(x&0xff*100+x>>16&0xff), int(x>>40&0xff), int(tens*10+units))
 }
 
 // usualClock reads HH:MM:SS at the start of text, as seconds since midnight.
 func usualClock(text []byte) (seconds int64, ok bool) {
-	x := binary.LittleEndian.Uint64(text) ^ 0x3030_3a_3030_3a_3030 // "00:00:00"
+	x := binary.LittleEndian.Uint64(text) ^ 0x3030_3a_3030_3a_3030 // XOR with "00:00:00" turns digits into their values
 	ok = (x|(x+ones*6))&(ones*0xf0)|x&0xff_0000_ff_0000 == 0
 	x = x*10 + x>>8
 	hour, minute, second := x&0xff, x>>24&0xff, x>>48&0xff
@@ -200,14 +201,15 @@ func civilDays(year, month, day int) (days int64, ok bool) {
 		return 0, false
 	}
 	const cycles, cycleDays, before1970 = 250, 146097, 719468 // a cycle has 400 years
-	// Years begin in March here, so that a leap day is the last day of its year. Adding the cycles makes the year
-	// positive.
+	// Years begin in March here, so that a leap day is the last day of its year. Adding whole 400-year cycles
+	// makes the year positive without changing its calendar.
 	y := uint32(year + 400*cycles + (month-3)>>8)
 	return int64(365*y+y/4-y/100+y/400) + int64(sinceMarch[month-1]) + int64(day-1) - cycles*cycleDays - before1970, true
 }
 
-// offsetIn returns a zone's offset at a wall-clock time. As in DuckDB, a time that occurs twice means its later
-// occurrence, and a skipped time gets the offset from before the change.
+// offsetIn returns a zone's UTC offset at a wall-clock time. It handles clock changes as DuckDB does. If the time
+// occurs twice, the later occurrence counts. If the clocks skip the time, the offset from before the change
+// applies.
 func offsetIn(zone *time.Location, wall int64) int32 {
 	if zone == time.UTC {
 		return 0
@@ -222,7 +224,8 @@ func offsetIn(zone *time.Location, wall int64) int32 {
 	return int32(at(wall - daySeconds))
 }
 
-// timeText is the unread rest of a date or time. After a failure, its methods return meaningless values.
+// timeText is a parser that holds the unread rest of a date or time. After a failure, its methods return
+// meaningless values.
 type timeText struct {
 	rest   []byte
 	failed bool
@@ -287,7 +290,8 @@ func (p *timeText) clock() moment {
 	return m
 }
 
-// optionalZone reads an offset, or a space and a zone's name, if any text is left.
+// optionalZone reads the time zone, if any text is left. The zone is either a UTC offset, or a space followed by a
+// zone name.
 func (p *timeText) optionalZone(m *moment) {
 	if len(p.rest) == 0 {
 		return
@@ -333,7 +337,8 @@ func (p *timeText) zone() *time.Location {
 	if zone, ok := zones.Load(name); ok {
 		return zone.(*time.Location)
 	}
-	// Refuse alternative spellings of a zone's path, which would let the cache grow without limit.
+	// Refuse names with redundant path elements, such as Europe//Vienna. There are endlessly many such spellings,
+	// so they would let the cache grow without limit.
 	if strings.Contains(name, "/") && !strings.Contains(name, "//") && !strings.Contains(name, ".") {
 		if zone, err := time.LoadLocation(name); err == nil {
 			zones.Store(name, zone)

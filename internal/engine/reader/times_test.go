@@ -11,7 +11,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// readTime returns a value as the column stores it, in UTC, or else "wider:" and the Misfit's Wider.
+// readTime parses a text for a column, and returns the stored value in UTC. If the text doesn't fit, it returns
+// "wider:" followed by Misfit.Wider.
 func readTime(c Column, zone *time.Location, text string) string {
 	b := newBuilder("t", c.Type, &c, &Options{Zone: zone})
 	if !b.appendValue([]byte(text)) {
@@ -151,7 +152,7 @@ func TestWiderNumbers(t *testing.T) {
 	}
 }
 
-// guessValues are near the borders between types.
+// guessValues are edge cases that lie on the boundary between two types.
 var guessValues = strings.Split("0|-0|7|-7| 7 |007|-01|+1|1.5|1.|.5|1e5|1e400|nan|-inf|infinity|9223372036854775807|-9223372036854775808|9223372036854775808|"+
 	"170141183460469231731687303715884105727|170141183460469231731687303715884105728|-170141183460469231731687303715884105728|1,5|1.000|1.000,5|true|False|x| |10:00|24:00:00|"+
 	"2026-01-02|2026/1/2|01/02/2026|01/13/2026|13/01/2026|01/02/03|2026-01-02 00:00:00|2026-01-02T10:00:00.123456789|2026-01-02 10:00:00Z|13-01-2026 10:00:00|20260102", "|")
@@ -182,7 +183,7 @@ func TestValuesFitTheirGuess(t *testing.T) {
 			}
 		}
 	}
-	if len(types) != len(plainTypes)-1 { // VARCHAR is there twice
+	if len(types) != len(plainTypes)-1 { // minus one, because plainTypes lists VARCHAR twice
 		t.Errorf("only these types were tried: %v", types)
 	}
 }

@@ -8,13 +8,13 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 )
 
-// markKey is the key of a mark in a field's metadata.
+// markKey is the Arrow metadata key under which a field records its DuckDB type. See Mark.
 const markKey = "millrace.type"
 
 // Mark returns the metadata for an Arrow field whose values have a DuckDB type that Arrow lacks.
 func Mark(typ string) arrow.Metadata { return arrow.NewMetadata([]string{markKey}, []string{typ}) }
 
-// MarkOf returns the type in a field's mark; "" if it has none.
+// MarkOf returns the DuckDB type that Mark has recorded in a field's metadata, or "" if there is none.
 func MarkOf(f arrow.Field) string {
 	typ, _ := f.Metadata.GetValue(markKey)
 	return typ
@@ -43,7 +43,8 @@ var arrowTypes = map[string]arrow.DataType{
 	TimestampTZ: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, `"NULL"`: arrow.Null,
 }
 
-// TypeOf returns the Arrow type of a query's column. It is string for the types that Arrow lacks.
+// TypeOf returns the Arrow type for the name of a DuckDB type. It returns the string type if Arrow has no
+// equivalent.
 func TypeOf(name string) arrow.DataType {
 	name = strings.TrimSpace(name)
 	if t, ok := arrowTypes[name]; ok {
@@ -63,7 +64,7 @@ func TypeOf(name string) arrow.DataType {
 		return arrow.StructOf(fields...)
 	case n.Kind == "MAP" && len(n.Types) == 2:
 		return arrow.MapOf(TypeOf(n.Types[0]), TypeOf(n.Types[1]))
-	case strings.HasPrefix(name, "GEOMETRY("): // with a coordinate system
+	case strings.HasPrefix(name, "GEOMETRY("): // a GEOMETRY type that names its coordinate system
 		return arrowTypes["GEOMETRY"]
 	}
 	var precision, scale int32
@@ -79,12 +80,14 @@ type Nested struct {
 	Kind string
 	// Size is the text between a list's brackets.
 	Size string
-	// Labels holds the text before each of the Types. In a STRUCT, that is the field's name and a space.
+	// Labels and Types describe the parts. Types holds each part's type name, and Labels holds the text before
+	// that name. In a STRUCT, a label is the field's name and a space.
 	Labels, Types []string
 }
 
-// MapType applies change to each type in t that is not a list, struct or map. An unnamed struct field stays
-// unnamed, so a type with such a field can't be used in a cast.
+// MapType returns the type name t with the function `change` applied to each leaf type, that is, each type that is
+// not a list, struct or map. An unnamed struct field stays unnamed, so a type with such a field can't be used in a
+// cast.
 func MapType(t string, change func(string) string) string {
 	n := ParseNested(t)
 	if n.Kind == "" {
@@ -123,7 +126,7 @@ func (n Nested) Name(field int) string {
 	return name
 }
 
-// String joins the parts again.
+// String returns the full type name, and is the reverse of ParseNested.
 func (n Nested) String() string {
 	parts := make([]string, len(n.Types))
 	for i, t := range n.Types {
@@ -135,8 +138,8 @@ func (n Nested) String() string {
 	return n.Kind + "(" + strings.Join(parts, ", ") + ")"
 }
 
-// SplitTypes splits a list of types, or of names with types, at the commas outside quotes and
-// parentheses. It returns false if these are unbalanced.
+// SplitTypes splits a comma-separated list of types, in which each type may be preceded by a name. It ignores
+// commas inside quotes and parentheses. It returns false if the quotes or parentheses are unbalanced.
 func SplitTypes(list string) ([]string, bool) {
 	var parts []string
 	depth, from, quoted := 0, 0, byte(0)
@@ -144,7 +147,9 @@ func SplitTypes(list string) ([]string, bool) {
 		switch c := list[i]; {
 		case quoted != 0:
 			if c == quoted {
-				quoted = 0 // a doubled quote reopens immediately
+				// A doubled quote needs no special case: its first half closes the quotes, and its second half
+				// reopens them.
+				quoted = 0
 			}
 		case c == '"' || c == '\'':
 			quoted = c
@@ -165,7 +170,9 @@ func SplitTypes(list string) ([]string, bool) {
 func CutName(field string) (name, t string) {
 	if !strings.HasPrefix(field, `"`) {
 		name, t, _ = strings.Cut(field, " ")
-		if strings.Contains(name, "(") { // the field has no name, and the space may be inside its type's quotes
+		// The first word is part of a type, so the field has no name. Don't split it, because the space may be
+		// inside the type.
+		if strings.Contains(name, "(") {
 			return field, ""
 		}
 		return name, t

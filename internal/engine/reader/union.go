@@ -5,7 +5,7 @@ import (
 	"errors"
 )
 
-// Members calls visit with each key of a JSON object, and with its value without white space.
+// Members calls visit for each member of a JSON object. It passes the key, and the value as compact JSON.
 func Members(object []byte, visit func(key, value string)) error {
 	p := jsonParser{text: bytes.TrimSpace(object)}
 	if p.peek(0) != '{' {
@@ -31,7 +31,8 @@ func Members(object []byte, visit func(key, value string)) error {
 	return nil
 }
 
-// Unquote returns the text of a JSON string that Members has accepted. Other values stay unchanged.
+// Unquote returns the text of a JSON string. It returns other JSON values unchanged. The value must come from
+// Members.
 func Unquote(value string) string {
 	if value[0] != '"' {
 		return value
@@ -51,10 +52,11 @@ func IsJSONNumber(field string) bool {
 	return types != 0
 }
 
-// fieldRules exclude the types that would change the spelling of a value such as yes or 1:30.
+// fieldRules are the rules by which Union guesses types. They exclude BOOLEAN and TIME, which would change the
+// spelling of values such as yes and 1:30.
 var fieldRules = guessRules{never: asBoolean | asTime, dialect: Dialect{Format: CSV}}
 
-// Union finds the type of a column whose values are fields of CSV, values of JSON, or both.
+// Union finds the type of a column whose values come from CSV fields, from JSON values, or from both.
 type Union struct {
 	json      jsonDetector
 	text      guess // the guess over all values
@@ -67,7 +69,7 @@ func (u *Union) AddField(field string) {
 	u.addText(field)
 }
 
-// AddJSON adds a value that Members has accepted, other than null.
+// AddJSON adds a JSON value. The value must come from Members, and must not be null.
 func (u *Union) AddJSON(value string) {
 	u.json.addRecord([]byte(value))
 	u.addText(value)
@@ -86,7 +88,7 @@ func (u *Union) Doubt() Doubt {
 	return u.text.doubt()
 }
 
-// Type returns a type that holds all values. Plain values of several kinds are VARCHAR.
+// Type returns a type that holds all values. If scalar values of several kinds are mixed, the type is VARCHAR.
 func (u *Union) Type() string {
 	shape := &u.json.root
 	c := shape.column(Column{})

@@ -9,11 +9,12 @@ import (
 type Ignored struct {
 	// Path is the field's key. For a nested field, it is prefixed with the column's name and a dot.
 	Path string
-	// Column and Type are the declaration that would read the field.
+	// Column and Type are the column name and type that a job would have to declare to read the field.
 	Column, Type string
 }
 
-// maxIgnored limits the fields that one decoder reports, and maxIgnoredKey the bytes of their keys.
+// maxIgnored limits how many unknown fields one decoder reports. A field is not reported if its key is longer than
+// maxIgnoredKey bytes.
 const (
 	maxIgnored    = 20
 	maxIgnoredKey = 256
@@ -51,7 +52,7 @@ func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int)
 	return end
 }
 
-// takeIgnored returns the fields that were found since its last call.
+// takeIgnored returns the unknown fields that were found since the previous call of takeIgnored.
 func (s *jsonState) takeIgnored() (fields []Ignored) {
 	fields, s.taken = s.ignored[s.taken:], len(s.ignored)
 	return fields

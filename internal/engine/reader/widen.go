@@ -5,10 +5,11 @@ import (
 	"slices"
 )
 
-// longDecimal is the type for a column that has both fractions and integers that are too long for a DOUBLE.
+// longDecimal is the type for a column that mixes fractional numbers with integers that a DOUBLE can't hold
+// exactly.
 const longDecimal = "DECIMAL(38,18)"
 
-// widerTypes lists the types that a guessed type may become, the preferred one first.
+// widerTypes maps each guessed type to the types to which it may be widened, in order of preference.
 var widerTypes = map[string][]string{
 	"BIGINT":  {"HUGEINT", "DOUBLE", longDecimal},
 	"UBIGINT": {"HUGEINT", longDecimal},
@@ -17,9 +18,9 @@ var widerTypes = map[string][]string{
 	"DATE":    {"TIMESTAMP"},
 }
 
-// Widen returns a type that holds the values of both a and b, or "" if there is none. A part of the result is text
-// only if it is text in a or b. The result is built only from parts of a and from this package's own type names,
-// so b may be untrusted.
+// Widen returns a type that holds the values of both types a and b, or "" if there is none. It never falls back to
+// text: a column or nested field becomes text only if it is text in a or in b. Type b may come from an untrusted
+// source, because the result is built only from parts of type a and from this package's own type names.
 func Widen(a, b string) string {
 	switch {
 	case a == b:
@@ -46,8 +47,8 @@ func Widen(a, b string) string {
 	return x.String()
 }
 
-// Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`. A
-// united struct has the fields of both.
+// Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`.
+// If both types are structs, the result has the fields of both.
 func Unite(earlier, later string) string {
 	a, b := ParseNested(earlier), ParseNested(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {

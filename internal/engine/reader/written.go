@@ -8,19 +8,21 @@ import (
 	"strings"
 )
 
-// This file decides which texts a guess treats as numbers. A text is a number if it is written the way
-// programs write numbers, and if it stays distinct from the column's other texts after conversion:
+// This file decides which texts count as numbers when a column's type is guessed. A text is a number if it
+// is written the way programs write numbers, and if it stays distinct from the column's other texts after
+// conversion:
 //
 //   - Codes are text: 01220, +4930, 12e3 (isCode).
 //   - Numbers that a DOUBLE would change are text (isRounded).
 //   - nan, inf and 1e5 are numbers only if the column has other numbers (mayBeName).
 //   - Versions are text: 1.10 in a column with 1.1 (decimals).
 //
-// The guess applies these rules to the sample, and a guessed column applies them to each later value. JSON's
-// syntax already says which values are numbers, so only isRounded applies to JSON.
+// Detection applies these rules to the sample. If a column's type was guessed, the decoder applies them to each
+// later value too. JSON's syntax already says which values are numbers, so only isRounded applies to JSON.
 
-// isCode reports whether a numeral has zeros or a plus in front, like a postal code or a phone
-// number, or has an exponent that no program would write, like 12e3.
+// isCode reports whether a numeral looks like a code rather than a number. A code has leading zeros or a plus
+// sign, like a postal code or a phone number. An exponent that no program would write, as in 12e3, also indicates
+// a code.
 func (n numeral) isCode(f Format) bool {
 	return n.plus || len(n.whole) > 1 && n.whole[0] == '0' || n.hasOddExponent() && f != JSON
 }
@@ -29,7 +31,7 @@ func (n numeral) hasOddExponent() bool {
 	return n.bareExponent && (len(n.whole) > 1 || n.whole[0] == '0')
 }
 
-// hasOddExponent reports whether a text is a numeral like 12e3.
+// hasOddExponent reports whether a text is a number with an exponent that programs don't write, such as 12e3.
 func hasOddExponent(text []byte) bool {
 	n, ok := parseNumeral(text)
 	return ok && n.hasOddExponent()
@@ -41,19 +43,19 @@ func mayBeName(number []byte) bool {
 	return !ok || n.bareExponent
 }
 
-// The digits of a DOUBLE.
+// These constants describe the precision of a DOUBLE, in decimal digits.
 const (
 	// exactDigits is how many digits a DOUBLE always keeps.
 	exactDigits = 15
 	// printedDigits is how many digits programs print for a DOUBLE. Programs may disagree on the last digit.
 	printedDigits = 17
-	// longWhole is the number of digits before the point at which a DOUBLE may be off by a cent.
+	// longWhole is the smallest number of digits before the point for which a DOUBLE may be off by a cent.
 	longWhole = 14
 )
 
-// isRounded reports whether value, the DOUBLE nearest to the numeral, has lost some of the numeral's digits.
-// Programs write a DOUBLE either with its exact digits, or with the fewest digits that identify it, followed by
-// zeros.
+// isRounded reports whether converting the numeral to a DOUBLE has lost some of its digits. The value argument is
+// the result of that conversion. Nothing is lost if the numeral is one of the ways in which programs print that
+// DOUBLE: its exact digits, or its shortest form padded with zeros.
 func (n numeral) isRounded(value float64) bool {
 	limit := printedDigits
 	if len(n.whole) >= longWhole {
@@ -84,7 +86,7 @@ func (n numeral) isRounded(value float64) bool {
 // hasDigitsOf is a fast test for whether a numeral has the exact digits of a DOUBLE, as numpy writes them. It may
 // return false negatives. The full test prints the DOUBLE, which takes ten times as long as parsing it.
 func (n numeral) hasDigitsOf(value float64) bool {
-	const exactPowers = 22 // a DOUBLE holds the powers of ten up to this one
+	const exactPowers = 22 // 10^22 is the highest power of ten that a DOUBLE holds exactly
 	places := len(n.fraction) - n.exponent
 	digits, exact := n.scaled(places)
 	if !exact || places < 0 || places > exactPowers || digits.HighBits() != 0 || digits.LowBits() > 1e19 {
@@ -96,14 +98,15 @@ func (n numeral) hasDigitsOf(value float64) bool {
 	return math.Abs(float64(int64(uint64(product)-digits.LowBits()))+rest) <= 0.5
 }
 
-// mostDecimals is how many different versions a column may have.
+// mostDecimals is the maximum number of distinct values in a column of version numbers.
 const mostDecimals = 1000
 
-// decimals collects the numbers with a point in a column, to tell versions from amounts.
+// decimals collects a column's numbers that have a decimal point. They show whether the column holds version
+// numbers or amounts.
 type decimals struct {
-	texts  []string        // without duplicates
-	known  map[uint64]bool // the digits and places of texts
-	amount bool            // a value is written unlike a version: -1.5, 2.05, 2.00 or 1.5e3
+	texts  []string        // the distinct numbers, as they are written
+	known  map[uint64]bool // the entries of texts, keyed by their digits and decimal places
+	amount bool            // some value can't be a version, such as -1.5, 2.05, 2.00 or 1.5e3
 	added  int
 }
 
@@ -141,8 +144,8 @@ func (d *decimals) twins() []string {
 	return nil
 }
 
-// tenth returns two texts such as 1.9 and 1.10, which sort differently as numbers and as versions; nil if there are
-// none.
+// tenth looks for two texts such as 1.9 and 1.10, which sort differently as numbers and as versions. It returns
+// the pair, or nil if there is none.
 func (d *decimals) tenth() []string {
 	for _, text := range d.texts {
 		whole, fraction, _ := strings.Cut(text, ".")
@@ -159,7 +162,8 @@ func (d *decimals) tenth() []string {
 	return nil
 }
 
-// mostMinor is the highest minor number in a series of versions. Prices and measurements usually go higher.
+// mostMinor is the highest minor version number that is still plausible, as in 3.39. The digits after the point
+// usually go higher in prices and measurements.
 const mostMinor = 39
 
 // series looks for a text such as 3.10 and a second text that suggests versions: the next version (3.11), or a
@@ -182,13 +186,13 @@ func (d *decimals) series() []string {
 	return nil
 }
 
-// losesZero reports whether a DOUBLE prints a decimal without its last zero.
+// losesZero reports whether a decimal would lose its trailing zero when stored as a DOUBLE, as 1.10 becomes 1.1.
 func losesZero(text string) bool {
 	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
 }
 
-// doubtByName returns a doubt if a DOUBLE column's name suggests that it holds versions, and converting would
-// change one of its values.
+// doubtByName returns a doubt about the type DOUBLE if two things hold: the column's name suggests version
+// numbers, and the conversion would change the spelling of one of its values.
 func (d *decimals) doubtByName(column string) Doubt {
 	name := strings.ToLower(column)
 	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
@@ -198,16 +202,17 @@ func (d *decimals) doubtByName(column string) Doubt {
 	return Doubt{}
 }
 
-// versions finds later values that spell a number of Column.Versions differently, such as 1.10 for 1.1.
+// versions detects values outside the sample that are different spellings of a number in Column.Versions, such as
+// 1.10 for 1.1.
 type versions struct {
 	// written maps a number's text without trailing zeros to the number's spelling in the sample.
 	written map[string]string
-	// tails marks the two-byte endings that a different spelling can have. Most values fail this test, so they
-	// need no map lookup.
+	// tails is a quick filter, indexed by a value's last two bytes (see tail). An entry is true if a different
+	// spelling of a sampled number can end that way. Most values fail this test, so they need no map lookup.
 	tails [256]bool
 }
 
-// tail packs the last two bytes of a number into one.
+// tail packs the last two characters of a number's text into one byte.
 func tail(text string) byte { return text[len(text)-2]<<4 | text[len(text)-1]&15 }
 
 func newVersions(list string) *versions {

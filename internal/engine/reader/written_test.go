@@ -44,8 +44,8 @@ func TestLaterValuesFollowTheRuleOfTheSample(t *testing.T) {
 			if bad := decoder.Take().Bad; len(bad) > 0 {
 				got = bad[0].Err.(Misfits)[0].Wider
 			}
-			// An empty column may stop at BIGINT here. The restart reads its values again, and widens the type
-			// further.
+			// If the sample had no values, the suggested type may be BIGINT although the column needs a wider
+			// type. That is fine: the restarted job reads the values again, and widens the type further.
 			if got != want && !(guessed.Empty && got == "BIGINT") {
 				t.Errorf("%q after %s gives %s, but %s in the sample", value, sample, got, want)
 			}

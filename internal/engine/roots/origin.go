@@ -12,13 +12,14 @@ import (
 // that machine. The files are read like bucket objects: the path is the key, and the size and modification time
 // are the version.
 type Origin interface {
-	// Stat and Read are as in bucket.Bucket, but the length is never negative.
+	// Stat and Read work like the methods of bucket.Bucket, except that Read's length argument is never negative.
 	Stat(ctx context.Context, path string) (bucket.Object, error)
 	Read(ctx context.Context, file bucket.Object, offset, length int64) (io.ReadCloser, error)
 	// FindRecord calls the dialect's Start for a CSV file. It runs on the origin, because it may read megabytes.
 	FindRecord(ctx context.Context, file bucket.Object, dialect *reader.Dialect, known, cut int64) (int64, error)
-	// Borrow copies a file for a program. If the user's spelling of the path is relative, the returned path is
-	// that spelling. The caller must call release, even after an error.
+	// Borrow copies a file to the host, so that a program can open it. The spelling argument is the path as the
+	// user wrote it. If that path is relative, Borrow returns the same relative path. The caller must call
+	// release, even after an error.
 	Borrow(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)
 	// Stage creates a file in a staging folder. The file is durable when Close succeeds. If packed is set, the
 	// bytes are a tar archive of a file or a folder.
@@ -35,11 +36,11 @@ type Origin interface {
 type Staged struct {
 	Folder string // the output folder
 	Job    string // the job's ID and retry number
-	Marker string // of the staging folder
+	Marker string // the staging folder's random marker
 	Name   string
 }
 
-// OfHost returns the Roots of a host. Like nil Roots, they allow everything.
+// OfHost returns the Roots for a host of `run --ssh`. Like a nil Roots, they allow every path and URL.
 func OfHost(origin Origin) *Roots { return &Roots{all: true, origin: origin} }
 
 // Origin returns the origin if r belongs to a host of `run --ssh`, and nil otherwise.

@@ -20,7 +20,7 @@ func CheckParents(path string) error {
 	parent := path[:last+len("..")]
 	meant, err := os.Stat(parent)
 	if err != nil {
-		return nil // the path is a pattern, or doesn't exist
+		return nil // nothing to compare: the path is a pattern, or doesn't exist
 	}
 	shortened, _ := filepath.Abs(parent)
 	if found, err := os.Stat(shortened); err == nil && os.SameFile(meant, found) {

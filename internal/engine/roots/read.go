@@ -54,7 +54,7 @@ func (i *Info) IsDir() bool { return i.Folder }
 // Sys returns nil.
 func (i *Info) Sys() any { return nil }
 
-// Mode has only the folder bit; callers need no other.
+// Mode sets at most the bit fs.ModeDir, because callers need no other bits.
 func (i *Info) Mode() fs.FileMode {
 	if i.Folder {
 		return fs.ModeDir
@@ -70,8 +70,8 @@ func (r *Roots) OpenAt(path string) (File, error) {
 	return r.Open(path)
 }
 
-// OpenForProgram opens a file whose descriptor a program inherits. It refuses files in
-// read-only roots: the program could reopen the descriptor for writing, through /proc.
+// OpenForProgram opens a file so that a program can inherit its descriptor. It refuses files in read-only roots,
+// because the program could reopen the descriptor for writing through /proc.
 func (r *Roots) OpenForProgram(path string) (*os.File, error) {
 	return r.openWritable(path, os.O_RDONLY)
 }
@@ -90,8 +90,9 @@ func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string
 	return file, nil
 }
 
-// reach calls `do` on a path within its root. It first tries the path as written, which works unless a link leaves
-// that root. If that fails, it resolves the links, which may lead to another root.
+// reach finds the root that contains a path, and calls `do` with that root and the relative path. It first tries
+// the path as written, which works unless a symbolic link leaves the root. If that fails, it resolves the links
+// and tries again, possibly in another root.
 func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
 	if at, ok := r.lexically(path); ok {
 		if done, err := do(at.dir, at.rel); err == nil {

@@ -63,7 +63,7 @@ func (r *Roots) Probe(ctx context.Context, failed func(root string, err error)) 
 	probes.Wait()
 }
 
-// checkRemotes refuses a read-only root that a job could change through another root.
+// checkRemotes returns an error if a job could modify a read-only remote root through another, writable root.
 func (r *Roots) checkRemotes() error {
 	for _, inner := range r.remotes {
 		for _, outer := range r.remotes {
@@ -103,8 +103,8 @@ func (r *Roots) checkRemote(root *remote, url string) error {
 	return nil
 }
 
-// HideStore permanently excludes a store in a bucket from the roots. It is a separate call because a worker learns
-// the store's URL only from its coordinator. Local stores are ignored.
+// HideStore permanently denies jobs access to the cluster's store, even if the store's URL lies inside a root. It
+// is a separate call because a worker learns that URL only from its coordinator. Local stores are ignored.
 func (r *Roots) HideStore(url string) {
 	url, _, _ = strings.Cut(url, "?")
 	if r != nil && location.IsURL(url) {
@@ -143,8 +143,8 @@ func (r *Roots) checkURL(url string, write bool) (*remote, error) {
 	return root, err
 }
 
-// Bucket returns the bucket of a URL for reading, and the URL's key. It sends no request. The bucket refuses
-// every key and prefix outside the URL's root with an *Outside.
+// Bucket returns a client for reading from a URL's bucket, and the URL's key. It sends no request. The client
+// returns an *Outside error for every key and prefix outside the URL's root.
 func (r *Roots) Bucket(url string) (b bucket.Bucket, key string, err error) {
 	return r.bucket(url, false)
 }
@@ -182,8 +182,8 @@ func ownBucket(l location.Location) (bucket.Bucket, error) {
 	return known.(bucket.Bucket), nil
 }
 
-// confined is a root's bucket. It checks the keys of every request, because they may come from a pattern,
-// a listing or another worker's report.
+// confined wraps a bucket client, and restricts it to one root. It checks the keys of every request, because they
+// may come from a pattern, a listing or another worker's report.
 type confined struct {
 	roots *Roots
 	root  *remote
@@ -208,7 +208,8 @@ func (c confined) checkWritable(keys ...string) error {
 // List implements bucket.Bucket. It omits the store's objects.
 func (c confined) List(ctx context.Context, prefix, after string, oneLevel bool) iter.Seq2[bucket.Object, error] {
 	return func(yield func(bucket.Object, error) bool) {
-		// Check a key that extends the prefix, because the prefix `data` would also list `data2`.
+		// Check the prefix with one more character appended. The prefix `data` may be a root itself, but listing
+		// it would also return `data2`, which is outside.
 		if err := c.check(prefix + "*"); err != nil {
 			yield(bucket.Object{}, err)
 			return

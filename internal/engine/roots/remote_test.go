@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 )
 
-// A forged plan or commit list can hold any key, so each call must refuse it without a request.
+// A forged plan or commit list can hold any key. So every bucket method must refuse a key outside the root,
+// without sending a request.
 func TestEveryRequestIsConfined(t *testing.T) {
 	r, err := Open([]string{"gs://b/data/?endpoint=http://127.0.0.1:1"})
 	if err != nil {

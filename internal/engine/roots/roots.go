@@ -1,10 +1,10 @@
-// Package roots confines a worker's access to users' files to the worker's data roots. Neither `..` nor a
-// symbolic link can escape the roots, even if the link is swapped concurrently. The package doesn't
+// Package roots restricts the user files that a worker can access to a set of folders, the data roots. Neither
+// `..` nor a symbolic link can escape the roots, even if the link is swapped concurrently. The package doesn't
 // decide which files a job reads or writes.
 //
-// Paths are resolved as the system resolves them, and a link may lead into any root. Code that
-// opens files by path, such as the SQL engine, gets a path without links. Only that engine's own
-// allowlist guards the gap between the check and the open.
+// Paths are resolved as the system resolves them, and a link may lead into any root. Some code, such as the SQL
+// engine, opens files by path, and gets a path without links. If a link appears between the check and the open,
+// only that engine's own allowlist prevents an escape.
 //
 // A root may also be a folder in a bucket or on a web server. Bucket and WritableBucket access such roots,
 // and Check and CheckWritable accept their URLs. All other methods are for local paths.
@@ -37,8 +37,8 @@ type Roots struct {
 
 // folder is one of the roots.
 type folder struct {
-	given    string // as the operator named it, absolute
-	real     string // with its links resolved
+	given    string // the path that the operator gave, made absolute
+	real     string // the path with its symbolic links resolved
 	dir      *os.Root
 	readOnly bool
 }
@@ -115,7 +115,7 @@ func readOnlyInside(inner, outer string) error {
 }
 
 // CheckFixed refuses a path from the worker's settings if it passes through a writable root. A job could replace
-// that path with a link to any folder, which the worker would serve after a restart.
+// such a path with a link to any folder. After a restart, the worker would then give jobs access to that folder.
 func (r *Roots) CheckFixed(path string) error {
 	if r.Plain() {
 		return nil
@@ -124,7 +124,7 @@ func (r *Roots) CheckFixed(path string) error {
 	if err != nil {
 		return err
 	}
-	const maxLinks = 255 // a longer chain can't be opened
+	const maxLinks = 255 // a path with a longer chain of links can't be opened anyway
 	dir, rest := "/", strings.Split(absolute, "/")
 	for links := 0; len(rest) > 0 && links <= maxLinks; {
 		next := filepath.Join(dir, rest[0])
@@ -187,7 +187,8 @@ func (r *Roots) Folders() []string {
 	return names
 }
 
-// All returns the Folders, and the URLs of the other roots without their settings.
+// All returns all roots: the local ones as Folders returns them, and the remote ones as URLs without their
+// settings.
 func (r *Roots) All() []string {
 	names := r.Folders()
 	if r != nil {
@@ -277,8 +278,9 @@ type place struct {
 
 func (p place) path() string { return filepath.Join(p.real, p.rel) }
 
-// find resolves all links in the existing part of a path, including a final link. If a link appears
-// in the result later, os.Root keeps it from escaping.
+// find returns the root that contains a path, and the path relative to that root. It resolves all links in the
+// existing part of the path, including a final link. If a link is created in the resolved path later, os.Root
+// keeps it from escaping.
 func (r *Roots) find(path string) (place, error) {
 	if err := r.checkLocal(path); err != nil {
 		return place{}, err
@@ -288,7 +290,7 @@ func (r *Roots) find(path string) (place, error) {
 	for missing(err) && there != "/" {
 		if info, failed := os.Lstat(there); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
 			return place{}, r.outside(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
-		} else if failed != nil { // missing, so go up; if Lstat succeeded, the path was just created, so retry it
+		} else if failed != nil { // missing: try the parent; otherwise it was just created: retry it
 			there, rest = filepath.Dir(there), filepath.Join(filepath.Base(there), rest)
 		}
 		real, err = filepath.EvalSymlinks(there)
@@ -299,7 +301,8 @@ func (r *Roots) find(path string) (place, error) {
 	if _, served := r.lexically(path); !served || err == nil {
 		return place{}, r.outside(path, "")
 	}
-	if _, failed := os.Stat(there); errors.Is(failed, syscall.ELOOP) { // EvalSymlinks doesn't return ELOOP
+	// Detect a loop of links with Stat, because EvalSymlinks doesn't return ELOOP.
+	if _, failed := os.Stat(there); errors.Is(failed, syscall.ELOOP) {
 		return place{}, r.outside(path, "passes through a link that leads to itself")
 	}
 	return place{}, named(err, path)

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// world is a folder with a root in it, a second root, and secrets beside them.
+// world creates a test folder with two roots, and with secret files outside these roots.
 func world(t *testing.T) (base string, r *Roots) {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
@@ -30,9 +30,9 @@ func world(t *testing.T) (base string, r *Roots) {
 		}
 	}
 	for link, target := range map[string]string{
-		"alias":             base + "/root", // the root is served by this name
+		"alias":             base + "/root", // the root is opened through this link
 		"root/in":           "sub/b.csv",
-		"root/absolute":     base + "/root/sub", // absolute, and yet inside
+		"root/absolute":     base + "/root/sub", // an absolute link that stays inside the root
 		"root/other":        base + "/second/c.csv",
 		"root/etc":          "/etc",
 		"root/up":           "../secret",

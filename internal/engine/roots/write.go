@@ -59,7 +59,7 @@ func (r *Roots) MkdirAll(path string) error {
 }
 
 func (r *Roots) make(path string, direct func(string, os.FileMode) error, below func(*os.Root, string, os.FileMode) error) error {
-	const mode = 0o777 // less the umask
+	const mode = 0o777 // the system applies the umask to this mode
 	if err := r.checkLocal(path); err != nil {
 		return err
 	}

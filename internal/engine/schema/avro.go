@@ -14,10 +14,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Avro parses an Avro schema. The references define named types, dependencies first.
+// Avro parses an Avro schema. The references are other schemas that define the named types it uses. Each reference
+// must come after the references that it depends on.
 func Avro(text string, references []Source) (*Schema, error) {
 	var cache avro.SchemaCache
-	anyName := avro.WithLaxNames(nil) // registries accept names such as my-topic
+	// Skip the check of names, because schema registries accept names that Avro forbids, such as my-topic.
+	anyName := avro.WithLaxNames(nil)
 	for _, r := range references {
 		if _, err := cache.Parse(essential(r.Text), anyName); err != nil {
 			return nil, fmt.Errorf("its reference %.100q: %w", r.Name, err)
@@ -45,8 +47,8 @@ func Avro(text string, references []Source) (*Schema, error) {
 	return s, nil
 }
 
-// essential strips the attributes that decoding doesn't need from a schema. Registries accept invalid attributes,
-// such as a null default for a string, which would make the Avro library refuse the schema.
+// essential returns a schema without the attributes that decoding doesn't need. Schema registries accept invalid
+// attributes, such as a null default for a string, and the Avro library would refuse a schema that has them.
 func essential(text string) string {
 	var root any
 	if json.Unmarshal([]byte(text), &root) != nil {
@@ -68,7 +70,8 @@ func dropAttributes(node any) {
 		if n["logicalType"] == "decimal" && !isDecimal(n) {
 			unneeded = append(unneeded, "logicalType", "precision", "scale")
 		}
-		if n["type"] == "record" && n["name"] == "" { // Polars writes records with an empty name
+		// Polars writes records with an empty name, so supply a name.
+		if n["type"] == "record" && n["name"] == "" {
 			n["name"] = "unnamed"
 		}
 		for _, key := range unneeded {
@@ -126,11 +129,11 @@ type avroKind uint8
 const (
 	avroNull avroKind = iota
 	avroBoolean
-	avroLong // also int
+	avroLong // Avro's long or int
 	avroFloat
 	avroDouble
 	avroString
-	avroBytes // also fixed
+	avroBytes // Avro's bytes or fixed
 	avroEnum
 	avroArray
 	avroMap
@@ -141,11 +144,11 @@ const (
 	avroTimestamp
 	avroDecimal
 	avroBigDecimal
-	avroUUID // in a fixed
+	avroUUID // a UUID that is stored in Avro's "fixed" type
 	avroDuration
 )
 
-// avroType is a compiled type.
+// avroType is an Avro type, compiled into the form that the decoder uses.
 type avroType struct {
 	kind avroKind
 	name string // the type's name when it is a branch of a union
@@ -153,13 +156,16 @@ type avroType struct {
 
 	isFixed bool
 	size    int   // the size of a fixed type, in bytes
-	scale   int64 // of a decimal
+	scale   int64 // a decimal's digits after the point
 	tick    int64 // the unit of a time or timestamp, in nanoseconds
 	zoned   bool
 
-	parts []*avroType // a record's fields, a union's branches, or the one type of an array's or a map's values
-	names []string    // the parts' names; nil for a union of null and one other type
-	// texts holds an enum's symbols as JSON strings, or the JSON text that precedes each named part.
+	// parts holds a record's fields or a union's branches. For an array or a map, it holds only the type of the
+	// values.
+	parts []*avroType
+	names []string // the parts' names; nil for a union of null and one other type
+	// texts holds JSON text that is prepared in advance. For an enum, these are the quoted symbols. For a record
+	// or a union, they are the text before each part's value, such as `,"name":`.
 	texts []string
 }
 
@@ -188,7 +194,7 @@ var avroPrimitives = map[string]avroType{
 	"local-timestamp-nanos":  {kind: avroTimestamp, sql: "TIMESTAMP_NS", tick: 1},
 }
 
-// avroCompiler compiles one schema. After an error, its results are of no use.
+// avroCompiler compiles one schema. If it reports an error, the types that it returned must not be used.
 type avroCompiler struct {
 	size
 	named map[string]*avroType // by full name

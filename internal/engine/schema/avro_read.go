@@ -127,8 +127,8 @@ func (d *avroDecoder) union(t *avroType) {
 	}
 }
 
-// mayGoOn reports whether decoding is still within its limits. Some values take zero bytes, so running out of data
-// is not enough to stop a loop.
+// mayGoOn reports whether decoding is still within its limits. A loop can't rely on running out of data, because
+// some Avro values take zero bytes.
 func (d *avroDecoder) mayGoOn() bool {
 	if len(d.to) > d.limit {
 		d.check(ErrTooLong)
@@ -158,7 +158,7 @@ func (d *avroDecoder) items(t *avroType, brackets string) {
 	for count := d.long(); count != 0; count = d.long() {
 		if count < 0 {
 			count = -count
-			d.long() // the block's size in bytes
+			d.long() // skip the block's size in bytes
 		}
 		for ; count != 0 && d.mayGoOn(); count-- {
 			if len(d.to) > start {
@@ -174,7 +174,8 @@ func (d *avroDecoder) items(t *avroType, brackets string) {
 	d.to = append(d.to, brackets[1])
 }
 
-// logical converts a value of a logical type. Years outside SQL's range are refused later, by package reader.
+// logical converts a value of a logical type, such as a date, to JSON. It doesn't check the year: package reader
+// later refuses years outside SQL's range.
 func (d *avroDecoder) logical(t *avroType) {
 	const day = 24 * time.Hour
 	var err error

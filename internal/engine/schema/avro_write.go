@@ -17,14 +17,14 @@ import (
 
 var errInfinite = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
 
-// AvroWriter writes the rows of one batch as Avro records. Each field is optional, so a schema with more columns is
-// compatible with the earlier one.
+// AvroWriter writes the rows of one batch as Avro records. Every field is optional, so that a later schema with
+// more columns is compatible with an earlier schema.
 type AvroWriter struct {
 	// Schema is the records' schema, as JSON.
 	Schema string
 
 	write avroEncoder
-	err   error // the schema's error at first, later the current row's
+	err   error // the error from building the schema, or from encoding the current row
 }
 
 // avroEncoder appends the encoding of one row's value in a column.
@@ -60,7 +60,7 @@ func CheckAvroName(name string) error {
 	return nil
 }
 
-// avroName returns a similar name that Avro allows.
+// avroName turns name into a valid Avro name that resembles it.
 func avroName(name string) string {
 	if name == "" || name[0] >= '0' && name[0] <= '9' {
 		name = "_" + name
@@ -73,7 +73,8 @@ func avroName(name string) string {
 	}, name)
 }
 
-// record returns the type and the encoder of a record. The records inside it are named after their paths.
+// record returns the Avro type and the encoder of a record. Each nested record is named after its path of field
+// names.
 func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) arrow.Array) (any, avroEncoder) {
 	list, encoders := make([]object, len(fields)), make([]avroEncoder, len(fields))
 	for i, f := range fields {
@@ -81,7 +82,8 @@ func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) 
 			w.err = CheckAvroName(f.Name)
 		}
 		list[i] = object{"name": f.Name, "default": nil}
-		list[i]["type"], encoders[i] = w.optional(name+"."+f.Name+"_", f, column(i)) // no record may be named "int"
+		// The final underscore keeps a nested record from having a reserved name, such as "int".
+		list[i]["type"], encoders[i] = w.optional(name+"."+f.Name+"_", f, column(i))
 	}
 	return object{"type": "record", "name": name, "fields": list}, func(to []byte, row int) []byte {
 		for _, encode := range encoders {
@@ -146,7 +148,7 @@ func avroTexts(column arrow.Array) avroEncoder {
 	}
 }
 
-// avroItems returns the encoder of an array or a map, as one block.
+// avroItems returns the encoder of an array or a map. The encoder writes all items in one Avro block.
 func avroItems(list array.ListLike, item avroEncoder) avroEncoder {
 	return func(to []byte, row int) []byte {
 		from, end := list.ValueOffsets(row)

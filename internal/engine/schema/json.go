@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// JSON parses a JSON Schema. It takes only the types from it, and validates no value.
+// JSON parses a JSON Schema. Only the schema's types are used: values are not validated against it.
 func JSON(text string, references []Source) (*Schema, error) {
 	if !json.Valid([]byte(text)) {
 		return nil, errors.New("it is no valid JSON")
@@ -42,27 +42,31 @@ type jsonKeywords struct {
 	OneOf, AnyOf, AllOf                     []json.RawMessage
 }
 
-// jsonTypes has the simple types, some with their format.
+// jsonTypes maps JSON Schema's simple types to SQL types. Some keys combine a type with its "format" keyword.
 var jsonTypes = map[string]string{
 	"boolean": "BOOLEAN", "integer": "BIGINT", "number": "DOUBLE", "string": "VARCHAR",
 	"string date": "DATE", "string date-time": reader.TimestampTZ,
 }
 
-// jsonCompiler finds the type of a JSON Schema.
+// jsonCompiler derives an SQL type from a JSON Schema.
 type jsonCompiler struct {
 	size
-	documents map[string]json.RawMessage            // by the name in references; "" for the schema itself
-	objects   map[string]map[string]json.RawMessage // the parsed objects on the paths of references, by path
-	parsed    int                                   // bytes; see maxParsedBytes
+	// documents holds the referenced schemas by name. The main schema has the name "".
+	documents map[string]json.RawMessage
+	// objects caches the JSON objects that were parsed while resolving references. The key is the object's path.
+	objects map[string]map[string]json.RawMessage
+	parsed  int // bytes parsed so far; see maxParsedBytes
 }
 
-// maxParsedBytes limits the time that one schema takes. Each use of a definition parses it again.
+// maxParsedBytes limits the bytes that are parsed for one schema, and so the time spent on it. Even a small schema
+// can reach the limit, because a definition is parsed again each time it is used.
 const maxParsedBytes = 128 << 20
 
 func (c *jsonCompiler) tooLarge() bool { return c.size.tooLarge() || c.parsed > maxParsedBytes }
 
-// typeOf returns the SQL type of a schema in a document, or JSON if the schema allows any value. The slice outer
-// has one entry per enclosing schema: the reference that was followed to reach it, if any.
+// typeOf returns the SQL type of a schema that appears in the named document. The type is JSON if the schema
+// allows any value. The slice outer has one entry per enclosing schema. If that schema was reached through a
+// reference, the entry is the reference.
 func (c *jsonCompiler) typeOf(text json.RawMessage, document string, outer []string) string {
 	if types := c.alternatives(text, document, outer); len(types) > 0 {
 		typ := types[0]
@@ -109,7 +113,8 @@ func (c *jsonCompiler) alternatives(text json.RawMessage, document string, outer
 	return types
 }
 
-// typeNames returns the names under "type", or the types that other keywords imply.
+// typeNames returns the names listed in the "type" keyword. Without that keyword, it infers them from other
+// keywords.
 func (k *jsonKeywords) typeNames() (names []string) {
 	list, isList := k.Type.([]any)
 	if !isList {
@@ -145,7 +150,7 @@ func (c *jsonCompiler) record(properties json.RawMessage, document string, outer
 	}
 	for d.More() {
 		var text json.RawMessage
-		key, _ := d.Token() // the caller has parsed the text
+		key, _ := d.Token() // can't fail: the caller has already parsed this JSON
 		if name, is := key.(string); is && d.Decode(&text) == nil {
 			c.nameBytes += len(name)
 			names, types = append(names, name), append(types, c.typeOf(text, document, outer))
@@ -157,8 +162,8 @@ func (c *jsonCompiler) record(properties json.RawMessage, document string, outer
 	return structOf(names, types)
 }
 
-// follow resolves a reference and returns the types that its target allows. It returns JSON if the reference is
-// recursive or the registry lacks the target.
+// follow resolves a reference and returns the types that the referenced schema allows. It returns the type JSON if
+// the reference is recursive, or if the registry lacks the referenced schema.
 func (c *jsonCompiler) follow(reference, document string, outer []string) []string {
 	name, pointer, _ := strings.Cut(reference, "#")
 	if name != "" {

@@ -20,8 +20,8 @@ import (
 // ProtoFile is a Protobuf schema, which may define several types of messages.
 type ProtoFile struct{ file protoreflect.FileDescriptor }
 
-// builtIn has the files that registries let a schema import without a reference, in addition to Protobuf's
-// standard files.
+// builtIn holds the .proto files that a schema in a registry may import without declaring a reference to them.
+// Protobuf's standard files may be imported too, but are not listed here.
 var builtIn = map[string]string{
 	"confluent/meta.proto": `package confluent; import "google/protobuf/descriptor.proto";
 		message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
@@ -41,7 +41,7 @@ var builtIn = map[string]string{
 
 const (
 	confluentDecimal = `package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }`
-	// rootFile is the name of the schema itself.
+	// rootFile is the file name given to the main schema, as opposed to its imports.
 	rootFile = "(schema)"
 )
 
@@ -71,8 +71,8 @@ func Protobuf(ctx context.Context, text string, references []Source) (*ProtoFile
 	return &ProtoFile{files[0]}, nil
 }
 
-// nameFieldsInJSON sets each field's JSON name to the field's name. The compiler requires a JSON name, but Python
-// omits it.
+// nameFieldsInJSON sets each field's JSON name to the field's name. The Protobuf compiler requires JSON names, but
+// descriptors from the Python client omit them.
 func nameFieldsInJSON(messages []*descriptorpb.DescriptorProto) {
 	for _, m := range messages {
 		for _, f := range m.GetField() {
@@ -148,9 +148,9 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 	return s, nil
 }
 
-// protoFields returns a message's fields. A singular field that doesn't track presence gets its default value as
-// its fallback. The parameter outer lists the enclosing messages, so that the recursion ends at a message that
-// contains itself.
+// protoFields returns a message's fields. If a field is not repeated and doesn't track presence, its fallback is
+// set to its default value. The slice outer lists the enclosing messages, so that the recursion ends when a
+// message contains itself.
 func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) (fields []field) {
 	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
 		return nil
@@ -179,7 +179,7 @@ var protoScalars = map[protoreflect.Kind]string{
 	protoreflect.StringKind: "VARCHAR", protoreflect.EnumKind: "VARCHAR", protoreflect.BytesKind: "BLOB",
 }
 
-// wellKnown is a kind of message that stands for a simple value.
+// wellKnown classifies the message types that represent a simple value, such as a timestamp.
 type wellKnown int
 
 const (
@@ -209,7 +209,7 @@ func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
 	return ordinary
 }
 
-// protoCompiler finds the type of a message.
+// protoCompiler derives an SQL type from a message type.
 type protoCompiler struct{ size }
 
 // messageType returns the SQL type of a message. The slice outer lists the enclosing messages. A recursive
@@ -220,9 +220,9 @@ func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []pr
 		return protoScalars[m.Fields().Get(0).Kind()]
 	case kind == wellKnownTimestamp:
 		return reader.TimestampTZ
-	case kind == wellKnownDuration: // seconds, because an INTERVAL has no nanoseconds
+	case kind == wellKnownDuration: // use a number of seconds, because an INTERVAL has no nanoseconds
 		return "DECIMAL(21,9)"
-	case kind == wellKnownDecimal: // each value has its own scale
+	case kind == wellKnownDecimal: // use text, because the scale can differ from value to value
 		return "VARCHAR"
 	case kind == wellKnownJSON, c.tooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
 		return "JSON"

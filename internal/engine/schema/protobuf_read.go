@@ -16,12 +16,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// protoDecoder converts one message to JSON. Protobuf's standard JSON won't do: it writes bytes in base64, and
-// writes other values in forms that package reader doesn't accept for the columns' types.
+// protoDecoder converts one message to JSON. Protobuf's standard JSON encoding can't be used: it writes bytes in
+// base64, and package reader doesn't accept its forms of some other values either.
 type protoDecoder struct {
 	to    []byte
 	limit int
-	err   error // the first one
+	err   error // the first error
 }
 
 func (d *protoDecoder) take(text []byte, err error) { d.to, d.err = text, cmp.Or(d.err, err) }
@@ -132,7 +132,8 @@ func (d *protoDecoder) wellKnown(kind wellKnown, m protoreflect.Message) {
 	case wellKnownJSON:
 		text, err := protojson.Marshal(m.Interface())
 		compact := bytes.NewBuffer(d.to)
-		err = cmp.Or(err, json.Compact(compact, text)) // Protobuf varies its JSON whitespace on purpose
+		// Compact the text, because the Protobuf library deliberately varies the whitespace in its JSON.
+		err = cmp.Or(err, json.Compact(compact, text))
 		d.take(compact.Bytes(), err)
 	}
 }

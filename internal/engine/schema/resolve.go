@@ -2,22 +2,23 @@ package schema
 
 import "fmt"
 
-// field describes how standard Avro and Protobuf readers find a field's value in a message that was written with
-// an earlier schema.
+// field describes one field of a schema for schema evolution. Standard Avro and Protobuf readers use this
+// information to find the field's value in a message that was written with an earlier schema.
 type field struct {
 	name string
-	// id is the field's name in Avro, or its number in Protobuf. The field takes the value of an earlier field
-	// whose id is listed in sources.
+	// id is the field's name in Avro, or its number in Protobuf. The slice sources lists the IDs that the field
+	// may have had in an earlier schema.
 	id      string
 	sources []string
 	// fallback is the field's default value as text. It is empty if the default is NULL.
 	fallback string
-	// parts are the fields of the records inside its value, if any.
+	// parts are the fields of any records nested in this field.
 	parts []field
 }
 
-// Unresolved describes the fields of a later schema that Millrace reads as NULL in values of schema s, whereas a
-// standard Avro or Protobuf reader would use a default or the value of a renamed field.
+// Unresolved describes the fields of a later schema that Millrace reads differently from a standard Avro or
+// Protobuf reader. In a message written with s, Millrace reads these fields as NULL. A standard reader would use
+// the field's default, or the value stored under the field's old name.
 func (s *Schema) Unresolved(later *Schema) []string { return unresolved("", s.fields, later.fields) }
 
 // unresolved compares two versions of one record. The prefix is the record's path, such as "address.".

@@ -1,6 +1,6 @@
-// Package schema derives columns from schemas of Avro, Protobuf and JSON, and converts their values to JSON text that
-// package reader reads back exactly in those columns. It also writes rows as Avro. It does no I/O, and knows
-// neither Kafka nor a registry.
+// Package schema derives columns from Avro, Protobuf and JSON schemas. It converts messages to JSON text, which
+// package reader then decodes into those columns without loss. It also writes rows as Avro. It does no I/O, and
+// knows nothing about Kafka or schema registries.
 package schema
 
 import (
@@ -25,7 +25,7 @@ const (
 	maxTypeDepth = 32
 	// maxValueDepth limits the nesting of a value whose type is recursive.
 	maxValueDepth = 500
-	// valueColumn is the name of the only column of a schema that is not a record.
+	// valueColumn is the column name used when a schema describes a single value rather than a record.
 	valueColumn = "value"
 )
 
@@ -36,7 +36,8 @@ var (
 	ErrTooLong = errors.New("it is too long as JSON")
 )
 
-// size measures a schema while its type is built. A short schema that uses named types can have a huge type.
+// size counts a schema's types and name bytes while its SQL type is built. The counts are needed because a short
+// schema that reuses named types can expand to a huge SQL type.
 type size struct{ types, nameBytes int }
 
 func (s size) tooLarge() bool { return s.types > maxTypes || s.nameBytes > maxNameBytes }
@@ -54,7 +55,7 @@ type Schema struct {
 	Name string
 
 	columns  []*workpb.Column
-	fields   []field // of a record in Avro or Protobuf
+	fields   []field // the top-level fields of an Avro record or a Protobuf message
 	isRecord bool
 	convert  converter
 }
@@ -74,7 +75,7 @@ func newSchema(typ string, convert converter) *Schema {
 
 // AppendValue appends the JSON text of the value at the start of data, and returns the rest of data.
 func (s *Schema) AppendValue(to, data []byte, maxBytes int) (text, rest []byte, err error) {
-	if len(data) > maxBytes { // decoding Protobuf takes 100 times the data's size in memory
+	if len(data) > maxBytes { // refuse early: decoding Protobuf takes 100 times the data's size in memory
 		return to, nil, ErrTooLong
 	}
 	limit := len(to) + maxBytes
@@ -160,7 +161,8 @@ func structOf(names, types []string) string {
 	return n.String()
 }
 
-// legal replaces a STRUCT with JSON wherever two of its field names differ only in case.
+// legal returns typ with each invalid STRUCT replaced by JSON. A STRUCT is invalid if two of its field names
+// differ only in case.
 func legal(typ string) string {
 	n := reader.ParseNested(typ)
 	if n.Kind == "" {

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// recordOf returns the schema of a record, from pairs of a name and a type.
+// recordOf returns the schema of a record. The arguments alternate between field names and types.
 func recordOf(fields ...string) string {
 	var list []string
 	for i := 0; i < len(fields); i += 2 {
@@ -80,7 +80,8 @@ func TestVersionsOfASchemaShareTheirColumns(t *testing.T) {
 	}
 }
 
-// A field that a declared column already reads needs no new column. Otherwise a stream would stop to add one.
+// If the user has declared a column for a field, Extend must not add a second column for that field. Otherwise a
+// stream would stop in order to add the column.
 func TestADeclaredColumnKeepsItsField(t *testing.T) {
 	s := mustAvro(t, recordOf("a", `"int"`, "A", `"int"`))
 	columns, _ := s.Extend(nil)
@@ -90,8 +91,8 @@ func TestADeclaredColumnKeepsItsField(t *testing.T) {
 	}
 }
 
-// readBack reads a record's text with the columns of a schema, and returns the result, or the reason why the
-// record is bad.
+// readBack parses a record's JSON text using the columns of a schema. It returns the parsed record, or the reason
+// why the record is bad.
 func readBack(t *testing.T, s *Schema, text []byte) string {
 	columns, _ := s.Extend(nil)
 	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns})
@@ -106,7 +107,8 @@ func readBack(t *testing.T, s *Schema, text []byte) string {
 	return string(format.RowText(batch, 0))
 }
 
-// The Avro library encodes each value. It is read into a column of the same type, or of an earlier version's type.
+// Each value is encoded by the Avro library, and read into a column of the same type or of an earlier schema
+// version's type. The value must either stay exact or be refused.
 func TestAvroValuesStayExact(t *testing.T) {
 	fixed := func(size int, logical string) string {
 		return fmt.Sprintf(`{"type": "fixed", "name": "F", "size": %d, "logicalType": %q}`, size, logical)
@@ -180,7 +182,7 @@ func TestFloatsAndTimesEqualTheStandardLibrary(t *testing.T) {
 	})
 }
 
-// Any bytes give valid JSON or an error, in little time and memory.
+// Decoding arbitrary bytes must give valid JSON or an error, and must take little time and memory.
 func TestHostileValues(t *testing.T) {
 	s := mustAvro(t, recordOf("nulls", `{"type": "array", "items": "null"}`, "m", `{"type": "map", "values": ["null", "R", "boolean", "double"]}`,
 		"e", `{"type": "enum", "name": "E", "symbols": ["A"]}`, "d", decimalOfBytes(5, 2), "s", `"string"`))
@@ -202,7 +204,7 @@ func TestHostileValues(t *testing.T) {
 	})
 }
 
-// Each type uses the next type twice, so the columns would have a billion fields.
+// In these schemas each type uses the next type twice, so the fully expanded columns would have a billion fields.
 func TestHostileSchemas(t *testing.T) {
 	inAvro, inProto, inJSON := `"int"`, `syntax = "proto3"; message M0 { int32 a = 1; }`, `"t0": {"type": "string"}`
 	for i, name := 1, `"int"`; i <= 30; i++ {
@@ -222,7 +224,8 @@ func TestHostileSchemas(t *testing.T) {
 	}
 }
 
-// A long name that is used many times would take gigabytes, in a type or in a value.
+// A schema may use a long name many times. Expanding all uses, in an SQL type or in a value's JSON, would take
+// gigabytes.
 func TestLongNames(t *testing.T) {
 	long := strings.Repeat("x", 20_000)
 	uses := func(first, use string) string {
@@ -256,7 +259,8 @@ func TestLongNames(t *testing.T) {
 	}
 }
 
-// Registries accept these schemas, and Java reads their messages.
+// These schemas have invalid attributes. They must still work, because schema registries accept them and Java's
+// Avro library reads their messages.
 func TestWrongAttributesAreIgnored(t *testing.T) {
 	for typ, want := range map[string]string{
 		`"string", "default": null`:                                                           "a VARCHAR",

@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// maxDecimalDigits limits the bytes and the scale of a decimal, because its conversion takes quadratic time.
+// maxDecimalDigits limits both the size in bytes and the scale of a decimal, because converting a decimal to text
+// takes quadratic time.
 const maxDecimalDigits = 1000
 
 var (
@@ -52,7 +53,8 @@ func appendPair[N int | int64](to []byte, n N) []byte {
 	return append(to, '0'+byte(n/10), '0'+byte(n%10))
 }
 
-// appendTime appends a timestamp in UTC, with or without that zone. It takes a third of the time of Time.AppendFormat.
+// appendTime appends a timestamp in UTC. The text includes the time zone only if zoned is true. The function is
+// three times as fast as Time.AppendFormat.
 func appendTime(to []byte, at time.Time, zoned bool) []byte {
 	year, month, day := at.UTC().Date()
 	if to = append(to, '"'); year < 0 || year > 9999 {

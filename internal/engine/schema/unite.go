@@ -20,7 +20,8 @@ var widerTypes = map[string][]string{
 	"FLOAT":    {"DOUBLE"},
 }
 
-// unite returns a type for the values of two versions of a field. Types that have nothing in common become text.
+// unite returns a type that can hold the values of types a and b, which come from two versions of a field. If the
+// types have nothing in common, the result is a text type.
 func unite(a, b string) string {
 	if a == b {
 		return a
@@ -46,7 +47,7 @@ func unite(a, b string) string {
 	}
 }
 
-// uniteNested unites two lists, maps or structs. A struct gets the fields of both.
+// uniteNested is unite for two lists, two maps or two structs. A united struct has the fields of both structs.
 func uniteNested(x, y reader.Nested) reader.Nested {
 	for i, label := range y.Labels {
 		at := i
@@ -67,7 +68,7 @@ func decimalOf(typ string) (digits, scale int, is bool) {
 	return digits, scale, n == 2
 }
 
-// decimalType returns VARCHAR for decimals that SQL can't hold.
+// decimalType returns the DECIMAL type with the given digits and scale, or VARCHAR if SQL has no such type.
 func decimalType(digits, scale int) string {
 	if digits > maxDigits {
 		return "VARCHAR"

@@ -18,17 +18,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Marked is a sink that stores markers, which name its bookmarks. A commit writes its rows and replaces the marker
-// together. It fails with bookmark.ErrMovedOn if the marker has changed since the job was planned.
+// Marked is a sink that stores markers. A marker names a bookmark that writes to the sink, and that bookmark's
+// last commit. A commit writes its rows and replaces the marker in one step. The commit fails with
+// bookmark.ErrMovedOn if the marker has changed since the job was planned.
 type Marked interface {
 	// Markers reads the output's markers. It changes nothing.
 	Markers(ctx context.Context) (Markers, error)
 }
 
-// Markers describes what an output says about the origin of its rows.
+// Markers is the result of reading an output's markers. It tells which bookmarks wrote the output's rows.
 type Markers struct {
 	All []*workpb.BookmarkMarker
-	// Emptied has the IDs of the bookmarks whose rows are gone.
+	// Emptied lists the IDs of the bookmarks whose rows have been removed from the output.
 	Emptied []string
 	// Unmarked means that the output has rows, but no marker.
 	Unmarked bool
@@ -42,12 +43,12 @@ func (m Markers) named(name string) []*workpb.BookmarkMarker {
 	})
 }
 
-// Of returns the marker of the bookmark with a name, or nil.
+// Of returns the marker of the bookmark with the given name, or nil if there is none.
 func (m Markers) Of(name string) *workpb.BookmarkMarker { return cmp.Or(m.named(name)...) }
 
-// Bookmarks keeps the bookmarks in a store consistent with their outputs. A commit has three steps: it is recorded
-// as pending in the store, it changes the output and its marker, and it is recorded as done. If the commit stops
-// in between, the next job reads the marker to decide whether it took effect.
+// Bookmarks keeps the bookmarks in a store consistent with their outputs. A commit has three steps. First it is
+// recorded in the store as pending, then it changes the output and the output's marker, and finally it is recorded
+// as done. If a commit is interrupted, the next job reads the marker to learn whether the commit took effect.
 type Bookmarks struct {
 	Store store.Store
 	// SinkOf returns a job's sink; nil if the result goes to the client.
@@ -58,7 +59,7 @@ type Bookmarks struct {
 func (b Bookmarks) Step(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
 	draft := job.GetPlan().GetBookmark()
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		to := b.SinkOf(job) // each attempt has its own connections
+		to := b.SinkOf(job) // create the sink here, so that each attempt has its own connections
 		switch target, stages := to.(Target); {
 		case !stages && draft == nil:
 			return Send(ctx, to.(Receiver), a, in)
@@ -72,7 +73,7 @@ func (b Bookmarks) Step(job *workpb.JobContext, step *workpb.CommitStep) process
 	}
 }
 
-// place carries out a commit list, and commits the job's bookmark if it has one.
+// place applies a commit list to the output. If the job has a bookmark, place commits the bookmark too.
 func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target, list *workpb.CommitList) error {
 	draft := job.GetPlan().GetBookmark()
 	if draft == nil {
@@ -82,7 +83,7 @@ func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target,
 	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
 }
 
-// commit runs the three steps of a commit. It calls write to change the output.
+// commit records a bookmark's commit as pending, calls write to change the output, and records the commit as done.
 func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error) error {
 	pending, err := bookmark.Begin(ctx, b.Store, draft, result)
 	if pending == nil {
@@ -95,18 +96,21 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 	if isGivenUp(failed) {
 		return failed
 	}
-	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled the commit
+	// If the commit is no longer pending, another job has already decided its outcome.
+	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil {
 		return err
 	}
 	return failed
 }
 
-// CommitEmpty commits a saved draft that has no rows.
+// CommitEmpty commits a saved bookmark draft without writing any rows to the output.
 func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
 	draft = proto.CloneOf(draft)
-	draft.JobId = draft.GetMarker().GetTag() // two plans of one job must not share a staging area
+	// Use the draft's tag as the job ID, so that two plans of the same job don't share a staging area.
+	draft.JobId = draft.GetMarker().GetTag()
 	plan := &workpb.Plan{Bookmark: draft}
-	if table := job.GetPlan().GetOutputTable(); table != nil { // the commit may have to create it
+	// Keep the table's description, because the commit may have to create the table.
+	if table := job.GetPlan().GetOutputTable(); table != nil {
 		plan.OutputTable, plan.FileEncoding = table, job.GetPlan().GetFileEncoding()
 	}
 	job = outputJob(job, draft.JobId, 0)
@@ -129,15 +133,16 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 	return bookmark.Confirm(ctx, b.Store, draft, bookmark.Result{Receipt: draft.GetReceipt()})
 }
 
-// outputJob returns a minimal incremental job that copies only the name, the sink and the bookmark of another job.
+// outputJob returns a minimal incremental job that writes to the same output as the given job. Only the name, the
+// sink and the bookmark are copied from that job's spec.
 func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
 	spec := of.GetSpec()
 	return &workpb.JobContext{JobId: id, Retry: retry, Spec: &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true}}
 }
 
-// ExplainByBookmark converts an attempt's error to a failure. If another job has overtaken this one on the
-// bookmark, it reports that instead: the other job has removed this job's staging area, which is the likely cause
-// of the error. The draft may be nil.
+// ExplainByBookmark converts an attempt's error to a failure. If another job has taken over this job's bookmark,
+// the failure reports the takeover instead. The takeover removed this job's staging area, and so probably caused
+// the error. The draft may be nil.
 func ExplainByBookmark(ctx context.Context, s store.Store, draft *workpb.BookmarkDraft, err error) error {
 	if draft == nil || ctx.Err() != nil {
 		return err
@@ -159,8 +164,8 @@ func BookmarkFailure(id string, err error) error {
 	return err
 }
 
-// WriterOf returns the name under which a job writes. All jobs of a stream use the same name, and so share a mark.
-// The name is validated, because it comes from another worker's plan and becomes part of paths.
+// WriterOf returns the name that identifies a job to its sink. All jobs of a stream use the same name, and so
+// share a progress mark. The name is validated, because it comes from another worker's plan and is used in paths.
 func WriterOf(job *workpb.JobContext) string {
 	draft := job.GetPlan().GetBookmark()
 	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}

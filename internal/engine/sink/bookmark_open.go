@@ -27,11 +27,11 @@ type opening struct {
 	Bookmarks
 	job       *workpb.JobContext
 	draft     *workpb.BookmarkDraft
-	output    Marked // nil for a client or a webhook
+	output    Marked // nil if the result goes to a client or a webhook
 	markers   Markers
 	id        string
 	state     *bookmarkpb.State
-	foreign   bool   // the bookmark is another user's
+	foreign   bool   // the bookmark belongs to another user
 	abandoned string // as in bookmark.Draft
 }
 
@@ -87,13 +87,15 @@ func (o *opening) load(ctx context.Context, id string) (err error) {
 	return err
 }
 
-// find chooses the bookmark. A job that overwrites a copy of an output leaves the original's bookmark alone.
+// find chooses the job's bookmark and loads it. If the job overwrites a copy of another output, it doesn't use the
+// bookmark named by the copied marker, because that bookmark belongs to the original output.
 func (o *opening) find(ctx context.Context) error {
 	d := o.draft
 	if d.Name != "" {
 		return o.load(ctx, bookmark.NamedID(d.Owner, d.Name))
 	}
-	isFolder := o.job.GetSpec().GetSink().GetFiles() != nil // a table's name says nothing about its database
+	// Only a folder is identified by its name alone. Tables in different databases can have the same name.
+	isFolder := o.job.GetSpec().GetSink().GetFiles() != nil
 	if d.Found != nil {
 		err := o.load(ctx, d.Found.GetId())
 		isOriginal := o.state.GetOutput() == d.Output && (isFolder || o.isAtDone())
@@ -115,9 +117,9 @@ func (o *opening) find(ctx context.Context) error {
 	return o.load(ctx, id)
 }
 
-// checkKey applies to outputs that store no marker. It refuses the job if earlier runs with the same key wrote to
-// a different output, because that output would miss this job's input. An update of a stream may change the output
-// on purpose.
+// checkKey refuses the job if earlier runs with the same bookmark key wrote to a different output. The earlier
+// output would never get the input that this job consumes. The check applies only to outputs that store no marker.
+// An update of a stream is allowed to change the output.
 func (o *opening) checkKey(context.Context) error {
 	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
 	if !isOthers || o.draft.StartsOver || o.job.GetWriter() != "" {
@@ -127,14 +129,14 @@ func (o *opening) checkKey(context.Context) error {
 		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 
-// isAtDone reports whether the output has the marker of the bookmark's last commit, or there is neither a marker
-// nor a commit.
+// isAtDone reports whether the output has the marker of the bookmark's last finished commit. It also returns true
+// if the output has no marker and the bookmark has no such commit.
 func (o *opening) isAtDone() bool {
 	return o.output == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
 }
 
-// settle decides whether a pending commit took effect. If the marker matches neither outcome, the commit was made
-// to a different output, and check refuses this output.
+// settle decides whether a pending commit took effect. If the output has neither the old marker nor the new
+// marker, the commit was made to a different output. The method check then refuses this output.
 func (o *opening) settle(ctx context.Context) (err error) {
 	pending := o.state.GetPending()
 	if pending == nil {
@@ -159,8 +161,8 @@ func (o *opening) settle(ctx context.Context) (err error) {
 	return cmp.Or(err, o.load(ctx, o.id))
 }
 
-// end finishes or fences a pending commit, whose worker may still be running. It then reads the markers again,
-// because only now can they be trusted.
+// end finishes or fences a pending commit, because the worker that began it may still be running. It then reads
+// the markers again, since the commit could have changed them until now.
 func (o *opening) end(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
 	job := outputJob(o.job, pending.GetJobId(), pending.GetJobRetry())
 	if folder, is := o.output.(FileTarget); is {
@@ -215,7 +217,8 @@ func (o *opening) misfit() *note.Kind {
 	case found != nil, adopts:
 	case o.markers.Unmarked:
 		return note.OutputUnmarked
-	case o.markers.Of("") != nil, name == "" && len(o.markers.All) > 0: // a key was added or forgotten
+	// The output belongs to another bookmark: the user has added a bookmark key, or has forgotten to pass it.
+	case o.markers.Of("") != nil, name == "" && len(o.markers.All) > 0:
 		return note.OutputHasBookmark
 	}
 	return nil
@@ -234,7 +237,8 @@ func (o *opening) sharesOutput() bool {
 	return others > 1 || others == 1 && hasWritten
 }
 
-// topicProblems has the text for each kind of misfit when the output is a topic, whose messages can't be replaced.
+// topicProblems holds the error text for each result of misfit when the output is a topic. Topics need separate
+// texts, because their messages can't be replaced.
 var topicProblems = map[*note.Kind]string{
 	note.BookmarkForeign: "the bookmark is another user's",
 	note.BookmarkLost:    "the bookmark is not in this store",

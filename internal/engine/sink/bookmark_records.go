@@ -38,7 +38,7 @@ func (s SavedRecords) Save(step *workpb.SaveStep) processor.StepFunc {
 			from.CloseWithError(err)
 			stored <- err
 		}()
-		defer to.CloseWithError(io.ErrUnexpectedEOF) // in case of a panic
+		defer to.CloseWithError(io.ErrUnexpectedEOF) // closes the pipe even after a panic
 		err := writeSaved(ctx, in.Parts, bufio.NewWriterSize(to, savedBufferBytes))
 		to.CloseWithError(err)
 		if err := cmp.Or(err, <-stored); err != nil {
@@ -66,13 +66,14 @@ func writeSaved(ctx context.Context, parts []processor.Part, to *bufio.Writer) e
 			}
 		}
 	}
-	if stream == nil { // even an empty answer has a batch
+	// Even an empty query result has one batch, so having no batch is an error.
+	if stream == nil {
 		return processor.Fatal("the state for the next run is missing: run the command again")
 	}
 	return cmp.Or(stream.Close(), to.Flush())
 }
 
-// WithTable gives a query its SavedTable.
+// WithTable wraps a query step so that the query can read a table that an earlier run saved in the bookmark.
 func (s SavedRecords) WithTable(query processor.Step, table *workpb.SavedTable) processor.Step {
 	read := processor.Read{Table: table.GetName()}
 	for _, o := range table.GetObjects() {
@@ -88,7 +89,7 @@ type stepWithRead struct {
 	read processor.Read
 }
 
-// Run runs the step with one more Read.
+// Run adds the saved table to the attempt's Reads, and runs the wrapped step.
 func (s *stepWithRead) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own := *a
 	own.Reads = append(slices.Clip(a.Reads), s.read)
@@ -104,7 +105,8 @@ func (s SavedRecords) records(ctx context.Context, o *workpb.BookmarkObject) pro
 			if err = readSaved(from, yield); err == processor.ErrEnough {
 				return
 			}
-			// The checksum is only verified at the end of the data. A wrong checksum explains any other error.
+			// Read to the end, because the checksum is only verified there. If the checksum is wrong, the damage
+			// is the real cause of any other error.
 			_, damage := io.Copy(io.Discard, from)
 			err = cmp.Or(damage, err)
 		}

@@ -77,9 +77,10 @@ func (b *lastByte) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// sendPending sends the rest of a pending commit's result. A webhook keeps no mark, so it gets all records again.
-// If a webhook refuses the records, the commit is given up, so that the next run can correct the input or the
-// query. That run reuses the commit's number, so unchanged leading records keep their idempotency keys.
+// sendPending sends the unsent part of a pending commit's result. A webhook stores no progress mark, so it gets
+// all records again. If a webhook refuses the records, the commit is given up, so that the user can correct the
+// input or the query. The next run reuses the commit's number, so its records keep their idempotency keys up to
+// the first record that differs.
 func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
 	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
@@ -93,7 +94,8 @@ func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pend
 			return bookmark.Open(ctx, b.Store, pending.GetMarker().GetId(), unsent.GetObject())
 		}}}
 	}
-	if err := each(ctx, stored, readToEnd); err != nil { // damage shows only at the end
+	// Read the whole copy before sending any of it, because its checksum is only verified at the end.
+	if err := each(ctx, stored, readToEnd); err != nil {
 		return err
 	}
 	add := s.addText

@@ -24,11 +24,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// series is an output that incremental jobs add words to.
+// series is a test output to which a series of incremental jobs adds words.
 type series struct {
 	*testing.T
 	kind    string // folder, bucket or topic
-	totals  bool   // each result has all words
+	totals  bool   // each job's result has all words so far, not only the new words
 	key     string
 	user    string
 	files   *pb.FileSink
@@ -86,7 +86,7 @@ func (s steppingStore) Create(ctx context.Context, name string, content io.Reade
 	return s.Store.Create(ctx, name, content)
 }
 
-// through returns bookmarks that call step before each change.
+// through returns a Bookmarks value whose commits call step before each change that they make.
 func (s *series) through(step func()) Bookmarks {
 	return Bookmarks{Store: steppingStore{s.store, step}, SinkOf: func(job *workpb.JobContext) Sink {
 		switch s.kind {
@@ -103,7 +103,7 @@ func (s *series) through(step func()) Bookmarks {
 	}}
 }
 
-// stage runs a job over the words that are new, and returns its commit.
+// stage runs a job over the new words in input, and returns a function that commits the job.
 func (s *series) stage(input string) (commit func(step func()) error, _ error) {
 	ctx, b, done := s.Context(), s.through(func() {}), &workpb.Header{}
 	job := &workpb.JobContext{JobId: rand.Text(), User: s.user, Spec: &pb.JobSpec{Incremental: true, Bookmark: s.key, Sink: &pb.Sink{Files: s.files}}}
@@ -168,7 +168,7 @@ func (s *series) want(want string, when ...any) {
 	}
 }
 
-// consume moves a folder's finished rows away.
+// consume moves the committed files out of the output folder, as a downstream consumer would.
 func (s *series) consume() {
 	if paths, _ := filepath.Glob(s.files.Folder + "/part-*"); !s.totals {
 		for _, path := range paths {
@@ -177,9 +177,9 @@ func (s *series) consume() {
 	}
 }
 
-// atEveryStep freezes a commit before each of its steps in turn, both for a bookmark's first commit and for a
-// later one. While the commit is frozen, it calls meanwhile, to which the commit looks crashed. Then the commit
-// continues as a zombie, and check gets its error.
+// atEveryStep freezes a commit before each of its steps in turn. It does so both for a bookmark's first commit and
+// for a later commit. While the commit is frozen, and so looks crashed, the callback meanwhile runs. Then the
+// commit resumes, and its error is passed to the callback check.
 func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error) (meanwhile func(), check func(error))) {
 	for _, kind := range []string{"folder", "bucket", "topic", "folder of totals", "bucket of totals"} {
 		for _, earlier := range []string{"", "a"} {
@@ -264,7 +264,7 @@ func TestRefusedOutputs(t *testing.T) {
 	for _, c := range []struct {
 		kind   *note.Kind
 		key    string
-		adopts bool // --append lifts the refusal
+		adopts bool // with --append, the output is accepted
 		change func(*series)
 	}{
 		{note.BookmarkLost, "", false, func(s *series) { s.store = store.NewMemory() }},

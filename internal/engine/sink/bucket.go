@@ -23,26 +23,27 @@ import (
 const (
 	// maxKeyBytes is the longest key that all clouds accept.
 	maxKeyBytes = 1024
-	// maxWordBytes limits the objects that hold a marker or a verdict.
+	// maxWordBytes limits the size of the small objects that hold a staging marker or a commit's verdict.
 	maxWordBytes = 64
 )
 
-// emptyName is the staged object that the commit copies to make the success mark.
+// emptyName is the name of an empty staged object. The commit creates the success mark by copying this object.
 const emptyName = "empty"
 
 // bucketFolder is a job's output folder in a bucket.
 //
-// A bucket can't rename, so the commit copies the staged objects. A late worker's copy fails, because its source
-// is gone. Nothing stops a late worker's delete, because some servers ignore conditions. So the commit checks the
-// marker before each round of deletes, and the cleanup removes the marker first.
+// A bucket can't rename, so the commit copies the staged objects. If a delayed worker tries a copy after the
+// cleanup, the copy fails, because the staged object is gone. A delayed delete can't be made to fail, because some
+// servers ignore conditions on requests. So the commit checks the staging marker before each round of deletes, and
+// the cleanup removes that marker first.
 type bucketFolder struct {
 	layout
 	*epochs
 	bucket  bucket.Bucket
-	refused error  // why bucket is nil
-	prefix  string // starts every key; empty, or ends with a slash
-	// resumes means that the commit was restored from its record. The original commit stopped the other jobs
-	// before it wrote the record.
+	refused error  // the error that left the field bucket nil, if any
+	prefix  string // the common prefix of all keys; either empty, or ends with a slash
+	// resumes is true if the commit was restored from its stored record. Such a commit need not stop other jobs,
+	// because the original commit stopped them before it wrote the record.
 	resumes bool
 }
 
@@ -62,12 +63,14 @@ func inBucket(r *roots.Roots, l layout) *bucketFolder {
 // staged returns the key of a name in the staging folder.
 func (f *bucketFolder) staged(name string) string { return f.prefix + f.hidden() + "/" + name }
 
-// Check fails if an object has the folder's name, or if the folder has objects and the job needs it empty.
+// Check fails if the folder's name is taken by an object. It also fails if the job needs an empty folder and the
+// folder has objects.
 func (f *bucketFolder) Check(ctx context.Context) error {
 	if f.refused != nil {
 		return f.refused
 	}
-	if f.prefix != "" { // other errors don't count, because a policy may allow only the keys below the folder
+	// Ignore Stat errors other than an outage, because an access policy may allow only the keys below the folder.
+	if f.prefix != "" {
 		if o, err := f.bucket.Stat(ctx, strings.TrimSuffix(f.prefix, "/")); errors.Is(err, bucket.ErrUnavailable) {
 			return err
 		} else if err == nil && o.Size > 0 {
@@ -123,8 +126,8 @@ func (f *bucketFolder) Mark(ctx context.Context) (string, error) {
 	return f.propose(ctx, markerName, strings.ToLower(rand.Text())+f.rivalSuffix())
 }
 
-// propose stores word in a staged object, unless another process has created the object first. It returns the word
-// that the object holds.
+// propose creates a staged object that contains word, unless another process has already created the object. It
+// returns the object's content, so the first proposal wins.
 func (f *bucketFolder) propose(ctx context.Context, name, word string) (string, error) {
 	err := f.bucket.Create(ctx, f.staged(name), strings.NewReader(word))
 	if errors.Is(err, fs.ErrExist) {
@@ -170,7 +173,8 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 	if err := f.checkMarker(ctx); err != nil {
 		return nil, err
 	}
-	attempt += "-" + rand.Text()[:8] // a restarted job repeats its attempts' names, and Create replaces nothing
+	// Make the name unique: a restarted job reuses the names of its attempts, and Create can't replace an object.
+	attempt += "-" + rand.Text()[:8]
 	return f.begin(f.stager(ctx), worker, attempt, splits)
 }
 
@@ -200,7 +204,7 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	switch {
 	case f.mode.removes():
 		list.Remove, err = f.others(ctx, f.cleared(files, aliases), names)
-	case f.mode == needsEmpty: // another job may have written there since this one was planned
+	case f.mode == needsEmpty: // check again: another job may have written to the folder since planning
 		err = f.Check(ctx)
 	case f.pattern != "":
 		_, err = f.replaced(ctx, files)
@@ -211,7 +215,8 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	return list, f.listReplaced(ctx, f.walk, list)
 }
 
-// checkFiles checks that every file is staged, has its size, and can have its name.
+// checkFiles checks that every file is in the staging folder with the reported size, and that its final key is not
+// too long.
 func (f *bucketFolder) checkFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	sizes := make(map[string]int64, len(files))
 	for o, err := range f.bucket.List(ctx, f.staged(""), "", false) {
@@ -272,8 +277,8 @@ func isStaging(name string) bool {
 // hasDots reports whether a name has dot segments, which a server may resolve to a path outside the folder.
 func hasDots(name string) bool { return location.Location{Key: name}.HasDots() }
 
-// replaced returns, for each file, the existing object with the same name, or a zero object if there is none. It
-// fails if the job may not replace an existing object.
+// replaced looks up the existing objects that the files would replace. The result has one entry per file, which is
+// a zero object if the file's name is free. It fails if the job may not replace one of the objects.
 func (f *bucketFolder) replaced(ctx context.Context, files []*workpb.OutputFile) ([]bucket.Object, error) {
 	old := make([]bucket.Object, len(files))
 	if f.mode != appends && f.pattern == "" {

@@ -26,7 +26,7 @@ func (f *bucketFolder) Place(ctx context.Context, list *workpb.CommitList) error
 	return (&bucketCommit{bucketFolder: f, list: list}).place(ctx)
 }
 
-// place is Place for a verified list.
+// place does the work of Place, after the commit list has been verified.
 func (c *bucketCommit) place(ctx context.Context) error {
 	if err := c.apply(ctx); err != nil {
 		gone := c.checkMarker(ctx)
@@ -39,14 +39,15 @@ func (c *bucketCommit) place(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := c.removeStaging(ctx); err != nil { // the cleanup at the job's end tries again
+	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		err = errors.Join(err, c.emptyRecord(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.job, "error", err)
 	}
 	return nil
 }
 
-// verify calls verifyList. It also refuses names outside the folder, and the removal of new or staged files.
+// verify calls verifyList. It also refuses a list that names an object outside the folder, or that removes a new
+// or staged file.
 func (f *bucketFolder) verify(list *workpb.CommitList) error {
 	isNew := make(map[string]bool, len(list.GetFiles()))
 	for _, file := range list.GetFiles() {
@@ -63,16 +64,16 @@ func (f *bucketFolder) verify(list *workpb.CommitList) error {
 	return f.verifyList(list)
 }
 
-// bucketCommit is one try to carry out a commit list.
+// bucketCommit holds the state of one try at applying a commit list to a bucket.
 type bucketCommit struct {
 	*bucketFolder
 	list        *workpb.CommitList
 	deletedMark bool // this try has deleted a success mark
 }
 
-// apply carries out the commit, except for the cleanup. It proposes the verdict after the last copy, and until
-// then Discard can undo the commit. A commit that removes nothing writes the success mark before the verdict, so
-// that no change can fail after the verdict.
+// apply carries out the commit, except for the cleanup. After the last copy, it proposes the verdict that the
+// copies are kept. Until then, Discard can undo the commit. If the commit removes nothing, apply writes the
+// success mark before the verdict, so that no write is left to fail afterwards.
 func (c *bucketCommit) apply(ctx context.Context) error {
 	if err := c.checkMarker(ctx); err != nil {
 		return err
@@ -92,7 +93,8 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
 	}
 	if c.onlyAdds() {
-		return c.checkMarker(ctx) // as in complete
+		// The verdict is valid only if no cleanup has run, so check the marker.
+		return c.checkMarker(ctx)
 	}
 	if err := c.complete(ctx); err != nil {
 		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace admin finish %[1]s`: %w", c.path, err)
@@ -100,7 +102,8 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	return nil
 }
 
-// copyFiles removes the old success mark, if the list says so, and gives the staged files their names.
+// copyFiles removes the old success mark if the commit list asks for that. It then copies the staged files to
+// their final names.
 func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	if c.mode == overwrites && !c.resumes {
 		if err := c.stopOtherJobs(ctx); err != nil {
@@ -128,8 +131,9 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.placeFile(ctx, file) })
 }
 
-// placeFile copies a staged file to its final name. A bookmark's commit also deletes the staged file at once. Such
-// a commit may be finished hours later, and repeating the copy would bring back a file that a consumer has taken.
+// placeFile copies a staged file to its final name. If the job has a bookmark, placeFile then deletes the staged
+// file. The next job may finish a bookmark's commit hours later, and a second copy would then bring back a file
+// that a consumer has already removed.
 func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) error {
 	err := c.copyOut(ctx, file)
 	if c.draft == nil {
@@ -140,19 +144,20 @@ func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) e
 	return c.bucket.Delete(ctx, c.staged(file.GetAside()))
 }
 
-// onlyAdds reports whether the commit has no step after its verdict.
+// onlyAdds reports whether the commit just adds files: it has no bookmark, and doesn't remove the old success
+// mark. Such a commit has nothing left to do after its verdict.
 func (c *bucketCommit) onlyAdds() bool { return c.draft == nil && !removesMark(c.list) }
 
 func removesMark(list *workpb.CommitList) bool {
 	return slices.ContainsFunc(list.GetRemove(), func(name []byte) bool { return string(name) == SuccessMark })
 }
 
-// copyOut copies a staged file to its name.
+// copyOut copies a staged file to its final name.
 func (f *bucketFolder) copyOut(ctx context.Context, file *workpb.OutputFile) error {
 	return f.bucket.Copy(ctx, bucket.Object{Key: f.staged(file.GetAside()), Size: file.GetBytes()}, f.prefix+file.GetName())
 }
 
-// complete removes the previous files, and marks success.
+// complete removes the previous files and writes the success mark.
 func (c *bucketCommit) complete(ctx context.Context) error {
 	var old []string
 	for _, name := range c.list.GetRemove() {
@@ -180,7 +185,7 @@ func (c *bucketCommit) markSuccess(ctx context.Context) (err error) {
 	return err
 }
 
-// deleteWhileMarked deletes objects in rounds, and checks the marker before each.
+// deleteWhileMarked deletes objects in rounds. It checks the staging marker before each round.
 func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) error {
 	for round := range slices.Chunk(keys, deletesPerRound) {
 		if err := f.checkMarker(ctx); err != nil {
@@ -193,8 +198,8 @@ func (f *bucketFolder) deleteWhileMarked(ctx context.Context, keys []string) err
 	return nil
 }
 
-// confirm is called when the marker is gone, and checks that another try has finished the commit. If the commit is
-// unfinished, the error matches fs.ErrNotExist.
+// confirm checks that another try has finished the commit. It is called when the staging marker is gone. If the
+// commit is unfinished, the error matches fs.ErrNotExist.
 func (c *bucketCommit) confirm(ctx context.Context) error {
 	if c.deletedMark {
 		if err := c.restoreMark(ctx); err != nil {
@@ -214,9 +219,9 @@ func (c *bucketCommit) confirm(ctx context.Context) error {
 	return err
 }
 
-// restoreMark writes the success mark again if the commit is finished, because this late try may have deleted the
-// mark. The commit counts as finished if the folder has files, but no previous files and no staging folder of
-// another job.
+// restoreMark writes the success mark again if another try has finished the commit. This try ran late, and may
+// have deleted the new mark. The commit counts as finished if the folder has files, none of them is a previous
+// file, and no other job has a staging folder there.
 func (c *bucketCommit) restoreMark(ctx context.Context) error {
 	if jobs, err := c.otherJobs(ctx); err != nil || len(jobs) > 0 {
 		return err

@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// commitCase is a commit of two files to the folder out.
+// commitCase is a test case in which two files are committed to the folder "out".
 type commitCase struct {
 	sink *pb.FileSink
 	old  string // the keys that exist before the commit, each with the content "old"
@@ -44,13 +44,13 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// site is a commit of the job j that is about to be placed in a bucket.
+// site is a test bucket, together with a commit of the job "j" that is ready to be placed in it.
 type site struct {
 	*testing.T
 	commitCase
 	bucket  bucket.Bucket
 	objects func() map[string]string
-	before  string // the contents before the job
+	before  string // the bucket's contents before the job
 	f       *bucketFolder
 	list    *workpb.CommitList
 }
@@ -79,7 +79,7 @@ func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb
 	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
 	marker, err := f.Mark(s.Context())
 	must(s.T, err)
-	f.marker, f.path = marker, "lake/out" // with a URL, checking the folder would access a real bucket
+	f.marker, f.path = marker, "lake/out" // use a plain path, because checking a URL would access a real bucket
 	written(s.T, f, "a", "lost")
 	if len(to.GetPartitionBy()) > 0 {
 		return f, listed(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)
@@ -103,8 +103,8 @@ func (s *site) holds(want string, at int) {
 	}
 }
 
-// pausing returns the job's folder on a worker that calls pause before request number at, counted from 0. If pause
-// fails, so do that request and all later ones.
+// pausing returns the job's folder as seen by a worker that calls pause before one of its requests. The argument
+// at is the index of that request. If pause returns an error, that request and all later requests fail.
 func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder {
 	var mu sync.Mutex
 	var err error
@@ -122,8 +122,8 @@ func (s *site) pausing(at int, reached *bool, pause func() error) *bucketFolder 
 
 func die() error { return bucket.ErrUnavailable }
 
-// mishaps are functions that each disturb a commit at one request, and report whether the commit reached that
-// request.
+// mishaps lists ways to disturb a commit at a given request. Each function reports whether the commit got as far
+// as that request.
 var mishaps = map[string]func(s *site, at int) (reached bool){
 	"killed and repeated": func(s *site, at int) (reached bool) {
 		s.pausing(at, &reached, die).Place(s.Context(), s.list)
@@ -136,7 +136,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 	"given up": func(s *site, at int) (reached bool) {
 		s.pausing(at, &reached, die).Place(s.Context(), s.list)
 		_, decided := s.objects()[s.f.staged(s.f.verdictName())]
-		for n, killed := 0, true; killed; n++ { // the cleanup is killed too, later each time
+		for n, killed := 0, true; killed; n++ { // kill the cleanup too, one request later each time
 			killed = false
 			s.pausing(n, &killed, die).Discard(s.Context())
 		}
@@ -162,7 +162,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 		must(s.T, s.f.Discard(s.Context()))
 		if err == nil {
 			s.holds(s.want, at)
-		} else if got := s.contents(); strings.Count(got, "=j") != 2 && "out/_SUCCESS= "+got != s.before { // a late delete may take the old mark
+		} else if got := s.contents(); strings.Count(got, "=j") != 2 && "out/_SUCCESS= "+got != s.before { // a delayed delete may have removed the old success mark
 			s.holds(s.before, at)
 		}
 		return reached
@@ -258,7 +258,8 @@ func TestBucketRefusesForgedLists(t *testing.T) {
 	}
 }
 
-// A job that starts again may find the staging folder of its first start.
+// A restarted job may find the staging folder that it created before the restart. The output must still count as
+// empty.
 func TestBucketIsEmptyDespiteAnEarlierStart(t *testing.T) {
 	s := siteInMemory(t, commitCases["new"])
 	for job, empty := range map[string]bool{"j-retry-1": true, "j2": false} {

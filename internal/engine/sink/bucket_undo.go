@@ -26,12 +26,14 @@ const (
 // maxUndoBytes limits the size of an undo list.
 const maxUndoBytes = 1 << 30
 
-// The names of the verdict and the undo list include the marker, because a late planner may create another marker.
+// verdictName returns the name of the verdict object. Like the undo list's name, it includes the staging marker,
+// because a delayed planner may create a second marker.
 func (f *bucketFolder) verdictName() string  { return "verdict-" + f.marker }
 func (f *bucketFolder) undoListName() string { return "undo-" + f.marker }
 
-// prepareUndo stages an undo list: a commit list that removes the added files and restores the replaced files from
-// staged backups. Only the first undo list is kept, because only that list is sure to predate all copies.
+// prepareUndo stages an undo list. This is a commit list that removes the added files, and restores the replaced
+// files from staged backups. If several tries stage an undo list, the first list is kept, because only that list
+// is sure to have been made before any file was copied.
 func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList) error {
 	key := f.staged(f.undoListName())
 	if _, err := f.bucket.Stat(ctx, key); !errors.Is(err, fs.ErrNotExist) {
@@ -39,7 +41,8 @@ func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList)
 	}
 	undo, err := f.backUp(ctx, list)
 	if err != nil {
-		if _, missing := f.bucket.Stat(ctx, key); missing == nil { // another try has staged its list and begun to copy
+		// If the undo list exists, ignore the error: another try has staged the list and has begun to copy.
+		if _, missing := f.bucket.Stat(ctx, key); missing == nil {
 			return nil
 		}
 		return err
@@ -51,7 +54,7 @@ func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList)
 	return existingIsNil(f.bucket.Create(ctx, key, bytes.NewReader(text)))
 }
 
-// backUp stages the objects that a commit replaces, and returns its undo list.
+// backUp copies the objects that a commit will replace into the staging folder. It returns the commit's undo list.
 func (f *bucketFolder) backUp(ctx context.Context, list *workpb.CommitList) (*workpb.CommitList, error) {
 	old, err := f.replaced(ctx, list.GetFiles())
 	if err != nil {
@@ -59,7 +62,8 @@ func (f *bucketFolder) backUp(ctx context.Context, list *workpb.CommitList) (*wo
 	}
 	undo := &workpb.CommitList{}
 	for _, name := range []string{SuccessMark, f.receipt(list)} {
-		if name != "" && (f.mode == needsEmpty || name != SuccessMark) { // the mark of a shared folder may be another job's
+		// In a shared folder, an undo must leave the success mark alone, because another job may have written it.
+		if name != "" && (f.mode == needsEmpty || name != SuccessMark) {
 			undo.Remove = append(undo.Remove, []byte(name))
 		}
 	}
@@ -84,7 +88,8 @@ func (f *bucketFolder) backUp(ctx context.Context, list *workpb.CommitList) (*wo
 
 // Discard implements Target. It needs no plan.
 func (f *bucketFolder) Discard(ctx context.Context) (err error) {
-	if f.refused != nil { // this worker has written nothing
+	// This worker can't open the bucket, so it has written nothing that needs discarding.
+	if f.refused != nil {
 		return nil
 	}
 	marked := *f
@@ -129,7 +134,8 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 		}
 	}
 	sources, err := f.stagedKeys(ctx)
-	if err == nil { // this stops the copies of a running commit
+	// Delete the staged files, so that a commit that is still running can't copy any more of them.
+	if err == nil {
 		err = f.bucket.Delete(ctx, slices.DeleteFunc(sources, func(key string) bool { return needed[key] })...)
 	}
 	if err == nil {

@@ -19,7 +19,7 @@ import (
 // ChangesTable is the table name under which a commit step reads the outputs of BookmarkDraft.change_stages.
 const ChangesTable = "bookmark"
 
-// placeStep calls place with the commit list that is its input.
+// placeStep reads a commit list from the step's input, and passes the list to place.
 func placeStep(ctx context.Context, in processor.Input, place func(*workpb.CommitList) error) error {
 	list := &workpb.CommitList{}
 	err := each(ctx, in.Parts, func(from io.Reader) error {
@@ -32,7 +32,7 @@ func placeStep(ctx context.Context, in processor.Input, place func(*workpb.Commi
 	return place(list)
 }
 
-// bookmarkChanges reads ChangesTable, if the stage has it.
+// bookmarkChanges reads the bookmark's changes from ChangesTable. It returns nil if the stage has no such table.
 func bookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.BookmarkChange, err error) {
 	if at := slices.IndexFunc(a.Reads, func(r processor.Read) bool { return r.Table == ChangesTable }); at >= 0 {
 		err = each(ctx, a.Reads[at].Parts, func(from io.Reader) error {
@@ -68,7 +68,7 @@ func listStep(ctx context.Context, to Target, a *processor.Attempt, in processor
 	return err
 }
 
-// each reads parts one after the other.
+// each opens the parts in order, and calls read for each of them.
 func each(ctx context.Context, parts []processor.Part, read func(io.Reader) error) error {
 	for _, part := range parts {
 		from, err := part.Open(ctx)
@@ -82,9 +82,9 @@ func each(ctx context.Context, parts []processor.Part, read func(io.Reader) erro
 	return nil
 }
 
-// decode appends the files that a batch's output describes.
+// decode reads the file descriptions in a batch's output, and appends them to files.
 func decode(from io.Reader, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
-	for all := bufio.NewReaderSize(from, 256); ; { // most lists have one file
+	for all := bufio.NewReaderSize(from, 256); ; { // a small buffer is enough, because most outputs describe one file
 		file := &workpb.OutputFile{}
 		if err := protodelim.UnmarshalFrom(all, file); err == io.EOF {
 			return files, nil

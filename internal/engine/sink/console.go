@@ -16,7 +16,7 @@ type Console struct {
 	Format pb.Format
 
 	headed bool
-	names  []string // of the columns in the last header
+	names  []string // the column names in the last header that was written
 	mark   []byte   // the last mark; kept only in memory
 }
 
@@ -33,7 +33,8 @@ func (w *Console) Last(context.Context) ([]byte, error) { return w.mark, nil }
 func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if r.Count() > 0 && len(r.Records) > 0 {
 		names := format.Distinct(r.Records[0].Schema())
-		w.headed, w.names = w.headed && slices.Equal(names, w.names), names // a stream's schema may gain a column
+		// Write a new header if the columns have changed, as happens when a stream's schema gains a column.
+		w.headed, w.names = w.headed && slices.Equal(names, w.names), names
 	}
 	if err := r.encode(context.WithoutCancel(ctx), w.Format, format.EncoderOptions{Header: !w.headed}, w.To); err != nil {
 		return processor.Fatal("write the results: %v", err)
@@ -43,5 +44,5 @@ func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
 	return nil
 }
 
-// Close leaves To open.
+// Close does nothing. In particular, it doesn't close w.To.
 func (w *Console) Close() error { return nil }

@@ -14,11 +14,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Results are an epoch's records, or the text that a program wrote.
+// Results holds the output of one epoch: either records, or the text that a program wrote.
 type Results struct {
 	Records []arrow.RecordBatch
 	Text    []byte
-	// Ended is the start of the window that these results close. It is zero if they close no window.
+	// Ended is the start time of the window that these results close. It is zero if they close no window.
 	Ended time.Time
 	// Note is called for each column whose values the sink changes. It may be nil.
 	Note func(*pb.Note)
@@ -37,7 +37,7 @@ func (r *Results) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// Take moves other results to the end of r.
+// Take appends the content of other to r, and leaves other empty.
 func (r *Results) Take(other *Results) {
 	r.Records, r.Text = append(r.Records, other.Records...), append(r.Text, other.Text...)
 	*other = Results{}
@@ -72,11 +72,11 @@ func (r *Results) Size() (bytes int64) {
 // Empty reports whether there are no results.
 func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 
-// Sink takes results. It commits them durably and once, together with a mark of how far the input
-// was processed.
+// Sink receives results. It commits them durably and exactly once, together with a mark that records how much of
+// the input has been processed.
 //
-// A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
-// follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
+// A mark begins with its head, which is one line of JSON of at most MaxHeadBytes. The head may be followed by a
+// newline and a base. The base is JSON of any size. It seldom changes, so a sink can skip rewriting it.
 type Sink interface {
 	// Check fails if the job may not write here. It changes nothing.
 	Check(ctx context.Context) error
@@ -107,14 +107,15 @@ func JoinMark(head, base []byte) []byte {
 	return bytes.Join([][]byte{head, base}, []byte{'\n'})
 }
 
-// Rejecter is a sink whose server can refuse single results.
+// Rejecter is a sink whose server can refuse individual records.
 type Rejecter interface {
 	// OnReject sets the function that receives refused results. Call it before Commit. If the function returns an
 	// error, Commit fails with that error.
 	OnReject(skip func(*processor.BadRecord) error)
 }
 
-// Grower is a sink with its own set of columns, which may lack fields that are later added to a stream's schemas.
+// Grower is a sink that has its own set of columns, such as a database table. The sink may need new columns when a
+// stream's schemas gain fields.
 type Grower interface {
 	// OnSchemas passes the names of all schema fields to the sink. Call it before Commit. The sink calls tell to
 	// show a note at once.
@@ -134,13 +135,13 @@ func (r *Rejects) Reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 
-// encode writes the text unchanged, and the records as a job's last step does.
+// encode writes r.Text unchanged. It encodes r.Records in the given format, in the same way as a job's last step.
 func (r *Results) encode(ctx context.Context, as pb.Format, options format.EncoderOptions, to io.Writer) error {
 	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {
 		return err
 	}
 	together := len(r.Records)
-	if as == pb.Format_FORMAT_JSON { // each batch may have its own columns
+	if as == pb.Format_FORMAT_JSON { // encode the batches one by one, because their columns may differ
 		together = 1
 	}
 	options.Note = r.Note

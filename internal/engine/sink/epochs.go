@@ -19,26 +19,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// commitGrace is how long a commit continues after its job was stopped, so that its epoch appears whole.
+// commitGrace is how long a running commit may continue after its job was stopped. This gives the commit time to
+// put all of the epoch's files in place.
 const commitGrace = 5 * time.Second
 
-// epochs is the Sink of folders and buckets.
+// epochs is the Sink that writes a stream to a folder, on a file system or in a bucket.
 //
-// Each writer announces itself in the progress folder, under a name that sorts after all earlier ones. It stages an
-// epoch's files there, and writes a manifest with their names and the mark. The epoch is committed if no later writer
-// has announced itself by then, because every later writer will find the manifest. Only then do the files move into
-// place. A new writer commits the last manifest again under its own name, which overrules any manifest that a
-// frozen writer adds later.
+// Each writer announces itself by creating a file in the stream's progress folder. The file's name sorts after
+// those of all earlier writers. To commit an epoch, the writer stages the epoch's files in that folder, and writes
+// a manifest with their names and the mark. If no later writer has announced itself by then, the epoch is
+// committed, because every later writer will find the manifest. Only then do the files move into place.
 //
-// No name is written twice, and a writer deletes only names that sort before its own. So a late request does no
-// harm, and no request needs a condition.
+// A new writer commits the last manifest again under its own name. This overrules any manifest that an old, frozen
+// writer adds later.
+//
+// No name is written twice, and a writer deletes only names that sort before its own name. So a delayed request
+// does no harm, and no conditional requests are needed.
 type epochs struct {
 	output   *layout
 	progress progressFolder
 	current  epochID  // this writer, and the last epoch that it has committed
 	fits     bool     // the stream has committed before, or checkFirstFiles has passed
 	folders  *matcher // see matchFolders
-	log      TableLog // nil unless the folder is a table's
+	log      TableLog // nil unless the folder holds a Delta or Iceberg table
 
 	filesOut, bytesOut int64 // see Written
 }
@@ -46,7 +49,7 @@ type epochs struct {
 // Check implements Sink.
 func (e *epochs) Check(context.Context) error { return nil }
 
-// Fence implements Sink. It also places the last epoch's remaining files, and removes uncommitted ones.
+// Fence implements Sink. It also moves the last epoch's remaining files into place, and removes uncommitted files.
 func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 	if err := e.announce(ctx); err != nil {
 		return nil, err
@@ -105,7 +108,8 @@ func (e *epochs) fenced() error {
 	return fmt.Errorf("another worker has taken over the stream's output, or %s was removed from %s", e.output.progressName(), e.output.path)
 }
 
-// Last implements Sink. If the latest writer has two manifests, only the first is sure to be committed.
+// Last implements Sink. If the latest writer has two manifests, Last reads the first, because the second may not
+// be committed yet.
 func (e *epochs) Last(ctx context.Context) ([]byte, error) {
 	if err := e.progress.open(ctx); err != nil {
 		return nil, err
@@ -185,8 +189,9 @@ func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFi
 	return w.files, nil
 }
 
-// nameFiles checks that staged files fit the folder, and chooses their final names. The names include the writer's
-// tag, so that a stream that has lost its progress folder doesn't replace existing files.
+// nameFiles checks that the staged files are compatible with the folder's existing files, and chooses their final
+// names. The names include the writer's random tag, so that a stream can't replace existing files even if it has
+// lost its progress folder.
 func (e *epochs) nameFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	if err := cmp.Or(e.checkFirstFiles(ctx, files), e.matchFolders(ctx, files)); err != nil {
 		return err
@@ -207,8 +212,9 @@ func (e *epochs) checkFirstFiles(ctx context.Context, files []*workpb.OutputFile
 	return err
 }
 
-// matchFolders reuses the spelling of existing partition folders, if the output had files before the stream began.
-// It lists each subfolder once.
+// matchFolders assigns files to existing partition folders that have the same values, even if the folder names
+// spell the values differently. It does so only if the output had files before the stream began. It lists each
+// subfolder once.
 func (e *epochs) matchFolders(ctx context.Context, files []*workpb.OutputFile) error {
 	if e.output.encoding.GetExisting() == nil {
 		return nil
@@ -220,7 +226,7 @@ func (e *epochs) matchFolders(ctx context.Context, files []*workpb.OutputFile) e
 	return err
 }
 
-// encodeEpoch writes results as one file, or as one for each partition.
+// encodeEpoch writes the results as a single file, or as one file per partition.
 func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) error {
 	options := e.output.options(r.Note)
 	if e.log != nil && len(r.Text) > 0 {

@@ -56,14 +56,15 @@ func (h hookedFiles) RemoveAll(path string) error {
 	return h.files.RemoveAll(path)
 }
 
-// streamOutput is a stream's folder. Epoch n has the number n in each of two partitions.
+// streamOutput is the output folder of a test stream. Epoch n writes the number n to each of two partitions.
 type streamOutput struct {
 	*testing.T
 	path    string
-	objects *mapBucket // nil on a disk
+	objects *mapBucket // nil if the folder is on a disk
 }
 
-// onBothKinds runs a test on disks and in buckets. Each call of empty empties the folder.
+// onBothKinds runs a test once on a disk and once in a bucket. The test can call the function empty to get an
+// empty output folder.
 func onBothKinds(t *testing.T, test func(empty func() *streamOutput)) {
 	t.Run("disk", func(t *testing.T) {
 		path := inMemory(t) + "/out"
@@ -119,8 +120,8 @@ func epochOf(mark []byte) int {
 	return n
 }
 
-// writeUpTo starts a new writer, which continues after the last mark and commits the epochs up to last. Each
-// manifest has several pieces.
+// writeUpTo starts a new writer, which continues after the sink's mark and commits all epochs up to the number
+// last. The manifests are large enough to need several pieces.
 func (s *streamOutput) writeUpTo(last int, before func() error) error {
 	to := s.writer(before)
 	mark, err := to.Fence(s.Context())
@@ -144,8 +145,8 @@ func (s *streamOutput) contents() map[string]string {
 	return all
 }
 
-// wantEpochs checks that the folder holds each epoch from first to last exactly once, and otherwise only a few
-// empty files.
+// wantEpochs checks that the folder holds each epoch from first to last exactly once. Apart from these, it may
+// hold only a few empty files.
 func (s *streamOutput) wantEpochs(first, last int, when ...any) {
 	s.Helper()
 	var got, want, empty []string
@@ -165,7 +166,8 @@ func (s *streamOutput) wantEpochs(first, last int, when ...any) {
 	}
 }
 
-// atOperation returns a hook that calls do before one operation. If do fails, so do all later operations.
+// atOperation returns a hook that calls do before the operation with the given index. If do fails, all later
+// operations fail too.
 func atOperation(at int, do func() error) func() error {
 	var lock sync.Mutex
 	var err error
@@ -211,7 +213,8 @@ func TestEpochsStopAnywhere(t *testing.T) {
 	})
 }
 
-// The old writer commits at each operation of the new writer.
+// An old writer tries to commit while a new writer takes over. The test repeats this before each operation of the
+// new writer.
 func TestEpochsFenceARunningWriter(t *testing.T) {
 	onBothKinds(t, func(empty func() *streamOutput) {
 		for at, reached := 0, true; reached; at++ {

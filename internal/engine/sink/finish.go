@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job can't tell whether another job's commit was killed or is still running. So it finishes the other commit,
-// which is correct in both cases. It undoes a commit only if the commit can't be finished.
+// When a job finds another job's unfinished commit, it can't tell whether that job was killed or is still running.
+// So it finishes the commit, which is correct in both cases. It undoes the commit only if finishing is impossible.
 
 // finisher is a folder that may hold unfinished commits.
 type finisher interface {
@@ -24,7 +24,8 @@ type finisher interface {
 	finish(ctx context.Context, job string) (bool, error)
 }
 
-// FinishCommits is FileTarget.FinishCommits without a job. It fails if the folder still can't be read.
+// FinishCommits finishes the unfinished commits in a folder, like FileTarget.FinishCommits, but needs no job. It
+// fails if the folder can't be read as an input afterwards.
 func FinishCommits(ctx context.Context, folder string) ([]string, error) {
 	to := In(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
 	jobs, err := to.FinishCommits(ctx)
@@ -56,7 +57,7 @@ func (f *layout) finishAll(ctx context.Context, in finisher, except string) (fin
 	jobs, err := in.stagedJobs(ctx)
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
 		switch done, err := in.finish(ctx, job); {
-		case f.mode == overwrites: // this job replaces whatever is left
+		case f.mode == overwrites: // ignore any error, because this job replaces the folder's content anyway
 		case err != nil:
 			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, f.path, err)
 		case done && !f.repair.owns(job):
@@ -67,7 +68,7 @@ func (f *layout) finishAll(ctx context.Context, in finisher, except string) (fin
 }
 
 func (f *Folder) stagedJobs(context.Context) (jobs []string, _ error) {
-	entries, _ := f.roots.ReadDir(f.path) // Check reports a folder that can't be used
+	entries, _ := f.roots.ReadDir(f.path) // ignore the error: Check reports an unusable folder
 	for _, entry := range entries {
 		if job, ok := source.StagedJob(entry.Name()); ok {
 			jobs = append(jobs, job)
@@ -86,7 +87,8 @@ func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
 		return false, nil
 	}
 	if err := f.checkOwn(staging); err != nil {
-		if f.mode == appends { // several users may append at once
+		// Several users may append at the same time, so leave another user's commit alone.
+		if f.mode == appends {
 			return false, nil
 		}
 		return false, missingIsNil(err)
@@ -95,7 +97,8 @@ func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
 	if err != nil {
 		return false, missingIsNil(err)
 	}
-	if found, err := commit.find(); err == nil && commit.appears(found) { // such a commit writes no record
+	// A commit that creates the output folder never writes a record, so this record must be forged.
+	if found, err := commit.find(); err == nil && commit.appears(found) {
 		return false, f.forged(found)
 	}
 	if err := commit.place(ctx, list); err == nil || ctx.Err() != nil {

@@ -22,7 +22,8 @@ import (
 
 const refused = "refused"
 
-// shown returns the names and sizes of the files that the reader lists. Old and new files differ in size.
+// shown returns the names and sizes of the files that a job would see when it lists the given path. The tests tell
+// old files from new files by their sizes.
 func shown(t *testing.T, entry string, o source.Options) (all string) {
 	o.Growing, o.NoWait = true, true
 	list, err := source.List(t.Context(), &pb.Source{Files: []string{entry}}, o)
@@ -127,14 +128,15 @@ func TestAStoppedCommitIsNotReadInABucket(t *testing.T) {
 
 func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
 	w := worldOf(t, commitCases["partitions"])
-	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // the reader finds this link after k=1
+	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // listing this broken link, after k=1, triggers the commit
 	commit := sync.OnceFunc(func() { must(t, w.place(w.f.roots)) })
 	if got := shown(t, w.f.path, source.Options{BrokenLink: func(string) { commit() }}); strings.Count(got, "part-j") != 2 {
 		t.Errorf("the reader shows %q", got)
 	}
 }
 
-// A commit that has lost a staged file is undone.
+// FinishCommits finishes a commit that was killed. If one of the staged files is lost, it undoes the commit
+// instead.
 func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	for _, loses := range []bool{false, true} {
@@ -156,7 +158,8 @@ func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
 	}
 }
 
-// An unpacked archive may hold a staging folder, which then belongs to the user.
+// An attacker can plant a staging folder in an archive. Once unpacked, the folder belongs to the user and so is
+// trusted. Finishing its commit must not touch anything outside the output folder.
 func TestAPlantedCommitStaysInItsFolder(t *testing.T) {
 	for _, link := range []string{"out/_millrace-j/removed", "out/_millrace-j/folder-2", "out/_millrace-j.undone/removed", "_millrace-j/fresh"} {
 		around, outside := inMemory(t), inMemory(t)
@@ -178,7 +181,7 @@ func TestAPlantedCommitStaysInItsFolder(t *testing.T) {
 	}
 }
 
-// A job that fails to finish a running commit undoes it.
+// If a job can't finish another job's running commit, it undoes that commit. The undone commit must then fail.
 func TestACommitThatAnotherJobUndoesFails(t *testing.T) {
 	for _, completes := range []bool{false, true} {
 		for at, reached := 0, true; reached; at++ {

@@ -35,14 +35,16 @@ type files interface {
 
 // Folder is a job's output folder on a file system.
 //
-// The staging folder lies inside the output folder. If the output folder doesn't exist yet and one rename can
-// create it, the staging folder lies beside it. Every change that a commit makes moves something into or out of
-// the staging folder. The commit ends by removing the staging folder, so a late worker can change nothing.
+// The staging folder normally lies inside the output folder. It lies beside the output folder if that folder
+// doesn't exist yet and can be created by a single rename. Every change that a commit makes is a move into or out
+// of the staging folder. The commit ends by removing the staging folder, so a delayed worker can change nothing
+// afterwards.
 type Folder struct {
 	layout
 	*epochs
 	roots files
-	// origin is the machine that has the folder, or nil if the folder is local. With an origin, only Begin works.
+	// origin is the user's machine in `run --ssh`, which has the folder. It is nil if the folder is local. If
+	// origin is set, Begin is the only method that works.
 	origin roots.Origin
 }
 
@@ -76,8 +78,8 @@ func (f *Folder) Check(ctx context.Context) error {
 	return nil
 }
 
-// unusable describes an error in accessing the folder. Another worker may retry, because it may have other roots,
-// mounts or permissions.
+// unusable returns the failure for an error in accessing the folder. The batch may be retried on another worker,
+// which may have different roots, mounts or permissions.
 func (f *Folder) unusable(what string, err error) error {
 	var outside *roots.Outside
 	switch {
@@ -118,7 +120,8 @@ func (f *Folder) CheckInputs(fragments []*workpb.Fragment) error {
 		if real, err := f.roots.Real(filepath.Dir(path)); err == nil {
 			path = filepath.Join(real, filepath.Base(path))
 		}
-		target, err := f.roots.Real(path) // a link elsewhere may point into the folder
+		// Resolve links, because an input outside the folder may be a link to a file inside it.
+		target, err := f.roots.Real(path)
 		if inside(path) || err == nil && inside(target) {
 			return f.holdsInput(fragment.GetPath())
 		}

@@ -23,10 +23,11 @@ import (
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
 	stagingPrefix = source.StagingPrefix
-	// retryInfix stands between a job's ID and its retry number.
+	// retryInfix separates a job's ID from its retry number.
 	retryInfix = "-retry-"
-	// SuccessMark is the file that appears once all output files are in place. It is empty, because Polars
-	// would read it as data otherwise. It also begins the name of a job's receipt: see layout.receipt.
+	// SuccessMark is the name of the file that appears once all output files are in place. The file is empty,
+	// because Polars would otherwise read it as data. The names of receipts also begin with SuccessMark; see
+	// layout.receipt.
 	SuccessMark = source.SuccessMark
 )
 
@@ -55,30 +56,31 @@ type layout struct {
 	job         string // the job's ID and its retry number
 	extension   string
 	encoding    *workpb.EncodeStep // nil before the job is planned
-	columns     []*workpb.Column   // of the result; nil if they are unknown
+	columns     []*workpb.Column   // the result's columns; nil if they are unknown
 	timeZone    string
-	readable    *roots.Roots // for looking at the folder
+	readable    *roots.Roots // used only to read the folder
 	marker      string       // see Target.Mark
 	partitionBy []string     // the columns that name subfolders
-	pattern     string       // names files after their items; empty for numbered files
-	perRecord   bool         // the items are the result's records
-	namesRuns   bool         // the items are the runs of a program, and not the input files
-	namesLate   bool         // the items come from an earlier stage
+	pattern     string       // the name pattern for one file per item; empty for numbered files
+	perRecord   bool         // the pattern names one file per record of the result
+	namesRuns   bool         // the pattern names one file per run of a program
+	namesLate   bool         // the items come from an earlier stage, so the planner can't name them
 	inputs      string       // the folder that {dir} is relative to
 	repair      repair
 	draft       *workpb.BookmarkDraft // nil without a bookmark
 	replaceable []string              // BookmarkDraft.replaceable_files, sorted
 
-	// These are set only for the folder of a table.
+	// The following fields are set only if the folder holds a Delta or Iceberg table.
 	owner           string // see IsPartOf
-	suffix          string // the end of the marker
-	keepsPartitions bool   // the files have the partition columns too
+	suffix          string // the suffix of the staging marker
+	keepsPartitions bool   // the data files include the partition columns
 }
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files := job.GetSpec().GetSink().GetFiles()
 	name, ifExists := CommitName(job.GetJobId(), job.GetRetry()), modeOf(job)
-	if job.GetSpec().GetFollow() != nil { // a job that replaces a stream continues under its name
+	// A job that replaces a stream must continue that stream's files, so it uses the stream's name.
+	if job.GetSpec().GetFollow() != nil {
 		name, ifExists = WriterOf(job), appends
 	}
 	return layout{
@@ -128,7 +130,7 @@ func partitionsOf(job *workpb.JobContext) []string {
 	return job.GetPlan().GetFileEncoding().GetPartitionBy()
 }
 
-// mayReplace reports whether an output file may take the place of a previous file with its name.
+// mayReplace reports whether an output file may overwrite an existing file of the same name.
 func (f *layout) mayReplace(name string) bool {
 	if f.pattern == "" {
 		return false
@@ -140,8 +142,9 @@ func (f *layout) mayReplace(name string) bool {
 // hidden returns the staging folder's name.
 func (f *layout) hidden() string { return stagingPrefix + f.job }
 
-// receipt returns the name of an empty file that shows that the success mark belongs to this job. It returns "" if
-// the output files already show this, because their names include the job's ID or are new in a shared folder.
+// receipt returns the name of the commit's receipt: an empty file that shows that the folder's success mark was
+// written by this job. It returns "" if the output files are enough to identify the commit. That is the case if
+// their names include the job's ID, or if they are new files in a shared folder.
 func (f *layout) receipt(list *workpb.CommitList) string {
 	if f.draft != nil {
 		return markerFile(f.draft.GetMarker())
@@ -153,8 +156,8 @@ func (f *layout) receipt(list *workpb.CommitList) string {
 	return SuccessMark + "-" + f.job
 }
 
-// proof returns the files that identify this job's commit. The commit is complete if a check finds these files
-// first and the success mark afterwards.
+// proof returns the files whose presence identifies this job's commit. To verify that the commit is complete, a
+// caller must first find these files and then find the success mark.
 func (f *layout) proof(list *workpb.CommitList) []*workpb.OutputFile {
 	if receipt := f.receipt(list); receipt != "" {
 		return []*workpb.OutputFile{{Name: receipt}}
@@ -170,7 +173,8 @@ func (f *layout) notEmpty(held string) error {
 }
 
 func (f *layout) taken(name string) error {
-	if f.perRecord && f.repair.replaces { // the names don't tell which files are the job's own
+	// The retry can't recognize the job's earlier files by their names, so the user must move them away.
+	if f.perRecord && f.repair.replaces {
 		return processor.Fatal("this retry writes all files again, because a step combines the records: move the job's files, such as %s, "+
 			"out of %s, keep %s-…, and retry", name, f.path, SuccessMark)
 	}
@@ -182,8 +186,8 @@ func (f *layout) holdsInput(input string) error {
 		"To compact a folder, write a new one with --single, copy any %s* file into it, and then swap the two", f.path, input, source.BookmarkPrefix)
 }
 
-// names numbers the files, unless they are named after their inputs. It returns a map with true for each
-// file, and false for each parent folder.
+// names gives the files numbered names, unless they are named after their inputs. In the returned map, each file's
+// name maps to true, and each parent folder maps to false.
 func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
@@ -207,13 +211,13 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 	return names, nil
 }
 
-// partName returns the name of file i of n. The names sort in order.
+// partName returns the name of file i out of n. Sorting the names puts them in the order of i.
 func (f *layout) partName(i, n int) string {
 	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(f.draft.GetMarker().GetTag(), f.job), max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
 }
 
-// cleared returns the sorted subfolders whose previous files the commit removes. "" stands for the whole folder.
-// The aliases are the result of settleFolders.
+// cleared returns the subfolders whose previous files the commit removes, in sorted order. The name "" means the
+// whole output folder. The argument aliases is the result of settleFolders.
 func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string {
 	folders := slices.Clone(aliases)
 	if !f.mode.shares() {
@@ -228,7 +232,8 @@ func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string 
 	return slices.Compact(folders)
 }
 
-// isComplete reports whether an entry has the kind and size that its worker reported.
+// isComplete reports whether a staged or placed entry matches the kind (file or folder) and the size that the
+// worker reported.
 func isComplete(info fs.FileInfo, file *workpb.OutputFile) bool {
 	return info.IsDir() == file.GetFolder() && (info.IsDir() || info.Size() == file.GetBytes())
 }

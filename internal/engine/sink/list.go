@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List plans the commit of the winning attempts' files, which are in source order. This worker must see each file
-// as it was written.
+// List plans the commit of the winning attempts' files, which are in source order. It fails unless this worker can
+// see every staged file, unchanged.
 func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	staging, err := f.find()
 	if err != nil {
@@ -44,7 +44,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 		return list, f.checkAbsent()
 	}
 	if err := f.Check(ctx); err != nil {
-		return nil, err // another job has written there since this one was planned
+		return nil, err // another job has written to the folder since this job was planned
 	}
 	if err := f.checkFree(staging, files); err != nil {
 		return nil, err
@@ -64,7 +64,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	return list, f.listReplaced(ctx, f.walk, list)
 }
 
-// checkFree fails if an entry of a shared folder is in the way of a file that is still staged.
+// checkFree fails if a staged file can't be moved into a shared folder because an existing entry is in the way.
 func (f *Folder) checkFree(staging string, files []*workpb.OutputFile) error {
 	if !f.mode.shares() {
 		return nil
@@ -130,12 +130,12 @@ func (f *Folder) checkFiles(ctx context.Context, staging string, files []*workpb
 // checkAbsent fails if another process has created the folder that the commit wants to create.
 func (f *Folder) checkAbsent() error {
 	if _, err := f.roots.Lstat(f.path); err != nil {
-		return nil // other errors show when the folder is created
+		return nil // any error other than "not found" is reported when the folder is created
 	}
 	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
 }
 
-// others lists the entries below a subfolder that are neither result files nor their parents.
+// others lists the entries below a subfolder, except for result files and their parent folders.
 func (f *Folder) others(names map[string]bool, below string) ([]string, error) {
 	entries, err := f.roots.ReadDir(filepath.Join(f.path, below))
 	if err != nil {

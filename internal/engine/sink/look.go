@@ -17,21 +17,25 @@ import (
 
 // Look implements FileTarget.
 func (f *layout) Look(ctx context.Context, wanted pb.Format) (held *source.Held, err error) {
-	if f.mode.shares() && f.pattern != "" { // the subfolders may hold anything, such as the backup of a Delta table
+	// Check only the top folder, because its subfolders may hold anything, such as the backup of a Delta table.
+	if f.mode.shares() && f.pattern != "" {
 		err = source.CheckUnmanaged(ctx, f.readable, f.path)
 	} else {
 		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.isReplaced}.Look(ctx)
 	}
-	if errors.As(err, new(*roots.Outside)) { // the first write reports this, with advice
+	// Ignore a folder outside the worker's roots here. The first write reports that error, with advice.
+	if errors.As(err, new(*roots.Outside)) {
 		return nil, nil
 	}
 	return held, err
 }
 
-// settleFolders checks that staged files fit the folder's existing files, and assigns their subfolders. If the job
-// overwrites partitions, it returns their aliases: existing subfolders that spell the same values differently.
+// settleFolders checks that the staged files are compatible with the folder's existing files, and assigns each
+// staged file to a subfolder. If the job overwrites partitions, it returns their aliases. An alias is an existing
+// subfolder that has the same partition values in a different spelling.
 func (f *layout) settleFolders(ctx context.Context, staging string, files []*workpb.OutputFile) ([]string, error) {
-	if f.encoding == nil { // the plan describes no files to compare
+	// Without a file encoding in the plan, there is nothing to compare the existing files with.
+	if f.encoding == nil {
 		return nil, nil
 	}
 	if err := f.lookAgain(ctx, staging, files); err != nil {
@@ -44,9 +48,9 @@ func (f *layout) settleFolders(ctx context.Context, staging string, files []*wor
 	return aliases, err
 }
 
-// lookAgain refuses staged files that don't fit the folder as it is now. The planner's check is not enough:
-// another job may have changed the folder since, and the columns of a program's text are known only once it is
-// written. The argument staging is the path of the staging folder.
+// lookAgain fails if the staged files are not compatible with the folder's current files. The planner has made the
+// same check, but another job may have changed the folder since. Also, the columns of a program's text output are
+// known only after it is written. The argument staging is the path of the staging folder.
 func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.OutputFile) error {
 	if f.mode == needsEmpty {
 		return nil

@@ -21,20 +21,22 @@ import (
 )
 
 const (
-	// pieceBytes is how many bytes of a manifest one file name holds. A name may have 255 bytes.
+	// pieceBytes is the number of manifest bytes that are encoded in one file name. The whole name must fit in 255
+	// bytes.
 	pieceBytes = 150
 	// maxPieces limits the file names that one manifest is spread over. A larger manifest is stored as the content
 	// of a file.
 	maxPieces = 128
-	// maxManifestBytes limits how much of a manifest is read, because another job's program could have replaced
-	// it.
+	// maxManifestBytes limits how much of a manifest file is read, because another job's program could have
+	// replaced the file.
 	maxManifestBytes = 256 << 20
 	// tagBytes is the length of a writer's tag.
 	tagBytes = 6
 )
 
-// manifest is the record that commits an epoch. It is stored in the names of empty files, because Polars refuses a
-// data folder that holds any other non-empty file, even a hidden one.
+// manifest is the record that commits an epoch. Its content is split into pieces, and each piece is encoded in the
+// name of an empty file. The files must be empty because Polars refuses a data folder that has a non-empty file
+// other than data, even a hidden one.
 type manifest struct {
 	files []*workpb.OutputFile
 	mark  []byte // nil before the first epoch
@@ -46,7 +48,7 @@ type writerID struct {
 	tag  string
 }
 
-// epochID names an epoch of one writer. The numbers continue from writer to writer.
+// epochID identifies an epoch of one writer. A new writer continues the epoch numbers of the previous writer.
 type epochID struct {
 	writerID
 	number uint64
@@ -63,7 +65,7 @@ const (
 	writerEntry  entryKind = "writer" // announces a writer
 	stagedEntry  entryKind = "staged" // an output file
 	pieceEntry   entryKind = "piece"  // a piece of a manifest
-	lastEntry    entryKind = "last"   // the last piece; a large manifest has only this piece, without text
+	lastEntry    entryKind = "last"   // a manifest's last piece; for a large manifest, the only piece, with no text
 	contentEntry entryKind = "large"  // holds a large manifest
 )
 
@@ -72,8 +74,8 @@ type progressEntry struct {
 	epochID
 	name  string
 	kind  entryKind
-	index int    // of a piece
-	text  string // of a piece, in base64
+	index int    // the piece's position in its manifest
+	text  string // the piece's content, in base64
 }
 
 func (a epochID) entryName(kind entryKind, index int, text string) string {
@@ -137,7 +139,7 @@ func (all progressEntries) manifests() (complete []progressEntries) {
 	return complete
 }
 
-// obsoleteAt returns the names that are of no use once an epoch's files are in place.
+// obsoleteAt returns the names of the entries that can be deleted once the given epoch's files are in place.
 func (all progressEntries) obsoleteAt(placed epochID) (names []string) {
 	for _, entry := range all {
 		announcesWriter := entry.kind == writerEntry && entry.writerID == placed.writerID
@@ -148,7 +150,7 @@ func (all progressEntries) obsoleteAt(placed epochID) (names []string) {
 	return names
 }
 
-// createEntries makes durable files with the same content.
+// createEntries durably creates one file for each name, all with the given content.
 func (e *epochs) createEntries(ctx context.Context, content []byte, names ...string) error {
 	to := e.progress.stager(ctx)
 	for _, name := range names {
@@ -187,7 +189,7 @@ func (e *epochs) writeManifest(ctx context.Context, m *manifest) error {
 	return e.createEntries(ctx, nil, names...)
 }
 
-// readManifest reverses writeManifest. It refuses a manifest that names files that don't belong to this stream.
+// readManifest reverses writeManifest. It fails if the manifest lists a file that doesn't belong to this stream.
 func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*manifest, error) {
 	var text bytes.Buffer
 	for _, piece := range pieces {
@@ -215,10 +217,10 @@ func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*man
 	return m, nil
 }
 
-// manifestCompressors are reused, because each takes a megabyte.
+// manifestCompressors is a pool of zlib writers. They are reused because each takes a megabyte of memory.
 var manifestCompressors = sync.Pool{New: func() any { return zlib.NewWriter(nil) }}
 
-// encode returns the files and then the mark, compressed and with a checksum.
+// encode serializes the manifest's files, followed by its mark. The result is compressed and has a checksum.
 func (m *manifest) encode() ([]byte, error) {
 	var data bytes.Buffer
 	to := manifestCompressors.Get().(*zlib.Writer)

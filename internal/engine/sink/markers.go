@@ -18,18 +18,18 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a folder, a bookmark's marker is an empty file. That file is also the receipt of the bookmark's last commit,
-// and the next commit removes it like any previous file.
+// In a folder, a bookmark's marker is an empty file. The same file serves as the receipt of the bookmark's last
+// commit (see layout.receipt). The next commit removes it along with the other previous files.
 
 func markerFile(m *workpb.BookmarkMarker) string {
 	return source.BookmarkPrefix + bookmark.FormatMarker(m)
 }
 
-// markedFolder has the operations that markers need of a file system or a bucket.
+// markedFolder is the set of operations needed to manage markers in a folder, on a file system or in a bucket.
 type markedFolder interface {
 	finisher
 	walk(ctx context.Context, visit func(string, time.Time)) error
-	// listMarkers sets only Markers.All.
+	// listMarkers lists the folder's markers. It sets only the field All of its result.
 	listMarkers(ctx context.Context) (Markers, error)
 	// stagingOf returns a job's Target and the marker of its staging folder. The marker is "" if there is none.
 	stagingOf(ctx context.Context, job string) (Target, string, error)
@@ -101,8 +101,8 @@ func (f *bucketFolder) stagingOf(ctx context.Context, job string) (Target, strin
 	return other, marker, missingIsNil(err)
 }
 
-// rivalSuffix returns the suffix of the job's staging marker. All jobs that want to replace the same bookmark's
-// marker share this suffix.
+// rivalSuffix returns the suffix of the job's staging marker. Jobs that want to replace the same bookmark marker
+// have the same suffix, and can recognize each other by it.
 func (f *layout) rivalSuffix() string {
 	if f.draft == nil {
 		return f.suffix
@@ -110,8 +110,8 @@ func (f *layout) rivalSuffix() string {
 	return "-" + bookmark.Prefix(f.draft.GetName())
 }
 
-// claim checks the markers before a commit's first change. An overwrite must remove all markers, or a marker would
-// outlive its rows.
+// claim checks the folder's bookmark markers before a commit makes its first change. If the job overwrites the
+// folder, its commit must remove every marker. Otherwise a marker would remain after its rows are gone.
 func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.CommitList) error {
 	if f.draft != nil {
 		if err := f.stopRivals(ctx, in); err != nil {
@@ -133,15 +133,17 @@ func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.Commit
 	return nil
 }
 
-// stopRivals finishes or discards the commits of other jobs that want to replace the same marker. Those jobs may
-// use other stores. Of two rivals, at least one sees the other's staging folder or marker, so at most one
-// succeeds.
+// stopRivals finishes or discards the commits of rivals: other jobs that want to replace the same bookmark marker,
+// possibly with a different store. If two rivals commit at once, at least one of them sees the other's staging
+// folder or new marker, so at most one succeeds.
 func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
 	jobs, err := in.stagedJobs(ctx)
 	if err != nil {
 		return err
 	}
-	if _, own, err := in.stagingOf(ctx, f.job); err != nil || own != f.marker { // a late worker must not stop later jobs
+	// Check that this job's staging folder still exists, so that a delayed worker of an ended job can't stop later
+	// jobs.
+	if _, own, err := in.stagingOf(ctx, f.job); err != nil || own != f.marker {
 		return cmp.Or(err, bookmark.ErrMovedOn)
 	}
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == f.job }) {
@@ -158,18 +160,18 @@ func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
 	return nil
 }
 
-// supersedes reports whether a commit removes a file of its bookmark: the marker, earlier totals, or the
-// remains of a commit that was given up.
+// supersedes reports whether the named file is an earlier file of the job's bookmark that this commit removes.
+// Such files are the old marker, earlier totals, and files left by a commit that was given up.
 func (f *layout) supersedes(name string) bool {
 	hasTag := func(tag string) bool { return strings.HasPrefix(filepath.Base(name), "part-"+tag+"-") }
 	isMarker := f.draft.GetFound() != nil && name == markerFile(f.draft.GetFound())
 	return isMarker || slices.ContainsFunc(f.draft.GetReplacedTags(), hasTag) && !wasMoved(name)
 }
 
-// isReplaced reports whether a commit removes a file as the job's own earlier output.
+// isReplaced reports whether the named file is earlier output of this job or its bookmark that the commit removes.
 func (f *layout) isReplaced(name string) bool { return f.repair.mayRemove(name) || f.supersedes(name) }
 
-// listReplaced adds the job's own earlier output to a list.
+// listReplaced finds the job's own earlier output files, and adds them to the files that the commit list removes.
 func (f *layout) listReplaced(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	switch {
 	case f.draft == nil:
@@ -187,8 +189,9 @@ func (f *layout) listReplaced(ctx context.Context, walk walkFunc, list *workpb.C
 	return nil
 }
 
-// prepare runs the checks that must pass before a commit writes its record. Once the record exists, a bookmark's
-// file counts as placed if it has left the staging folder, because consumers may move it out of the output folder.
+// prepare runs the checks that must pass before a commit writes its record. For a job with a bookmark, this is the
+// last chance to detect a missing staged file. Later, any file that has left the staging folder counts as placed,
+// because a consumer may already have moved it out of the output folder.
 func (f *Folder) prepare(ctx context.Context, staging string, list *workpb.CommitList) error {
 	hasBegun := func() bool { return f.exists(filepath.Join(staging, source.RecordName)) }
 	if hasBegun() {
@@ -198,7 +201,8 @@ func (f *Folder) prepare(ctx context.Context, staging string, list *workpb.Commi
 	if err == nil && f.draft != nil {
 		err = f.checkFiles(ctx, staging, list.GetFiles())
 	}
-	if err != nil && hasBegun() { // another try's changes made the checks fail
+	// If another try has begun the commit meanwhile, its changes made the checks fail, so ignore the error.
+	if err != nil && hasBegun() {
 		return nil
 	}
 	return err

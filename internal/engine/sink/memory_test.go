@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 )
 
-// mapBucket is a bucket in a map.
+// mapBucket is an in-memory bucket, backed by a map.
 type mapBucket struct {
 	mu      sync.Mutex
 	objects map[string]string

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// namedStager is a stager for the output of one item.
+// namedStager is a stager for a job that names each output file after its item, such as an input file.
 type namedStager interface {
 	stager
 	// take stages a file or a folder that a program has made, and returns its size in bytes.
@@ -31,13 +31,15 @@ type namedStager interface {
 	publish(file *workpb.OutputFile) error
 }
 
-// namedWriter is the Writer of a job with a name pattern. It writes the file of one item.
+// namedWriter is the Writer for a job whose output files are named by a pattern. Each namedWriter writes the file
+// of one item.
 type namedWriter struct {
 	*fileWriter
 	staging namedStager
 }
 
-// begin starts an attempt's output. The error is processor.ErrNothingToDo if the job skips it.
+// begin starts an attempt's output. It returns processor.ErrNothingToDo if the output file exists and the job
+// skips existing files.
 func (f *layout) begin(staging namedStager, worker, attempt string, splits []*workpb.Split) (Writer, error) {
 	files := f.newWriter(staging, worker, attempt)
 	switch w := (namedWriter{files, staging}); {
@@ -59,7 +61,8 @@ func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) e
 	if err := cmp.Or(CheckPattern(f.pattern, placeholder.Items{Names: names}), checkName(w.info.GetName(), item)); err != nil || f.mode != skipsExisting {
 		return err
 	}
-	if !f.namesLate { // the planner has compared all names
+	// The planner has already checked that all names differ, so the name need not be reserved.
+	if !f.namesLate {
 		item = ""
 	}
 	exists, err := w.staging.claim(w.info.GetName(), item)
@@ -100,11 +103,11 @@ func (w namedWriter) Finish() (*workpb.Output, error) {
 	return out, w.staging.publish(w.info)
 }
 
-// claimsName is the entry of the staging folder that holds the reserved names. On a file system, its presence also
-// shows that the job may publish files.
+// claimsName is the entry in the staging folder that records the output names that items have reserved. On a file
+// system, a job may publish files before its commit only if this entry exists.
 const claimsName = "claims"
 
-// digest returns a hash of a name or an item. It is maxWordBytes long.
+// digest returns a hash of a file name or an item. The hash is maxWordBytes long.
 func digest(text string) string { return fmt.Sprintf("%x", sha256.Sum256([]byte(text))) }
 
 func claimedTwice(name, item string) error { return sameName(name, "an earlier item", item) }
@@ -115,7 +118,8 @@ type diskOutput struct {
 	output *Folder
 }
 
-// stager returns the stager for a staging folder that this process can see.
+// stager finds the job's staging folder and returns a stager for it. It fails if this process can't see the
+// folder.
 func (f *Folder) stager() (diskOutput, error) {
 	staging, err := f.find()
 	return diskOutput{&diskStager{roots: f.roots, folder: staging}, f}, err
@@ -125,7 +129,8 @@ func (d diskOutput) take(from fs.FS, name, as string) (int64, error) {
 	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error { return d.addEntry(as, h, content) })
 }
 
-// mayPublish checks a name, which may come from a host.
+// mayPublish fails unless the job may publish a file under the given name. The name may come from an untrusted
+// host of `run --ssh`.
 func (d diskOutput) mayPublish(name string) error {
 	if checkName(name, "") != nil || !isBelow(name) || !d.output.exists(filepath.Join(d.folder, claimsName)) {
 		return d.output.forged(name)
@@ -175,7 +180,8 @@ func (f *bucketFolder) stager(ctx context.Context) bucketOutput {
 	return bucketOutput{newUploader(ctx, f.bucket, f.staged("")), f}
 }
 
-// firstWins is a bucket in which a second attempt's object is dropped without an error.
+// firstWins wraps a bucket so that creating an object that already exists is not an error. The first attempt's
+// object is kept.
 type firstWins struct{ bucket.Bucket }
 
 func (b firstWins) Create(ctx context.Context, key string, content io.Reader) error {
@@ -202,8 +208,8 @@ func (b bucketOutput) take(from fs.FS, name, as string) (int64, error) {
 	})
 }
 
-// FolderInBucket is the error text for a program that makes a folder at {out}. A folder can't appear in a bucket
-// atomically.
+// FolderInBucket is the error text used when a program creates a folder at {out} and the output is in a bucket. A
+// bucket can't make a whole folder appear atomically.
 const FolderInBucket = "{out} is a folder, but a bucket takes one file for each item: pack it with tar, or write to a local folder"
 
 func (b bucketOutput) claim(name, item string) (bool, error) {
@@ -217,8 +223,9 @@ func (b bucketOutput) claim(name, item string) (bool, error) {
 
 func (bucketOutput) publish(*workpb.OutputFile) error { return nil }
 
-// published is the target of a job that skips existing outputs. The job's files are in place before its commit. It
-// writes no success mark, because the folder is not the result of a single job.
+// published is the Target for a job that skips existing outputs. Such a job puts each file in place as soon as it
+// is written, before the commit. The commit writes no success mark, because several jobs may have contributed to
+// the folder.
 type published struct{ FileTarget }
 
 // List implements Target.

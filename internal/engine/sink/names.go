@@ -19,13 +19,13 @@ import (
 // maxNameBytes is the longest file name that common file systems accept.
 const maxNameBytes = 255
 
-// Named is the output file of an item.
+// Named pairs an output file's name with the item that produces the file, such as an input file.
 type Named struct {
 	// Name is relative to the output folder. Item describes the item in error messages.
 	Name, Item string
 }
 
-// CheckPattern fails if the items have no value for one of a pattern's placeholders.
+// CheckPattern fails if a name pattern uses a placeholder for which the items have no value.
 func CheckPattern(pattern string, items placeholder.Items) error {
 	if err := items.CheckName(pattern); err != nil {
 		return processor.Fatal("the job's sink.files.name %v", err)
@@ -33,7 +33,7 @@ func CheckPattern(pattern string, items placeholder.Items) error {
 	return nil
 }
 
-// CheckNames checks that each item has a valid name of its own.
+// CheckNames checks that the output names are valid, and that no two items have the same name.
 func CheckNames(outputs []Named) error {
 	items := make(map[string]string, len(outputs))
 	for _, o := range outputs {
@@ -129,7 +129,7 @@ func ValuesOf(input *workpb.Fragment, index int, folder string) placeholder.Valu
 	return placeholder.Values{Whole: []string{given}, Paths: true, Dir: placeholder.DirOf(input.GetPath(), folder), Number: int64(index) + 1}
 }
 
-// NameOf returns the output file of an input file. The last arguments are as in ValuesOf.
+// NameOf returns the output file for an input file. The arguments input, index and folder are as in ValuesOf.
 func NameOf(pattern string, input *workpb.Fragment, index int, folder string) Named {
 	values := ValuesOf(input, index, folder)
 	return Named{placeholder.Names(nil).OutputName(pattern, values), values.Describe()}

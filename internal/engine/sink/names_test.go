@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// outputsOf names the outputs of some files, with {dir} below their common folder.
+// outputsOf applies a name pattern to input files. The placeholder {dir} is relative to the files' common folder.
 func outputsOf(pattern string, paths ...string) (outputs []Named) {
 	var folders []string
 	for _, path := range paths {
@@ -75,7 +75,7 @@ func TestEachInputHasItsFile(t *testing.T) {
 	}
 }
 
-// A file is compressed as its name says, unless a program has done that.
+// An output file is compressed according to its extension, unless the program's output is already compressed.
 func TestNamesOfCompressedFiles(t *testing.T) {
 	var packed bytes.Buffer
 	z := gzip.NewWriter(&packed)

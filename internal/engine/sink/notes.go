@@ -12,11 +12,11 @@ import (
 
 // ColumnChecker is a sink that needs certain columns.
 type ColumnChecker interface {
-	// CheckColumns fails if the sink can't take a result whose columns have these names. It changes nothing.
+	// CheckColumns fails if the sink can't accept a result with these column names. It doesn't modify the sink.
 	CheckColumns(ctx context.Context, names []string) error
 }
 
-// Noter is a Writer that may change values.
+// Noter is a Writer that may change values as it writes them, and that reports such changes in notes.
 type Noter interface {
 	// OnNote sets the function that receives notes about changed values. Call it before the first write.
 	OnNote(func(*pb.Note))
@@ -25,7 +25,7 @@ type Noter interface {
 // JSONLines returns each row as a line of JSON. If note is not nil, it receives the notes that writing a JSON file
 // would produce.
 func JSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
-	var lines bytes.Buffer // neither a buffer nor this encoder can fail
+	var lines bytes.Buffer // errors are ignored below: neither the buffer nor the encoder can fail
 	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{Note: note})
 	_ = encoder.Write(batch)
 	_ = encoder.Close()

@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// originStager is the stager of a Folder on a host of `run --ssh`. The origin calls Stage for each file.
+// originStager is the stager that a host uses in `run --ssh`. It sends each file to the origin (the user's
+// machine), which stores the file by calling Stage.
 type originStager struct {
 	ctx    context.Context // the attempt's context
 	origin roots.Origin
@@ -68,11 +69,12 @@ func (o *originStager) wait() error { return nil }
 // abandon has nothing to do, because the attempt's end cancels an open file.
 func (o *originStager) abandon([]*workpb.OutputFile) {}
 
-// attemptFile matches the names of attempts' files, and none of the staging folder's own entries.
+// attemptFile matches the names of the files that attempts stage. It doesn't match the staging folder's other
+// entries, such as the marker.
 var attemptFile = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?$`)
 
-// stagerFor returns the stager for a host's request. The host is not trusted, so it must know a staging folder's
-// marker to access the folder.
+// stagerFor returns the stager that serves a request from a host of `run --ssh`. The host is not trusted: it gets
+// access only if the request has the staging folder's marker.
 func stagerFor(file roots.Staged, namesFile bool) (diskOutput, error) {
 	f := &Folder{layout: layout{path: file.Folder, job: file.Job, marker: file.Marker}, roots: (*roots.Roots)(nil)}
 	if !isPlainName(file.Job) || namesFile && !attemptFile.MatchString(file.Name) {

@@ -16,11 +16,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxPartitions is the most files that partitioned output may have.
+// maxPartitions is the maximum number of files in a partitioned output.
 const maxPartitions = 100_000
 
-// PartitionColumns returns the index of each partition column among a result's columns. At least one
-// column must remain for the files.
+// PartitionColumns returns the index of each partition column among a result's columns. It fails if all columns
+// are partition columns, because the files would then have no columns.
 func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) {
 	for _, name := range partitionBy {
 		at := slices.IndexFunc(columns, func(column string) bool { return sqlname.Equal(column, name) })
@@ -56,7 +56,7 @@ type partitioner struct {
 	step    *workpb.EncodeStep
 	options format.EncoderOptions
 	out     processor.Output
-	folder  []byte         // of the current file
+	folder  []byte         // the folder of the current file
 	encoder format.Encoder // nil before the first file
 }
 
@@ -74,9 +74,9 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 	})
 }
 
-// eachRun calls take for each run [from, to) of rows that belong in one folder. The argument stored is the batch
-// without its partition columns, unless the existing files include these columns. The argument folder ends in a
-// slash, and is valid only during the call.
+// eachRun calls take for each range [from, to) of consecutive rows that belong in the same folder. The callback's
+// argument stored is the batch as it should be written: without the partition columns, unless the existing files
+// include them. Its argument folder ends in a slash, and is valid only during the call.
 func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
 	batch, err := o.FitPartitions(batch)
 	if err != nil {
@@ -116,8 +116,8 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOpti
 	return take(current, stored, from, int(batch.NumRows()))
 }
 
-// without returns a batch without the dropped columns. Their types are recorded in the schema's metadata. The
-// caller releases the result.
+// without returns a copy of batch that omits the columns whose indexes are in dropped. The types of these columns
+// are recorded in the schema's metadata. The caller must release the result.
 func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 	var fields, folders []arrow.Field
 	var columns []arrow.Array
@@ -131,7 +131,7 @@ func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 	return array.NewRecordBatch(arrow.NewSchema(fields, format.FolderMetadata(folders)), columns, batch.NumRows())
 }
 
-// checkFolder fails if a part of a partition's folder is too long for a file system.
+// checkFolder fails if any element of a partition folder's path is too long for a file system.
 func checkFolder(folder []byte) error {
 	for name := range bytes.SplitSeq(folder, []byte("/")) {
 		if len(name) > maxNameBytes {
@@ -150,7 +150,8 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	if files, ok := p.out.(*fileWriter); ok { // a replay gets the content of all files as one output
+	// In a replay, the output is not a fileWriter, and the contents of all files go into one output.
+	if files, ok := p.out.(*fileWriter); ok {
 		if err := files.beginFile(filepath.Clean(string(folder))); err != nil {
 			return err
 		}
@@ -168,8 +169,8 @@ func (p *partitioner) endFile() error {
 	return p.encoder.Close()
 }
 
-// isPartition reports whether a partition step of this job could have produced the folder name. A job without
-// partition columns has only the folder ".". Set anySpelling for an existing folder, which may spell its values
+// isPartition reports whether this job's partition step could have produced the folder name. If the job has no
+// partition columns, only "." qualifies. Pass anySpelling for an existing folder, whose name may format the values
 // differently.
 func (f *layout) isPartition(folder string, anySpelling bool) bool {
 	if len(f.partitionBy) == 0 {
@@ -182,7 +183,7 @@ func (f *layout) isPartition(folder string, anySpelling bool) bool {
 	})
 }
 
-// checkFolders checks that each numbered file is in a valid folder, and that the partitions are not too many.
+// checkFolders checks that each numbered file is in a valid folder, and that there are not too many partitions.
 func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	for _, file := range files {
 		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName()), false) {
@@ -195,8 +196,9 @@ func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// checkCase fails if the file system ignores case and would therefore merge a file's partition with another new or
-// existing partition. The probe must be an existing path whose name has lower-case letters.
+// checkCase fails if two partition folders, new or existing, differ only in case and the file system would merge
+// them. The argument probe is used to test whether the file system ignores case. It must be an existing path whose
+// name has lower-case letters.
 func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
 	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
 		return nil
@@ -218,9 +220,11 @@ func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
 	return nil
 }
 
-// addSpellings stores the paths of a subfolder's entries under their lower-case forms.
+// addSpellings adds the path of each entry of the subfolder parent to spellings. The key is the path in lower
+// case.
 func (f *Folder) addSpellings(spellings map[string]string, parent string) {
-	entries, _ := f.roots.ReadDir(filepath.Join(f.path, parent)) // a new folder has none
+	// Ignore the error: a folder that doesn't exist yet has no entries.
+	entries, _ := f.roots.ReadDir(filepath.Join(f.path, parent))
 	for _, entry := range entries {
 		name := filepath.Join(parent, entry.Name())
 		spellings[strings.ToLower(name)] = name

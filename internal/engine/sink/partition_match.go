@@ -21,11 +21,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxSiblings limits the subfolders of one folder that a commit compares with its partitions.
+// maxSiblings limits how many subfolders of one folder a commit examines when it looks for existing partitions.
 const maxSiblings = 1_000_000
 
-// match assigns each file to the existing folder for its partition values, however that folder spells them. It
-// returns the aliases: other existing folders with the same values, each with a final slash.
+// match assigns each file to the existing folder that has the same partition values, even if the folder's name
+// spells them differently. If further folders have those values too, match returns them as aliases, each with a
+// trailing slash.
 func (m *matcher) match(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
 	if len(m.partitionBy) == 0 || !m.mode.shares() {
 		return nil, nil
@@ -54,29 +55,31 @@ func (m *matcher) match(ctx context.Context, files []*workpb.OutputFile) (aliase
 
 // location returns the job's time zone.
 func (f *layout) location() *time.Location {
-	zone, _ := time.LoadLocation(f.timeZone) // the planner has checked it
+	zone, _ := time.LoadLocation(f.timeZone) // can't fail: the planner has checked the zone
 	return cmp.Or(zone, time.UTC)
 }
 
-// matcher finds existing partitions by their values. It lists only the folders on the way to them.
+// matcher finds the existing partition folders that have given values. It lists only the ancestors of these
+// folders, not the whole tree.
 type matcher struct {
 	*layout
 	zone   *time.Location
-	listed map[string]*siblings // by their parent
+	listed map[string]*siblings // the folders listed so far, by path
 }
 
 func (f *layout) newMatcher() *matcher {
 	return &matcher{layout: f, zone: f.location(), listed: map[string]*siblings{}}
 }
 
-// siblings are the partitions in one folder.
+// siblings describes the partition folders that have the same parent folder.
 type siblings struct {
 	names  map[format.Value][]string
-	padded map[string]string // names such as month=01, by their integers
-	isText bool              // readers take the names for text
+	padded map[string]string // zero-padded names such as month=01, keyed by the unpadded number
+	isText bool              // readers infer a text column from these folder names
 }
 
-// below returns the subfolders of parents that stand for the same partition value as the new folder name.
+// below searches each folder in parents for subfolders that have the same partition value as name, which is the
+// name of a new folder.
 func (m *matcher) below(ctx context.Context, parents []string, level int, name string) (found []string, err error) {
 	for _, parent := range parents {
 		if m.listed[parent] == nil {
@@ -100,8 +103,9 @@ func (m *matcher) below(ctx context.Context, parents []string, level int, name s
 	return found, nil
 }
 
-// replacesIntegers reports whether the job replaces the partitions of a column of integers. Spark and pyarrow read
-// both month=1 and month=01 as 1, so they would see the old and the new rows.
+// replacesIntegers reports whether the job overwrites partitions and the given partition column holds integers. In
+// that case an old folder month=01 must not remain beside a new folder month=1. Spark and pyarrow read both as 1,
+// and would see both the old and the new rows.
 func (m *matcher) replacesIntegers(column string) bool {
 	c := format.Find(m.columns, column)
 	return m.mode == overwritesPartitions && c != nil && arrow.IsInteger(reader.TypeOf(c.GetType()).ID())
@@ -138,9 +142,9 @@ func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, e
 	return s, nil
 }
 
-// isSame decides whether two folder names with the same format.Value are one partition. For example, 1.1 and 1.10
-// are different partitions in a text column. If it is unclear whether the column is text, isSame refuses a job
-// that would delete the old folder.
+// isSame reports whether two folder names that parse to the same format.Value denote the same partition. They may
+// not: in a text column, 1.1 and 1.10 are different partitions. If it is unclear whether the column is text, and
+// the job would delete the old folder, isSame returns an error.
 func (m *matcher) isSame(column string, among *siblings, old, name string) (bool, error) {
 	oldText, _ := format.FolderText(escapedIn(old))
 	text, _ := format.FolderText(escapedIn(name))
@@ -163,7 +167,8 @@ func (m *matcher) isSame(column string, among *siblings, old, name string) (bool
 	return false, nil
 }
 
-// valuesOf returns a key for the partition that a file lies in. All spellings of its values have the same key.
+// valuesOf returns a key for the partition that contains the named file. The key is the same however the folder
+// names spell the values.
 func (f *layout) valuesOf(name string, zone *time.Location) (key string) {
 	folders := strings.Split(path.Dir(name), "/")
 	for _, folder := range folders[:min(len(folders), len(f.partitionBy))] {

@@ -8,9 +8,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// partitionUnsorted divides an unsorted batch among the folders that a partition step would name, and keeps the order of
-// rows within each. It appends each folder's rows to folders, without the partition columns. The caller releases
-// them. The folders' names end in a slash.
+// partitionUnsorted splits an unsorted batch by partition, and keeps the order of the rows within each partition.
+// It appends each partition's rows, without the partition columns, to an entry of the map folders. The key is the
+// folder name that a partition step would use, and ends in a slash. The caller must release the appended batches.
 func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch) error {
 	runs := map[string][]arrow.RecordBatch{}
 	err := eachRun(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {

@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Place carries out a commit list: it moves the files into place, marks success, and removes the staging
-// folder. It may be repeated after a stop at any point, and may run on several workers at once.
+// Place applies a commit list: it moves the files into place, writes the success mark, and removes the staging
+// folder. It can be called again after an interruption at any point, and may run on several workers at once.
 func (f *Folder) Place(ctx context.Context, list *workpb.CommitList) error {
 	if err := f.verify(list); err != nil {
 		return err
@@ -28,7 +28,7 @@ func (f *Folder) Place(ctx context.Context, list *workpb.CommitList) error {
 	return f.place(ctx, list)
 }
 
-// place is Place for a verified list.
+// place does the work of Place, after the commit list has been verified.
 func (f *Folder) place(ctx context.Context, list *workpb.CommitList) error {
 	staging, err := f.find()
 	if err == nil {
@@ -43,13 +43,14 @@ func (f *Folder) place(ctx context.Context, list *workpb.CommitList) error {
 	if f.wasUndone(list) {
 		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
-	if err := f.Discard(ctx); err != nil { // the cleanup at the job's end removes the rest
+	if err := f.Discard(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
 }
 
-// apply does everything but the cleanup. A missing file counts as moved by an earlier or concurrent try.
+// apply performs the whole commit except for the cleanup. If a file is missing, apply assumes that an earlier or
+// concurrent try has moved it.
 func (f *Folder) apply(ctx context.Context, staging string, list *workpb.CommitList) error {
 	if err := f.checkFree(staging, list.GetFiles()); err != nil {
 		return err
@@ -91,7 +92,8 @@ func (f *Folder) appear(ctx context.Context, staging string, list *workpb.Commit
 	return nil
 }
 
-// close ends the commit once all files are in place. Before close, Discard undoes the commit.
+// close ends the commit by renaming the staging folder. It is called once all files are in place. Until then,
+// Discard would undo the commit.
 func (f *Folder) close() error {
 	inside, beside := f.stagingPaths()
 	for _, staging := range []string{inside, beside} {
@@ -100,7 +102,8 @@ func (f *Folder) close() error {
 		}
 		closed := staging + closedSuffix
 		err := f.roots.Rename(staging, closed)
-		if errors.Is(err, fs.ErrExist) && f.roots.RemoveAll(closed) == nil { // a killed run of this job has left it
+		// A killed run of this job may have left a folder with the new name. Remove that folder and try again.
+		if errors.Is(err, fs.ErrExist) && f.roots.RemoveAll(closed) == nil {
 			err = f.roots.Rename(staging, closed)
 		}
 		if missingIsNil(err) != nil {
@@ -119,9 +122,9 @@ func (f *Folder) wasUndone(list *workpb.CommitList) bool {
 	return f.exists(inside+source.UndoneSuffix) || !f.succeeded(f.path, list)
 }
 
-// previous divides the entries that a commit removes or replaces into two groups. The group inTheWay must be
-// removed before the new files are placed: marks, other jobs' staging folders, and entries with the name of a new
-// entry. The rest is removed last.
+// previous returns the existing entries that a commit removes or replaces, in two groups. The entries in inTheWay
+// must be removed before the new files are placed. They are success marks, other jobs' staging folders, and
+// entries whose names the commit needs. The entries in rest are removed last.
 func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 	needed := map[string]bool{} // in lower case, because a file system may ignore case
 	for _, file := range list.GetFiles() {
@@ -152,7 +155,8 @@ func (f *Folder) moveAway(ctx context.Context, names []string, to string) error 
 		return f.forged(to)
 	}
 	for i, name := range names {
-		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) { // a parent is not a folder
+		// Skip the entry if one of its parents is a file or a link rather than a folder.
+		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) {
 			continue
 		}
 		err := f.roots.Rename(filepath.Join(f.path, name), filepath.Join(to, removedAs(i, name)))
@@ -163,11 +167,11 @@ func (f *Folder) moveAway(ctx context.Context, names []string, to string) error 
 	return existingIsNil(missingIsNil(f.roots.Rename(to, to+closedSuffix)))
 }
 
-// removedAs returns the name under which a previous file is moved away. The name has no slashes, because a commit
-// may not create folders at the destination.
+// removedAs returns the name that a previous file gets when it is moved into the staging folder. The name has no
+// slashes, because a commit may not create subfolders there.
 func removedAs(i int, name string) string {
 	flat := strings.ReplaceAll(name, "/", "-")
-	const fits = 200 // bytes, of the 255 that a name may have
+	const fits = 200 // in bytes; a whole name may have 255
 	return strconv.Itoa(i) + "-" + flat[max(len(flat)-fits, 0):]
 }
 
@@ -182,7 +186,8 @@ func missingIsNil(err error) error {
 func (f *Folder) arrange(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
-		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // a valid list would have removed the link
+		// A valid commit list would have removed any link on the file's path, so this list must be forged.
+		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) {
 			return f.forged(file.GetName())
 		}
 		if err := f.makeParents(file.GetName(), staging, to, made); err != nil {
@@ -252,13 +257,14 @@ func (f *Folder) placeEmpty(staging, to, name string) error {
 	return errors.Join(err, f.sync(to))
 }
 
-// checkPlaced checks that every file is in place, and syncs its folder.
+// checkPlaced checks that every file is in place, and syncs the folders that contain the files.
 func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	folders := map[string]bool{}
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
 		if info, err := f.roots.Stat(path); err != nil || !isComplete(info, file) {
-			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) { // a consumer has taken the file
+			// A file of a bookmark may be missing because a consumer has already taken it. That is not an error.
+			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) {
 				continue
 			}
 			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
@@ -285,9 +291,9 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// succeeded reports whether a folder has this job's success mark. It looks for the mark last, because a commit
-// removes the old mark before it places any file. Finding one output file is not enough: another job may have
-// overwritten the folder in the middle of this commit.
+// succeeded reports whether this job's commit to a folder is complete. It looks for the job's files first and for
+// the success mark last, because a commit removes the old mark before it places any file. Finding just one of the
+// files is not enough: another job may have overwritten the folder in the middle of this commit.
 func (f *Folder) succeeded(folder string, list *workpb.CommitList) bool {
 	lacks := func(file *workpb.OutputFile) bool {
 		info, err := f.roots.Lstat(filepath.Join(folder, file.GetName()))
@@ -296,8 +302,8 @@ func (f *Folder) succeeded(folder string, list *workpb.CommitList) bool {
 	return !slices.ContainsFunc(f.proof(list), lacks) && f.exists(filepath.Join(folder, SuccessMark))
 }
 
-// finishedElsewhere reports whether another try has finished the commit. The success mark of a shared folder may
-// be another job's, so the staging folder must be gone too.
+// finishedElsewhere reports whether another try has finished the commit. In a shared folder, the success mark may
+// come from another job, so this job's staging folder must also be gone.
 func (f *Folder) finishedElsewhere(list *workpb.CommitList) bool {
 	inside, _ := f.stagingPaths()
 	return !(f.mode.shares() && f.exists(inside)) && f.succeeded(f.path, list)

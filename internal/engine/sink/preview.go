@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Preview returns the named output of a dry run or a replay, which leaves the output folder alone. It is nil unless
-// the stage names its outputs.
+// Preview returns the NamedOutput for a dry run or a replay. That output prints the files instead of writing them
+// to the output folder. Preview returns nil if the stage doesn't name its output files.
 func Preview(ctx context.Context, r *roots.Roots, job *workpb.JobContext, splits []*workpb.Split, printed io.Writer) processor.NamedOutput {
 	dry := job.GetPlan().GetDryOutput()
 	p := &preview{ctx: ctx, files: cmp.Or(dry, job.GetSpec().GetSink().GetFiles()), printed: printed}

@@ -24,20 +24,21 @@ func (f *layout) progressName() string { return progressPrefix + f.job }
 // mark.
 func isProgress(name string) bool { return strings.HasPrefix(name, progressPrefix) }
 
-// progressFolder has the operations that epochs need of a file system or a bucket.
+// progressFolder is the set of file operations that the type epochs needs, on a file system or in a bucket.
 type progressFolder interface {
 	// open fails unless the stream may write here.
 	open(ctx context.Context) error
-	// stager creates files.
+	// stager returns a stager that creates files in the progress folder.
 	stager(ctx context.Context) stager
-	// list returns the files' names. It includes each file that exists for the whole call.
+	// list returns the names of the files in the progress folder. A file is sure to be listed if it exists for the
+	// whole duration of the call.
 	list(ctx context.Context) ([]string, error)
 	read(ctx context.Context, name string) (io.ReadCloser, error)
-	// checkNames fails if files can't have their names in the output folder.
+	// checkNames fails if a file's final name can't be used in the output folder.
 	checkNames(files []*workpb.OutputFile) error
 	// place durably moves or copies staged files into the output folder. It skips missing files.
 	place(ctx context.Context, files []*workpb.OutputFile) error
-	// remove deletes the files that exist.
+	// remove deletes the named files, and ignores missing files.
 	remove(ctx context.Context, names []string) error
 }
 
@@ -65,13 +66,13 @@ func (d diskProgress) open(ctx context.Context) error {
 	return f.sync(f.path)
 }
 
-// stager returns a stager with a small buffer, because most progress files are empty, and encoders write large
-// pieces.
+// stager returns a stager with a small buffer. A large buffer wouldn't help: most progress files are empty, and
+// encoders already write in large pieces.
 func (d diskProgress) stager(context.Context) stager {
 	return syncingStager{&diskStager{Writer: bufio.NewWriter(nil), roots: d.folder.roots, folder: d.path("")}, d.folder}
 }
 
-// syncingStager also makes the names of its files durable.
+// syncingStager is a stager that also syncs the folder, so that its files' directory entries are durable.
 type syncingStager struct {
 	*diskStager
 	output *Folder
@@ -99,7 +100,7 @@ func (d diskProgress) place(_ context.Context, files []*workpb.OutputFile) error
 	return d.folder.moveOut(d.path(""), files)
 }
 
-// moveOut durably moves files from a folder to their names. It skips missing files.
+// moveOut durably moves staged files from the given folder to their final names. It skips missing files.
 func (f *Folder) moveOut(folder string, files []*workpb.OutputFile) error {
 	changed := map[string]bool{}
 	for _, file := range files {
@@ -127,7 +128,9 @@ func (f *Folder) moveFile(folder string, file *workpb.OutputFile) error {
 		return err
 	}
 	err := f.roots.Rename(from, to)
-	if errors.Is(err, fs.ErrNotExist) { // either the file is gone, or a job has just overwritten its new folder
+	// Either the staged file is gone, or an overwriting job has just removed the destination folder. Find out
+	// which.
+	if errors.Is(err, fs.ErrNotExist) {
 		if _, gone := f.roots.Lstat(from); gone != nil {
 			return missingIsNil(gone)
 		}

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxRecordBytes limits the size of a record.
+// maxRecordBytes limits the size of the record that describes a commit.
 const maxRecordBytes = 1 << 30
 
 // record describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
@@ -43,8 +43,8 @@ func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
 	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
 }
 
-// decodeRecord returns the layout and the list of this job's commit. It refuses names for which isInside is false,
-// and output names that lie in the staging folder.
+// decodeRecord parses the record of this job's commit, and returns the commit's layout and list. It fails if
+// isInside returns false for any name in the list, or if an output file would lie in the staging folder.
 func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
 	var r record
 	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
@@ -54,7 +54,7 @@ func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, 
 		return layout{}, nil, processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
 			"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
 	}
-	if strings.ContainsAny(r.Marker, `/\`) { // it becomes a part of names
+	if strings.ContainsAny(r.Marker, `/\`) { // the marker is used in file names, so it must have no separators
 		return layout{}, nil, f.forged(r.Marker)
 	}
 	for _, file := range list.GetFiles() {
@@ -125,8 +125,8 @@ func (f *bucketFolder) readRecord(ctx context.Context) (_ *bucketCommit, err err
 	return c, err
 }
 
-// emptyRecord ends a commit by overwriting its record with an empty object, for when the staging folder remains.
-// This needs no permission to delete.
+// emptyRecord ends a commit by overwriting its record with an empty object. It is used when the staging folder
+// can't be removed, because overwriting needs no permission to delete.
 func (f *bucketFolder) emptyRecord(ctx context.Context) error {
 	return missingIsNil(f.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: f.hidden() + "/" + source.RecordName}))
 }

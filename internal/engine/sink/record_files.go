@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// NewFilesStep makes the step that writes each record's bytes as a file. The commit refuses two files with one name.
+// NewFilesStep returns the step that writes each record's bytes to a separate file. If two records get the same
+// file name, the commit fails.
 func NewFilesStep(job *workpb.JobContext) processor.Step {
 	files := recordFiles{pattern: jobspec.NamePattern(job.GetSpec())}
 	if job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES {
@@ -41,11 +42,11 @@ func NewFilesStep(job *workpb.JobContext) processor.Step {
 // recordFiles names and writes the files of a job whose output format is "files".
 type recordFiles struct {
 	pattern string
-	inputs  string // see spelledFolder; empty if the input's records are not files
+	inputs  string // the result of spelledFolder; empty unless the input's records are files
 }
 
-// spelledFolder returns the common folder of a source's paths, spelled as in the "path" column. For a single file,
-// it returns that file.
+// spelledFolder returns the folder that contains all of a source's paths, written in the same form as in the
+// "path" column. If the source is a single file, it returns the file's path.
 func spelledFolder(paths []string) string {
 	var starts []string
 	for _, path := range paths {
@@ -58,8 +59,8 @@ func spelledFolder(paths []string) string {
 	return CommonFolder(slices.Values(starts))
 }
 
-// dirOf returns the value of {dir} for a record's path. If the path comes from the input, the input's folder is
-// stripped from it.
+// dirOf returns the value of the placeholder {dir} for a record's path. If the path is that of an input file, the
+// value is relative to the input folder.
 func (r recordFiles) dirOf(path string) string {
 	dir := location.Dir(path)
 	if r.inputs == "" {
@@ -79,7 +80,8 @@ func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out pro
 	if err != nil {
 		return err
 	}
-	if r.pattern == jobspec.PathPattern { // a column such as "name" must not override a part of the path
+	// Hide all columns except the path, so that a column such as "name" can't override a part of the path.
+	if r.pattern == jobspec.PathPattern {
 		for i := range names {
 			if names[i] != pathColumn {
 				names[i] = ""
@@ -115,7 +117,7 @@ func (r recordFiles) nameColumns(names placeholder.Names) ([]int, error) {
 	return used, CheckPattern(r.pattern, placeholder.Items{Names: names, Files: true})
 }
 
-// nameOf returns the checked name of a record's file.
+// nameOf returns the name of a record's file. It fails if the name is invalid.
 func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, error) {
 	values := placeholder.Values{Columns: columns, Paths: true}
 	if at := slices.Index(names, pathColumn); at >= 0 {
@@ -128,7 +130,8 @@ func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, 
 	return name, checkName(name, "a record")
 }
 
-// contentColumn returns the batch's only column of bytes, or else the column named "content".
+// contentColumn returns the column that holds the files' content. If the batch has exactly one column of bytes, it
+// returns that column. Otherwise it returns the column named "content".
 func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
 	var found []string
 	for i, column := range batch.Columns() {
@@ -143,7 +146,7 @@ func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error)
 	return batch.Column(slices.Index(names, found[0])), nil
 }
 
-// valuesOf is any of Arrow's arrays of bytes, or of text.
+// valuesOf is implemented by Arrow's binary and string arrays.
 type valuesOf[T any] interface{ Value(int) T }
 
 func writeRecordFile(out processor.Output, name string, content arrow.Array, row int) (err error) {
@@ -159,9 +162,10 @@ func writeRecordFile(out processor.Output, name string, content arrow.Array, row
 	default:
 		return processor.Fatal("the content of the file %s is %s: encode it as bytes or text", name, content.DataType())
 	}
-	if files, ok := out.(*fileWriter); ok { // a replay gets the content of all files as one output
+	// In a replay, the output is not a fileWriter, and the contents of all files go into one output.
+	if files, ok := out.(*fileWriter); ok {
 		if err = files.beginFile(name); err == nil {
-			err = files.open(data) // Write opens a file only at its first byte, so open it here
+			err = files.open(data) // open the file here, because Write wouldn't create an empty file
 		}
 	}
 	if err == nil {

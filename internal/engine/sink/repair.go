@@ -17,30 +17,34 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repair lets a retry find the files that its job committed earlier. Their names include the CommitName.
+// repair holds the information that a retry needs to find the files that its job committed earlier. The names of
+// those files include the CommitName.
 type repair struct {
-	id        string           // the job's ID
-	files     map[string]int64 // the number of files of each commit that the coordinator knows, by CommitName
-	replaces  bool             // the retry writes the whole result again, and not only the missing rows
-	mayFollow bool             // a later retry may have to recognize this commit
-	submitted int64            // see JobContext.submitted_unix_nanos
+	id string // the job's ID
+	// files maps the CommitName of each commit that the coordinator knows to the commit's number of files.
+	files     map[string]int64
+	replaces  bool  // the retry writes the whole result again, and not only the missing rows
+	mayFollow bool  // this job may be retried later, and the retry must recognize this commit
+	submitted int64 // see JobContext.submitted_unix_nanos
 }
 
 // isRetry reports whether the job has committed before.
 func (r repair) isRetry() bool { return len(r.files) > 0 }
 
-// knows reports whether the coordinator knows of a commit. The coordinator misses a commit if a retry fails after
-// making it.
+// knows reports whether the coordinator knows of the named commit. A commit is unknown to the coordinator if a
+// retry made the commit and then failed.
 func (r repair) knows(commit string) bool {
 	_, known := r.files[commit]
 	return known
 }
 
 func repairOf(job *workpb.JobContext) repair {
-	if job.GetSpec().GetIncremental() { // a retry is just another commit of the bookmark
+	// An incremental job needs no repair state, because its retry is just another commit of the bookmark.
+	if job.GetSpec().GetIncremental() {
 		return repair{}
 	}
-	if modeOf(job) == skipsExisting { // the files themselves show what is missing
+	// A job that skips existing files needs no repair state, because its retry writes whichever files are missing.
+	if modeOf(job) == skipsExisting {
 		return repair{}
 	}
 	r := repair{
@@ -53,8 +57,8 @@ func repairOf(job *workpb.JobContext) repair {
 	return r
 }
 
-// CommitName returns a job's ID with its retry number. The number keeps one retry's cleanup from touching the next
-// retry's files.
+// CommitName returns a job's ID combined with its retry number. Because the names differ, the cleanup after one
+// retry can't touch the files of the next retry.
 func CommitName(id string, retry uint32) string {
 	if retry == 0 {
 		return id
@@ -62,8 +66,8 @@ func CommitName(id string, retry uint32) string {
 	return fmt.Sprint(id, retryInfix, retry)
 }
 
-// modeOf returns a job's mode. A retry always shares its folder, because other jobs may have added files since the
-// first run.
+// modeOf returns how a job's commit treats the folder's existing files. A retry always uses a mode that shares the
+// folder, because other jobs may have added files since the first run.
 func modeOf(job *workpb.JobContext) mode {
 	m := mode(job.GetSpec().GetSink().GetFiles().GetIfExists())
 	addsByDefault := job.GetSpec().GetIncremental() && m == needsEmpty
@@ -76,10 +80,12 @@ func modeOf(job *workpb.JobContext) mode {
 // ModeOf returns what a job's commit does with the existing rows of its output.
 func ModeOf(job *workpb.JobContext) pb.IfExists { return pb.IfExists(modeOf(job)) }
 
-// repairSuffix returns the suffix for the names of a retry's n files. A retry can fail after its commit, and then
-// the coordinator doesn't know its files. So the suffix includes n, which tells the next retry whether all files
-// are there. The suffix also includes a part of the marker, because two retries get the same number if a power
-// failure has lost the end of a run's log.
+// repairSuffix returns the suffix for the names of a retry's files, or "" if the job is not a retry.
+//
+// The suffix includes n, the number of files. If a retry fails after its commit, the coordinator doesn't know its
+// files, and the next retry uses n to check that they are all there. The suffix also includes part of the staging
+// marker. This keeps names unique if two retries get the same number, which happens if a power failure loses the
+// end of a run's log.
 func (f *layout) repairSuffix(n int) string {
 	if !f.repair.isRetry() {
 		return ""
@@ -87,19 +93,21 @@ func (f *layout) repairSuffix(n int) string {
 	return fmt.Sprintf("-of-%d-%.4s", n, f.marker)
 }
 
-// partPattern matches a partName. Its groups are the CommitName, and the count of a repairSuffix.
+// partPattern matches a name that partName returns. The first group captures the CommitName, and the second
+// captures the number of files in a repairSuffix.
 var partPattern = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`^part-(.+)-[0-9]{5,}(?:-of-([0-9]+)-\w{4})?\.`)
 })
 
-// owns reports whether this is a retry, and commit is a CommitName of the same job.
+// owns reports whether the named commit belongs to this job. The argument is a CommitName. The result is always
+// false unless the job is a retry.
 func (r repair) owns(commit string) bool {
 	hasJobID := commit == r.id || strings.HasPrefix(commit, r.id+retryInfix)
 	return r.knows(commit) || r.isRetry() && hasJobID
 }
 
-// mayRemove reports whether a retry removes a file, either because it replaces the file or because a failed retry
-// left it.
+// mayRemove reports whether a retry removes the named file. A retry removes the files that it replaces, and the
+// files that a failed retry left behind.
 func (r repair) mayRemove(name string) bool {
 	if !r.isRetry() {
 		return false
@@ -111,8 +119,9 @@ func (r repair) mayRemove(name string) bool {
 	return r.owns(part[1]) && (r.replaces || !r.knows(part[1]))
 }
 
-// retryNeedsReceipt reports whether a later retry needs a receipt from this commit. It does if the commit's files
-// can't show that the output is still the job's, or which partitions are older than the job.
+// retryNeedsReceipt reports whether this commit must leave a receipt file for a later retry. Files that are named
+// by a pattern, or no files at all, can't show that the output still belongs to the job. A job that overwrites
+// partitions needs the receipt's time to tell which partitions are older than the job.
 func (f *layout) retryNeedsReceipt(files int64) bool {
 	return f.pattern != "" || files == 0 || f.mode == overwritesPartitions
 }
@@ -121,10 +130,10 @@ func (f *layout) retryNeedsReceipt(files int64) bool {
 // links, because a retry deletes some of these files.
 type walkFunc func(ctx context.Context, visit func(name string, modified time.Time)) error
 
-// earlierFiles are the files of a job's earlier commits that its folder still holds.
+// earlierFiles describes the files from a job's earlier commits that are still in the output folder.
 type earlierFiles struct {
 	parts  []string         // the numbered files
-	counts map[string]int64 // of parts, by CommitName
+	counts map[string]int64 // the number of files in parts, by CommitName
 	since  time.Time        // the time of the oldest receipt; zero if there is none
 	// hasUnknownCommit means that the folder has all files of a retry that failed after its commit.
 	hasUnknownCommit bool
@@ -149,9 +158,9 @@ func (e *earlierFiles) add(r repair, name string, modified time.Time) {
 	}
 }
 
-// ownOutput finds the files that a retry's job wrote earlier, and fails if some are gone. If a later job has
-// replaced the files, the retry would bring old rows back. If a consumer has moved them, the consumer would get
-// their rows twice.
+// ownOutput is used by a retry to find the files that its job wrote earlier. It fails if any of them are gone. If
+// a later job has replaced the files, the retry would bring old rows back. If a consumer has moved the files, the
+// consumer would get their rows twice.
 func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own earlierFiles, err error) {
 	if !f.repair.isRetry() {
 		return own, nil
@@ -206,8 +215,9 @@ func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.Com
 	return nil
 }
 
-// checkNoneNewer fails if the first commit of a retried job would remove partitions that a later job has written.
-// The coordinator can't tell, because it doesn't know the partitions of either job.
+// checkNoneNewer fails if the commit would remove partitions that a later job has written. It applies when a job
+// is retried before it has ever committed. The coordinator can't make this check, because it doesn't know which
+// partitions the jobs write.
 func (f *layout) checkNoneNewer(ctx context.Context, walk walkFunc, entries [][]byte) error {
 	if f.repair.submitted == 0 || f.mode != overwritesPartitions {
 		return nil
@@ -224,7 +234,7 @@ func (f *layout) checkNoneNewer(ctx context.Context, walk walkFunc, entries [][]
 	return cmp.Or(err, newer)
 }
 
-// entrySet returns the names that a commit removes, without the success mark.
+// entrySet converts the names that a commit removes to a set. It leaves out the success mark.
 func entrySet(entries [][]byte) map[string]bool {
 	set := map[string]bool{}
 	for _, name := range entries {
@@ -233,9 +243,9 @@ func entrySet(entries [][]byte) map[string]bool {
 	return set
 }
 
-// inNewPartitions returns the files under entries that lie in partitions which the job hasn't overwritten yet,
-// because all its records for these partitions were set aside. It fails if a later job has written any of these
-// files.
+// inNewPartitions returns the files below entries that lie in partitions that the job now overwrites for the first
+// time. The job's earlier commits skipped these partitions, because all their records were set aside as bad. It
+// fails if a later job has written any of the files.
 func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlierFiles, entries [][]byte) (old [][]byte, err error) {
 	if len(entries) == 0 {
 		return nil, nil
@@ -267,7 +277,8 @@ func liesIn(set map[string]bool, name string) bool {
 func (f *Folder) walk(ctx context.Context, visit func(string, time.Time)) error {
 	for folders := []string{""}; len(folders) > 0 && ctx.Err() == nil; folders = folders[1:] {
 		entries, err := f.roots.ReadDir(filepath.Join(f.path, folders[0]))
-		if missingIsNil(err) != nil && folders[0] == "" { // the files of an unreadable subfolder count as gone
+		// Fail only if the top folder is unreadable. The files of an unreadable subfolder are treated as gone.
+		if missingIsNil(err) != nil && folders[0] == "" {
 			return f.unusable("can't be listed", err)
 		}
 		for _, entry := range entries {

@@ -21,10 +21,12 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// epochBytes is the size at which a send commits an epoch. Records are measured as lines of text.
+// epochBytes is how many bytes of a result Send collects before it commits them as an epoch. A record's size is
+// measured as a line of text.
 const epochBytes = 4 << 20
 
-// fenceTime limits the search for the last mark. A Kafka client would wait forever for a broker that dies meanwhile.
+// fenceTime is the timeout for finding the last mark. Without it, a Kafka client would wait forever if a broker
+// died during the search.
 const fenceTime = 5 * time.Minute
 
 // Receiver is a Sink without a staging area. A finite job stages its result in the store, and then sends it to the
@@ -36,16 +38,17 @@ type Receiver interface {
 	EpochRecords() int64
 }
 
-// sendMark is the mark of a send. A later attempt compares the digest to verify that its result begins with the
-// same records, before it skips them.
+// sendMark is the progress mark that Send commits with each epoch. It has a digest of the records sent so far.
+// Before a later attempt skips these records, it uses the digest to verify that its own result begins with them.
 type sendMark struct {
 	Records int64  `json:"records"`
 	Digest  []byte `json:"sha256"`
-	// Bookmark is the marker of the commit that is sent. All sends of a bookmark share one mark.
+	// Bookmark is the marker of the bookmark commit whose result is being sent. All sends for one bookmark share a
+	// single mark.
 	Bookmark string `json:"bookmark,omitempty"`
 }
 
-// MarkersInMark returns the marker that a send has left in its mark, if any.
+// MarkersInMark returns the bookmark marker that is stored in the progress mark of a send, if there is one.
 func MarkersInMark(mark []byte) (found Markers, err error) {
 	var m sendMark
 	if len(mark) > 0 {
@@ -65,16 +68,17 @@ type sender struct {
 	marker  string   // see sendMark.Bookmark
 	sent    sendMark // the last committed mark
 
-	records int64     // read so far
-	digest  hash.Hash // of those records
-	epoch   Results   // the records after the mark
-	bytes   int       // of the epoch
+	records int64     // the number of records read so far
+	digest  hash.Hash // the hash of the records read so far
+	epoch   Results   // the records that follow the last committed mark
+	bytes   int       // the size of epoch
 
 	refused error // set once the sink has refused a record
 }
 
-// Send commits a job's result in order, starting at the sink's last mark, and closes the sink. It can be repeated
-// after an interruption at any point, or after it has succeeded. It fences any attempt that is still running.
+// Send commits a job's result to a sink in order, and then closes the sink. It skips the records that the sink's
+// last mark covers. So it can be called again after an interruption at any point, or after it has succeeded. It
+// fences any earlier attempt that is still running.
 func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
 	s := &sender{to: to, attempt: a, all: a.Reads[0].Records}
 	return s.send(ctx, "", func() error {
@@ -93,8 +97,8 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 	s.digest = sha256.New()
 	defer s.to.Close()
 	defer s.epoch.Release()
-	// A refused record fails the job. If it became a dead letter and the attempt then failed, the dead letter
-	// would be lost, because the mark would already be past the record.
+	// Fail the job if the sink refuses a record. Making the record a dead letter would be unsafe: if the attempt
+	// failed afterwards, the dead letter would be lost, and the next attempt would resume after the record.
 	s.to.OnReject(func(bad *processor.BadRecord) error {
 		s.refused = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
 		return s.refused
@@ -118,7 +122,8 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 	case errors.Is(err, errOtherResult):
 		return processor.Fatal("%d records of this job were sent before, but its result was computed again and differs, "+
 			"so the rest can't follow: run it as a new job, which sends all records", s.sent.Records)
-	case err != nil: // the last commit may have succeeded, although its answer was lost
+	// Say "at least", because the last commit may have succeeded even though its response was lost.
+	case err != nil:
 		return s.stopped(err, fmt.Sprint("at least ", s.sent.Records))
 	}
 	return nil
@@ -196,8 +201,9 @@ func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 }
 
 func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
-	var from, to int64                                     // the rows not yet added to the epoch
-	for line := range bytes.Lines(JSONLines(batch, nil)) { // these lines are only for the digest, so they need no notes
+	var from, to int64 // the rows not yet added to the epoch
+	// These lines are used only for the digest, so notes about changed values aren't needed.
+	for line := range bytes.Lines(JSONLines(batch, nil)) {
 		isNew, err := s.count(line)
 		if to++; !isNew {
 			from = to
@@ -214,7 +220,8 @@ func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	return nil
 }
 
-// count counts the next record, and reports whether it lies after the mark.
+// count adds the next record to the count and the digest. It reports whether the record comes after the last mark,
+// and so still has to be sent.
 func (s *sender) count(line []byte) (isNew bool, err error) {
 	s.records++
 	s.digest.Write(line)
@@ -233,13 +240,14 @@ func (s *sender) isFull() bool {
 	return s.bytes >= epochBytes || s.records-s.sent.Records >= s.to.EpochRecords()
 }
 
-// commit commits the epoch, unless it would leave the mark as it is.
+// commit sends the records collected in s.epoch, together with a new mark. It does nothing if the mark would not
+// change.
 func (s *sender) commit(ctx context.Context) error {
 	if s.records == s.sent.Records && s.sent.Bookmark == s.marker || ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
-	mark, _ := json.Marshal(next) // it has only plain values
+	mark, _ := json.Marshal(next) // can't fail: the mark has only plain values
 	s.epoch.Note = s.attempt.Note
 	if err := s.to.Commit(ctx, &s.epoch, mark); err != nil {
 		return err

@@ -16,7 +16,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// inbox is a Receiver that fails at one commit, either before the commit or by losing the answer after it.
+// inbox is a Receiver that fails one of its commits. It fails either before committing, or after committing as if
+// the response were lost.
 type inbox struct {
 	Console
 	Rejects
@@ -41,7 +42,8 @@ func (b *inbox) Commit(_ context.Context, r *Results, mark []byte) error {
 	return nil
 }
 
-// send sends parts such as "1,2", as records or as lines without a last newline.
+// send sends a result whose parts are given as strings such as "1,2". If asText is true, each part becomes lines
+// of text without a final newline. Otherwise it becomes records.
 func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
 	var in processor.Input
 	for _, values := range parts {

@@ -1,6 +1,7 @@
 // Package sink commits the result of a finite job, so that readers never see half a file, or the output of a
-// losing attempt. Attempts write into a staging area. The commit then has two idempotent steps: it lists its
-// changes, and it puts the winners' output in place. The ledger decides which attempts win.
+// losing attempt. Attempts write into a staging area. The commit then has two idempotent steps: the first lists
+// the changes to make, and the second puts the output of the winning attempts in place. The ledger decides which
+// attempts win.
 package sink
 
 import (
@@ -14,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Target is the destination of one job's result. It keeps no state in memory, so each method may run in another
-// process. Begin, List and Place need a job whose plan has the marker.
+// Target is the destination of one job's result. It keeps no state in memory, so each method may run in a
+// different process. Begin, List and Place require that the job's plan has the marker that Mark returned.
 type Target interface {
 	Sink
 	// Mark creates the staging area and returns its marker. The marker proves that a worker sees the same
@@ -23,28 +24,29 @@ type Target interface {
 	Mark(ctx context.Context) (marker string, err error)
 	// Begin starts an attempt's output. The attempt's name must be unique. The Writer uses ctx.
 	Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error)
-	// List plans the commit of the winners' files, which are in source order. It changes nothing,
-	// except that it may finish another job's commit.
+	// List plans the commit of the winning attempts' files, which are in source order. It changes nothing, except
+	// that it may finish another job's commit.
 	List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error)
-	// Place verifies a list, carries it out, and removes the staging area. It can be repeated after an
+	// Place verifies a commit list, applies it, and removes the staging area. It can be called again after an
 	// interruption at any point, or after it has succeeded. It may run on several workers at once.
 	Place(ctx context.Context, list *workpb.CommitList) error
-	// Discard removes an ended job's staging area, and takes back the files of a commit that stopped halfway.
+	// Discard removes the staging area of a job that has ended. If the job's commit stopped halfway, Discard also
+	// removes the files that the commit had placed.
 	Discard(ctx context.Context) error
 }
 
 // Writer is the output of one attempt.
 type Writer interface {
 	processor.Output
-	// Finish completes the staged files, and returns the output that OutputOf makes for them, or nil if there are
-	// no files.
+	// Finish completes the staged files and returns an output that describes them; see OutputOf. It returns nil if
+	// there are no files.
 	Finish() (*workpb.Output, error)
 	// Abandon discards the staged files.
 	Abandon()
 }
 
-// Gatherer is a sink that creates files at every commit. To avoid many small files, a stream gathers its results
-// until the next checkpoint.
+// Gatherer is a sink that creates files at every commit. To avoid creating many small files, a stream with such a
+// sink collects its results and commits them only at checkpoints.
 type Gatherer interface {
 	Sink
 	// Written returns the number and size of the files that epochs have added since the last call.
@@ -55,22 +57,23 @@ type Gatherer interface {
 type FileTarget interface {
 	Target
 	Gatherer
-	// Look refuses a folder that another system manages. If the job adds numbered files to existing files, Look
-	// describes the existing files; otherwise it returns nil. The argument wanted is the format that the job
-	// names, if any.
+	// Look inspects the output folder, and fails if another system manages it. If the job adds numbered files to a
+	// folder that already has files, Look returns a description of the existing files. Otherwise it returns nil.
+	// The argument wanted is the output format that the job specifies, if any.
 	Look(ctx context.Context, wanted pb.Format) (*source.Held, error)
 	// Existing reports for each output whether the job skips it. It fails if an output exists and the job may
 	// neither skip nor replace it. The outputs must have passed CheckNames.
 	Existing(ctx context.Context, outputs []Named) ([]bool, error)
-	// FinishCommits finishes the commits that have begun to change the folder. It returns the IDs of their jobs,
-	// unless this job will replace their results.
+	// FinishCommits finishes any unfinished commits that have already begun to change the folder. It returns the
+	// IDs of the jobs that began them. It returns no IDs if this job will replace those jobs' results.
 	FinishCommits(ctx context.Context) (jobs []string, err error)
 	// CheckInputs fails if the commit could remove an input file.
 	CheckInputs(inputs []*workpb.Fragment) error
 }
 
-// In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry
-// number and sink, and the plan's file encoding, extension, marker and input folder.
+// In returns the FileTarget for a job's output folder. File access is confined to the worker's data roots r. In
+// itself touches no file. From the job it uses the ID, the retry number and the sink. From the job's plan it uses
+// the file encoding, the extension, the marker and the input folder.
 func In(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if modeOf(job) == skipsExisting {
 		return published{folderOf(r, job)}

@@ -127,7 +127,7 @@ func TestCommitShowsOnlyWinners(t *testing.T) {
 	if _, err := os.Stat(around + "/deep/out"); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("the folder is there before the commit: %v", err)
 	}
-	for range 2 { // the answer to the first commit was lost
+	for range 2 { // commit twice, as if the response to the first commit were lost
 		if err := f.Place(t.Context(), list); err != nil {
 			t.Fatal(err)
 		}
@@ -174,8 +174,8 @@ func TestNamesSortInOrder(t *testing.T) {
 	}
 }
 
-// If a winner's file is missing or differs from what was written, the commit fails. The error names the folder and
-// the worker.
+// If a winning attempt's file is missing or differs from what was written, the commit fails. The error names the
+// folder and the worker.
 func TestWhatIsGoneIsTold(t *testing.T) {
 	for how, spoil := range map[string]func(string) error{
 		"is not in": os.Remove,
@@ -231,7 +231,7 @@ func TestCheck(t *testing.T) {
 	if err := os.Symlink("nowhere", dir+"/link"); err != nil {
 		t.Fatal(err)
 	}
-	for folder, fine := range map[string][2]bool{ // without and with overwriting
+	for folder, fine := range map[string][2]bool{ // whether Check passes without and with overwriting
 		"none": {true, true}, "mine": {true, true}, "full": {false, true}, "running": {false, true}, "file": {}, "link": {},
 	} {
 		for i, overwrite := range []pb.IfExists{pb.IfExists_IF_EXISTS_UNSPECIFIED, pb.IfExists_IF_EXISTS_OVERWRITE} {
@@ -261,7 +261,8 @@ func TestInputsAreNotOverwritten(t *testing.T) {
 	}
 }
 
-// A folder that appears while the job runs belongs to someone else.
+// If the output folder appears while the job runs, someone else has created it, and the commit must leave it
+// alone.
 func TestTheFolderIsMadeMeanwhile(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 	file := written(t, f, "1", "a\n")
@@ -278,7 +279,7 @@ func TestTheFolderIsMadeMeanwhile(t *testing.T) {
 	}
 }
 
-// A worker that sees a different folder under the same path writes nothing there.
+// If the output path names a different folder on a worker than on the planner, the worker writes nothing there.
 func TestTheMarkerIsNotSeen(t *testing.T) {
 	for name, prepare := range map[string]func(path string){
 		"no folder":      func(string) {},

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/private"
 )
 
-// The staging folder has these entries in addition to the attempts' files. Only the planner creates them, because
-// otherwise a late commit could bring back a folder that another commit has removed.
+// The staging folder has these entries in addition to the attempts' files. Only the planner creates them. If
+// commits created them, a delayed commit could bring back a folder that another commit has removed.
 const (
 	markerName    = source.MarkerName // a folder whose only entry is named after the marker
 	freshName     = "fresh"           // becomes a new output folder, or receives an undone commit's files
@@ -28,8 +28,8 @@ const (
 	removedName   = "removed"         // holds the rest of the previous output
 )
 
-// closedSuffix is added to the staging folder's name once all files are in place. A late worker then finds
-// the folder gone.
+// closedSuffix is appended to the staging folder's name once all files are in place. After this rename, a delayed
+// worker can no longer find the folder.
 const closedSuffix = source.ClosedSuffix
 
 // stagingPaths returns the two places where the staging folder can be.
@@ -38,7 +38,8 @@ func (f *Folder) stagingPaths() (inside, beside string) {
 	return filepath.Join(f.path, f.hidden()), filepath.Join(around, f.hidden())
 }
 
-// appears reports whether the staging folder is beside an output folder that the commit creates.
+// appears reports whether the commit creates the output folder with a single rename. That is the case if the
+// staging folder lies beside the output folder rather than inside it.
 func (f *Folder) appears(staging string) bool {
 	inside, _ := f.stagingPaths()
 	return staging != inside
@@ -69,7 +70,8 @@ func (f *Folder) Mark(context.Context) (string, error) {
 			return "", f.unusable("can't be made", err)
 		}
 	}
-	err := f.roots.Rename(filepath.Join(staging, own), filepath.Join(staging, markerName)) // fails if another planner was first
+	// This rename fails if another planner has already created a marker.
+	err := f.roots.Rename(filepath.Join(staging, own), filepath.Join(staging, markerName))
 	marker, unmarked := f.readMarker(staging)
 	if unmarked != nil {
 		return "", f.unusable("can't be made", errors.Join(err, unmarked))
@@ -77,8 +79,8 @@ func (f *Folder) Mark(context.Context) (string, error) {
 	return marker, nil
 }
 
-// checkOwn refuses a staging folder that is missing, a link, or another user's. Its name is easy to guess,
-// and it may lie in a folder such as /tmp.
+// checkOwn fails if the staging folder is missing, is a link, or belongs to another user. Another user could have
+// created it, because its name is easy to guess and it may lie in a shared folder such as /tmp.
 func (f *Folder) checkOwn(staging string) error {
 	info, err := f.roots.Lstat(staging)
 	if err != nil {
@@ -102,8 +104,8 @@ func (f *Folder) readMarker(staging string) (string, error) {
 	return entries[0].Name(), nil
 }
 
-// find returns the staging folder that has the job's marker. A worker sees it only if it shares the file
-// system with the planner.
+// find returns the path of the staging folder that has the job's marker. It fails on a worker that doesn't share
+// the planner's file system.
 func (f *Folder) find() (string, error) {
 	if err := f.roots.CheckWritable(f.path); errors.As(err, new(*roots.Outside)) {
 		return "", processor.Unable("the output folder: %v", err).WithKind(note.OutputUnreachable)
@@ -130,8 +132,8 @@ func (f *Folder) find() (string, error) {
 		"the folder must be on a file system that all workers share, and no other job may overwrite it meanwhile", f.path).WithKind(note.OutputUnreachable)
 }
 
-// Discard undoes an ended job's unfinished commit, and removes its staging folder. It touches nothing else,
-// because the path may name one of the user's files.
+// Discard undoes an ended job's unfinished commit, and removes the job's staging folder. It touches nothing else,
+// because the output path could be an existing file of the user.
 func (f *Folder) Discard(context.Context) error {
 	inside, beside := f.stagingPaths()
 	undone := inside + source.UndoneSuffix
@@ -159,7 +161,8 @@ func (f *Folder) Discard(context.Context) error {
 // HasStaging reports whether a folder holds a job's uncommitted files.
 func HasStaging(ctx context.Context, folder string) bool {
 	if location.IsURL(folder) {
-		jobs, _ := inBucket(nil, layout{path: folder}).otherJobs(ctx) // the job reports a bucket that can't be listed
+		// Ignore the error: if the bucket can't be listed, the job itself reports that.
+		jobs, _ := inBucket(nil, layout{path: folder}).otherJobs(ctx)
 		return len(jobs) > 0
 	}
 	var anywhere *roots.Roots

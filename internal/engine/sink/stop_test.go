@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// stopping calls a function before the change with a given number, counted from 0.
+// stopping wraps file operations, and calls a function just before a chosen change. Changes are numbered from 0.
 type stopping struct {
 	files
 	next, at int
@@ -54,7 +54,7 @@ func (s *stopping) RemoveAll(path string) error {
 	return s.files.RemoveAll(path)
 }
 
-// world is a commit that is ready to be placed.
+// world is a test folder, together with a commit that is ready to be placed in it.
 type world struct {
 	*testing.T
 	kind   string
@@ -65,8 +65,8 @@ type world struct {
 	want   string // the expected files after the commit
 }
 
-// worlds lists the kinds of commits: to a new folder or over old files, and with numbered or named files. In one
-// of them, files replace folders and folders replace files.
+// worlds lists the commits to test. They go to a new folder or overwrite old files, and have numbered or named
+// files. In one case, files replace folders and folders replace files.
 var worlds = map[string]struct {
 	old     []string
 	pattern string
@@ -79,7 +79,7 @@ var worlds = map[string]struct {
 	"overwritten, named": {[]string{"out/_SUCCESS", "out/a/old", "out/x", "out/y"}, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 }
 
-// begin sets up a world, up to the point where its files are to be placed.
+// begin sets up the named entry of worlds, and runs its job until the files are ready to be placed.
 func begin(t *testing.T, name string) *world {
 	t.Helper()
 	kind, around := worlds[name], inMemory(t)
@@ -89,8 +89,8 @@ func begin(t *testing.T, name string) *world {
 	return w
 }
 
-// inMemory returns a temporary folder in memory, if the system has such a file system. These tests sync thousands
-// of times.
+// inMemory returns a temporary folder on an in-memory file system, if there is one. This makes the tests faster,
+// because they call fsync thousands of times.
 func inMemory(t *testing.T) string {
 	t.Helper()
 	path, err := os.MkdirTemp("/dev/shm", "millrace-")
@@ -109,14 +109,15 @@ func (w *world) job(id string) (*Folder, *workpb.CommitList) {
 	return f, listed(w.T, f, written(w.T, f, "a", "a"), written(w.T, f, "x/b", "b"))
 }
 
-// place carries out the commit on a copy of the folder that uses the given file operations, like another worker.
+// place runs the commit as another worker would: on a copy of the Folder value, with the given file operations.
 func (w *world) place(reach files) error {
 	f := *w.f
 	f.roots = reach
 	return f.Place(w.Context(), w.list)
 }
 
-// dies runs the commit and kills it at change number at. It reports whether the commit reached that change.
+// dies runs the commit and kills it at the change with the given index. It reports whether the commit got as far
+// as that change.
 func (w *world) dies(at int) bool { return w.killed(at, w.place) }
 
 func (w *world) killed(at int, do func(files) error) (died bool) {
@@ -172,7 +173,7 @@ func TestACommitIsGivenUp(t *testing.T) {
 	everywhere(t, func(w *world, at int) bool {
 		before := visible(w.T, w.around)
 		died := w.dies(at)
-		for n, killed := 0, true; killed; n++ { // the cleanup is killed too, later each time
+		for n, killed := 0, true; killed; n++ { // kill the cleanup too, one change later each time
 			killed = w.killed(n, func(reach files) error {
 				return (&Folder{layout: layout{path: w.f.path, job: "j"}, roots: reach}).Discard(t.Context())
 			})
@@ -185,7 +186,7 @@ func TestACommitIsGivenUp(t *testing.T) {
 }
 
 // While one worker is frozen, a second worker carries out the same commit, and may be killed at any point. The
-// result is correct, at the latest after one more try.
+// output must be correct after at most one more try.
 func TestACommitIsDoneByTwo(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	everywhere(t, func(w *world, at int) bool {
@@ -242,7 +243,9 @@ func TestACommitWakesUpLate(t *testing.T) {
 	}
 }
 
-// Another job plans its commit at one change of this commit, and overwrites the folder at the next.
+// Another job interrupts this commit twice. It makes its commit list before one change of this commit, and
+// overwrites the folder before the next change. This commit must not report success with only some of its files in
+// place.
 func TestAnInterruptedCommitDoesNotTakeAnotherJobsMark(t *testing.T) {
 	for at, reached := 0, true; reached; at++ {
 		w := begin(t, "overwritten")
@@ -265,8 +268,8 @@ func visible(t *testing.T, path string) string {
 	return strings.Join(slices.DeleteFunc(names, func(name string) bool { return strings.Contains(name, stagingPrefix) }), " ")
 }
 
-// An append that is killed adds all of its files when it is repeated, and all or none when it is given up. Another
-// job appends in between.
+// An appending commit is killed, and then another job appends. If the killed commit is repeated, it must add all
+// of its files. If it is given up, it must add all or none.
 func TestAnAppendIsKilledAnywhere(t *testing.T) {
 	const own, others = "part-j-00000.csv=a part-j-00001.csv=b ", "part-k-00000.csv=a part-k-00001.csv=b "
 	for _, repeated := range []bool{true, false} {

@@ -25,15 +25,17 @@ import (
 // TableExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.
 const TableExtension = ".millrace.parquet"
 
-// TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't know the table's log, and
-// so doesn't decide which files stay: package table does that. Names are relative to the folder.
+// TableFolder holds one job's files in the folder of a Delta or Iceberg table. It doesn't know the table's log,
+// and so doesn't decide which files stay: package table does that. Names are relative to the folder.
 //
-// On a file system, attempts write into the staging folder, and Publish renames the winners. A bucket can't rename,
-// so each object gets its final name at once, and the staging folder only has an empty object that announces it.
+// On a file system, attempts write into the staging folder, and Publish renames the files of the winning attempts.
+// A bucket can't rename, so each object is written under its final name at once. The staging folder then only has
+// an empty object for each data file, which records the file's name.
 type TableFolder interface {
-	// Mark is Target.Mark. The marker ends with the suffix, unless another planner was first.
+	// Mark is like Target.Mark. The new marker ends with suffix. If another planner has already created a marker,
+	// Mark returns that marker instead.
 	Mark(ctx context.Context, suffix string) (string, error)
-	// Begin is Target.Begin.
+	// Begin is like Target.Begin.
 	Begin(ctx context.Context, worker, attempt string) (*TableWriter, error)
 	// Verify checks file descriptions from other workers. It fails unless a TableWriter of this job could have
 	// made the files.
@@ -46,24 +48,28 @@ type TableFolder interface {
 	Tail(ctx context.Context, file *workpb.OutputFile, n int64) ([]byte, error)
 	// Unmark removes the marker, so that Publish fails from now on.
 	Unmark(ctx context.Context) error
-	// Clear removes the staging folder and all data files of the job. If keep is true, the winners' files stay.
+	// Clear removes the staging folder and all data files of the job. If keep is true, it keeps the files listed
+	// in winners.
 	Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error
-	// Remove deletes the files that exist.
+	// Remove deletes the named files, and ignores missing files.
 	Remove(ctx context.Context, names []string) error
 	// Walk visits each file below the folder, except staged ones.
 	Walk(ctx context.Context, visit func(name string, modified time.Time)) error
-	// Epochs returns the sink of a stream.
+	// Epochs returns the sink that commits a stream's epochs to this folder and adds them to log.
 	Epochs(log TableLog) Gatherer
 }
 
-// InTable returns the TableFolder for a job's files, within a worker's roots. It touches no file.
+// InTable returns the TableFolder for a job's files. File access is confined to the worker's data roots r. InTable
+// itself touches no file.
 func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
 	l := layoutOf(r, job)
 	l.path, l.mode, l.extension, l.keepsPartitions = folder, appends, TableExtension, kind == pb.Format_FORMAT_ICEBERG
-	// The table's log handles retries and bookmarks, so the layout doesn't.
+	// Turn off the layout's handling of retries and bookmarks, because the table's log handles both.
 	l.owner, l.repair, l.draft = cmp.Or(l.draft.GetMarker().GetTag(), l.job), repair{}, nil
 	if job.GetSpec().GetFollow() == nil {
-		l.job += "-table" // hides the staging folder from a plain folder's Discard
+		// Use a different staging folder name, so that Discard for a plain folder doesn't remove this staging
+		// folder.
+		l.job += "-table"
 	}
 	if location.IsURL(folder) {
 		return bucketTable{inBucket(r, l)}
@@ -78,8 +84,8 @@ func IsPartOf(file, owner string) bool {
 	return ok && strings.HasSuffix(rest, TableExtension)
 }
 
-// dataName returns the final name of a staged file in a partition's folder. The name includes a part of the
-// marker, because a restarted job repeats its attempts' names.
+// dataName returns the final name of a staged file, inside the given partition folder. The name includes part of
+// the staging marker to make it unique, because a restarted job reuses the names of its attempts.
 func (f *layout) dataName(partition, aside string) string {
 	return filepath.Join(partition, fmt.Sprintf("part-%s.%.8s-%s%s", f.owner, f.marker, aside, TableExtension))
 }
@@ -147,7 +153,8 @@ func (d diskTable) Tail(_ context.Context, file *workpb.OutputFile, n int64) ([]
 		return nil, err
 	}
 	defer from.Close()
-	return io.ReadAll(io.NewSectionReader(from, file.GetBytes()-n, n+1)) // one more byte shows a longer file
+	// Ask for one extra byte, to detect a file that is too long.
+	return io.ReadAll(io.NewSectionReader(from, file.GetBytes()-n, n+1))
 }
 
 // Unmark implements TableFolder.
@@ -166,7 +173,8 @@ func (d diskTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep
 	if keep {
 		winners = nil
 	}
-	for _, file := range winners { // remove the staged name first: a late Publish may still rename it
+	// Remove each file's staged name before its final name, because a delayed Publish may still rename the file.
+	for _, file := range winners {
 		if err := d.checkDataNames(file.GetName()); err != nil || !isPlainName(file.GetAside()) {
 			return d.forged(file.GetName())
 		}
@@ -198,7 +206,8 @@ func (d diskTable) Walk(ctx context.Context, visit func(string, time.Time)) erro
 // bucketTable is the TableFolder of a bucket.
 type bucketTable struct{ *bucketFolder }
 
-// announcedName is the folder, in the staging folder, that announces the data files.
+// announcedName is the subfolder of the staging folder that records the job's data files. It has one empty object
+// per data file.
 const announcedName = "files/"
 
 // Mark implements TableFolder.
@@ -229,8 +238,8 @@ func (s finalNames) create(aside string) error {
 	return s.uploader.create(s.of.folder.dataName(s.of.info.GetName(), aside))
 }
 
-// announcing is a bucket that announces each new object in the staging folder, so that Clear can find it without
-// listing the table.
+// announcing wraps a bucket, and records the name of each new object in the staging folder. Clear uses these
+// records to find the job's objects without listing the whole table.
 type announcing struct {
 	bucket.Bucket
 	table bucketTable
@@ -266,7 +275,8 @@ func (b bucketTable) Tail(ctx context.Context, file *workpb.OutputFile, n int64)
 
 // Unmark implements TableFolder.
 func (b bucketTable) Unmark(ctx context.Context) error {
-	if b.refused != nil { // this worker has written nothing
+	// This worker can't open the bucket, so it has written nothing.
+	if b.refused != nil {
 		return nil
 	}
 	if _, err := b.bucket.Stat(ctx, b.staged(markerName)); errors.Is(err, fs.ErrNotExist) {
@@ -275,8 +285,9 @@ func (b bucketTable) Unmark(ctx context.Context) error {
 	return b.bucket.Delete(ctx, b.staged(markerName))
 }
 
-// Clear implements TableFolder. It removes the announcements before the rest of the staging folder, which names
-// the winners. Otherwise a later call could mistake the winners' files for losers' files.
+// Clear implements TableFolder. It first removes the objects that record the data files' names, and only then the
+// rest of the staging folder, which says which files to keep. In the opposite order, a later call could mistake
+// the files of winning attempts for those of losing attempts.
 func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, keep bool) error {
 	if b.refused != nil {
 		return nil

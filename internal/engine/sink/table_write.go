@@ -35,7 +35,7 @@ func (w *TableWriter) WriteRecords(batch arrow.RecordBatch) error {
 	return w.encoder.write(w.ctx, batch)
 }
 
-// Finish is like Writer.Finish. It attaches the columns to the description of the first file.
+// Finish is like Writer.Finish. It also stores the given columns in the description of the first file.
 func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error) {
 	if err := w.encoder.endFile(); err != nil {
 		w.Abandon()
@@ -63,7 +63,7 @@ func (e *epochs) Epochs(log TableLog) Gatherer {
 	return e
 }
 
-// unlogged returns the files of the current epoch, unless the table's log has them.
+// unlogged returns the current epoch's files, or nil if the table's log already has that epoch.
 func (e *epochs) unlogged(ctx context.Context, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
 	switch logged, err := e.log.LastEpoch(ctx); {
 	case err != nil, logged == int64(e.current.number):

@@ -9,8 +9,8 @@ import (
 	"syscall"
 )
 
-// eachEntry visits a file, or a folder and everything in it, and returns the size of the files in bytes. The first
-// entry is called ".".
+// eachEntry calls visit for a single file, or for a folder and everything in it. The top entry is passed with the
+// name ".". eachEntry returns the total size of the files in bytes.
 func eachEntry(from fs.FS, top string, visit func(*tar.Header, io.Reader) error) (bytes int64, _ error) {
 	err := fs.WalkDir(from, top, func(name string, _ fs.DirEntry, err error) error {
 		if err != nil {
@@ -66,13 +66,15 @@ func (d diskOutput) unpack(as string, from io.Reader) error {
 	}
 }
 
-// addEntry stages a folder, or a file with its permissions and time. The entry may come from a host.
+// addEntry stages one entry of a tar archive: a folder, or a file with its permissions and modification time. The
+// entry may come from an untrusted host of `run --ssh`.
 func (d diskOutput) addEntry(as string, h *tar.Header, content io.Reader) error {
 	path := filepath.Join(d.folder, as, h.Name)
 	if !filepath.IsLocal(h.Name) || h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeDir {
 		return d.output.forged(h.Name)
 	}
-	if h.Name == "." { // a job that starts again repeats its attempts' names
+	// Remove any leftover with this name, because a restarted job reuses the names of its attempts.
+	if h.Name == "." {
 		if err := d.roots.RemoveAll(path); err != nil {
 			return err
 		}
@@ -84,7 +86,8 @@ func (d diskOutput) addEntry(as string, h *tar.Header, content io.Reader) error 
 	if err != nil {
 		return err
 	}
-	if info, err := file.Stat(); err == nil { // some file systems have neither permissions nor times
+	// Ignore errors here, because some file systems store neither permissions nor times.
+	if info, err := file.Stat(); err == nil {
 		allowed := info.Mode() | info.Mode()&0o444>>2 // the permissions that the umask allows
 		_ = file.Chmod(fs.FileMode(h.Mode).Perm() & allowed)
 	}

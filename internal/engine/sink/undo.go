@@ -10,14 +10,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// undo takes back the files of a commit that was stopped, and restores the previous ones. Otherwise a job that
-// appends, fails and is run again would add some records twice. It may run on several workers at once.
+// undo removes the files that an interrupted commit has placed, and restores the previous files. Without it,
+// running a failed appending job again would add some records twice. It may run on several workers at once.
 func (f *Folder) undo(staging string) error {
 	commit, list, err := f.readRecord(staging)
 	if err != nil {
 		return missingIsNil(err)
 	}
-	if f.exists(filepath.Join(staging, displacedName+closedSuffix)) { // no new file is placed until this folder is closed
+	// A commit places no new file before it has renamed this subfolder. Until then there is nothing to take back.
+	if f.exists(filepath.Join(staging, displacedName+closedSuffix)) {
 		if err := commit.takeBack(staging, list); err != nil {
 			return err
 		}
@@ -47,19 +48,19 @@ func (f *Folder) takeBack(staging string, list *workpb.CommitList) error {
 		}
 	}
 	if err := f.moveAway(context.Background(), added, filepath.Join(staging, freshName)); err != nil || f.mode.shares() {
-		return err // another job may be about to use an empty subfolder
+		return err // keep the empty subfolders of a shared folder: another job may be about to use them
 	}
 	for _, file := range list.GetFiles() {
 		for dir := filepath.Dir(file.GetName()); dir != "."; dir = filepath.Dir(dir) {
 			if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && info.IsDir() && !f.crossesLink(dir) {
-				_ = f.roots.Remove(filepath.Join(f.path, dir)) // it fails unless the folder is empty
+				_ = f.roots.Remove(filepath.Join(f.path, dir)) // this removes only an empty folder
 			}
 		}
 	}
 	return nil
 }
 
-// moveBack reverses moveAway. The first name may be the success mark, which returns last.
+// moveBack reverses moveAway. It moves the first name back last, because that name may be the success mark.
 func (f *Folder) moveBack(names []string, from string) error {
 	if f.exists(from + closedSuffix) {
 		from += closedSuffix

@@ -56,7 +56,7 @@ func (u *Upload) Close() error {
 	return u.err
 }
 
-// Abort gives the object up, unless it is complete.
+// Abort cancels the upload. It has no effect if the object is already complete.
 func (u *Upload) Abort() {
 	u.pipe.CloseWithError(context.Canceled)
 	<-u.done
@@ -65,16 +65,17 @@ func (u *Upload) Abort() {
 // uploader is the stager of a bucket. It completes uploads in the background, so that an attempt with many
 // partitions doesn't wait for each file in turn.
 type uploader struct {
-	ctx    context.Context // ends with the first failure
+	ctx    context.Context // cancelled when the first upload fails
 	stop   context.CancelCauseFunc
 	writer context.Context
-	link   linkwait.Meter // of all uploads
+	link   linkwait.Meter // measures all uploads
 	bucket bucket.Bucket
 	prefix string
 	budget *semaphore.Weighted
 	ending sync.WaitGroup
 
-	// The current file is buffered in start until it is large enough to be uploaded through stream.
+	// These fields describe the current file. Its bytes are buffered in the field start. If the file grows large
+	// enough, they are uploaded through the field stream instead.
 	key    string
 	size   int64
 	start  []byte
@@ -128,7 +129,7 @@ func (u *uploader) end() (int64, error) {
 	return u.size, nil
 }
 
-// failed stops all uploads if there is an error, and returns the first one.
+// failed cancels all uploads if err is not nil. It returns the first error that any upload has had.
 func (u *uploader) failed(err error) error {
 	if err == nil {
 		return nil

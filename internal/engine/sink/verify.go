@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// verifyList checks a commit list, which another worker may have made. The list may add only files with this
-// job's names, and may remove only what the job overwrites.
+// verifyList checks a commit list, which may come from another worker. The list may add only files that are named
+// as this job names its files. It may remove only files that the job overwrites.
 func (f *layout) verifyList(list *workpb.CommitList) error {
 	if m := f.draft.GetMarker(); f.draft != nil && bookmark.ParseMarker(bookmark.FormatMarker(m)) == nil {
 		return f.forged(markerFile(m))
@@ -45,7 +45,7 @@ func (f *layout) mayRemove(name string, cleared func(name string) bool) bool {
 	return f.mode == overwrites
 }
 
-// verify is verifyList, and also refuses to remove a path that leaves the folder.
+// verify calls verifyList. It also refuses a list that removes a path outside the folder.
 func (f *Folder) verify(list *workpb.CommitList) error {
 	for _, raw := range list.GetRemove() {
 		if name := string(raw); !isBelow(name) || f.crossesLink(name) {
@@ -63,7 +63,7 @@ func isBelow(name string) bool {
 	return name != "." && filepath.IsLocal(name) && name == filepath.Clean(name)
 }
 
-// crossesLink reports whether a folder on the way to a name is a symbolic link.
+// crossesLink reports whether any parent folder of name is a symbolic link.
 func (f *Folder) crossesLink(name string) bool {
 	for dir := filepath.Dir(name); dir != "."; dir = filepath.Dir(dir) {
 		if f.isLink(filepath.Join(f.path, dir)) {

@@ -38,14 +38,15 @@ type stager interface {
 	abandon(files []*workpb.OutputFile)
 }
 
-// fileWriter is the Writer of a FileTarget. It creates a file at the first byte, and has at most one open.
+// fileWriter is the Writer of a FileTarget. It creates each file when the file's first byte is written, and keeps
+// at most one file open.
 type fileWriter struct {
 	folder  *layout
 	staging stager
 	attempt string
-	info    *workpb.OutputFile   // of the current file
+	info    *workpb.OutputFile   // describes the current file
 	to      io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
-	files   []*workpb.OutputFile // all that were created
+	files   []*workpb.OutputFile // all files created so far
 	start   source.Start         // the first bytes of the first file
 }
 
@@ -55,8 +56,8 @@ func (f *layout) newWriter(staging stager, worker, attempt string) *fileWriter {
 	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: &workpb.OutputFile{Aside: attempt, Worker: worker}}
 }
 
-// beginFile closes the current file, so that further bytes go to a new file. For a numbered file, name is only the
-// subfolder.
+// beginFile closes the current file, so that further bytes go to a new file with the given name. If the files are
+// numbered, name is only the subfolder, because the commit assigns the numbers.
 func (w *fileWriter) beginFile(name string) error {
 	if len(w.files) >= maxPartitions {
 		return w.folder.tooManyPartitions()
@@ -123,7 +124,8 @@ func (w *fileWriter) close() error {
 }
 
 // Compressed returns a writer that compresses according to the extension of path. The argument start holds the
-// first bytes of the data. If they show that a program has already compressed the data, it is written unchanged.
+// first bytes of the data. If these bytes show that the data is already compressed, the writer passes it on
+// unchanged.
 func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
 	switch kind, _ := jobspec.CompressionOf(path); {
 	case kind == pb.Compression_COMPRESSION_GZIP && !bytes.HasPrefix(start, []byte("\x1f\x8b")):
@@ -140,7 +142,7 @@ func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error)
 // plain is a writer whose Close does nothing.
 type plain struct{ io.Writer }
 
-// Close has nothing to write.
+// Close does nothing.
 func (plain) Close() error { return nil }
 
 // Finish implements Writer.
@@ -197,7 +199,7 @@ type diskStager struct {
 	*bufio.Writer
 	roots  files
 	folder string
-	file   *os.File // the last one that was created
+	file   *os.File // the most recently created file
 }
 
 func (d *diskStager) create(name string) (err error) {
@@ -223,7 +225,7 @@ func (d *diskStager) end() (int64, error) {
 func (d *diskStager) wait() error { return nil }
 
 func (d *diskStager) abandon(files []*workpb.OutputFile) {
-	d.file.Close() // it may be nil, or closed
+	d.file.Close() // ignore the error: the file may be nil or already closed
 	for _, file := range files {
 		d.roots.RemoveAll(filepath.Join(d.folder, file.GetAside()))
 	}

@@ -23,15 +23,15 @@ type fetchAhead struct {
 	objects []upcoming
 }
 
-// upcoming is an object of a batch.
+// upcoming is an object that a batch will read, together with its prefetch state.
 type upcoming struct {
 	fragment *workpb.Fragment
 	expected byteRange
-	first    *block // nil until it is requested, and again after it is read
+	first    *block // the object's first block; nil before it is requested, and after it is read
 	release  func() // see countHeld; nil before the request
 }
 
-// over returns a reader that expects the splits to be read in order.
+// over returns a Reader that prefetches the objects of the splits. It assumes that the splits are read in order.
 func (r *Reader) over(splits []*workpb.Split) *Reader {
 	inObject := func(s *workpb.Split) bool { return r.options.isRemote(s.GetSource()) }
 	if r.options.ahead != nil || formats.Of(r.input.Format).Scanned || !slices.ContainsFunc(splits, inObject) {
@@ -49,8 +49,9 @@ func (r *Reader) over(splits []*workpb.Split) *Reader {
 	return &own
 }
 
-// originMargin is how many bytes a host fetches on each side of a split. It is smaller than the margin for a
-// bucket, because an extra request is cheap, and the origin finds the record boundaries.
+// originMargin is how many extra bytes a host of `run --ssh` fetches before and after a split. It is smaller than
+// the margin for a bucket, because an extra request to the user's machine is cheap, and that machine finds the
+// record boundaries itself.
 const originMargin = 8 << 10
 
 // expectedBytes returns the byte range that a split will read sequentially, or an empty range if that is unknown.
@@ -58,22 +59,25 @@ func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
 	case r.hasCodec() && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
-	case f.GetUnit().IsBytes() && !r.numbered(f): // the margins hold the records at both cuts
+	// Add a margin on both sides, for the records that cross the split's start and end.
+	case f.GetUnit().IsBytes() && !r.numbered(f):
 		margin := int64(leastBlock)
 		if atOrigin(f, r.options.Roots) {
 			margin = originMargin
 		}
 		return byteRange{max(skipped(f)+s.GetFrom()-margin, 0), skipped(f) + min(s.GetTo()+margin, size)}
-	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all batches must ask the Spool for the same blocks
+	// Expect no range for a large file whose positions are record numbers. A batch may stop long before the file's
+	// end, and all batches must request the same blocks so that the Spool can cache them.
+	case f.GetNumbered() && size > mostBlock:
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
 		return byteRange{storedEnd(f) - size, storedEnd(f)}
 	}
 	return byteRange{}
 }
 
-// reach is called when an object is opened. It returns the object's expected byte range and its prefetched first
-// block, which may be nil. It also starts the requests for the next objects. A nil fetchAhead returns an empty
-// range.
+// reach is called when an object is opened. It returns the byte range that is expected to be read, and the
+// object's first block if that was prefetched. It also starts prefetching the next objects. On a nil fetchAhead,
+// it returns an empty range.
 func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, *block) {
 	if a == nil {
 		return byteRange{}, nil
@@ -93,12 +97,14 @@ func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, 
 		if room -= next.expected.firstBlock().size(); next.first != nil {
 			continue
 		}
-		if r, err := remoteOf(next.fragment, a.options); err == nil { // opening the object reports the error
+		// Ignore an error here. It is reported when the object is opened.
+		if r, err := remoteOf(next.fragment, a.options); err == nil {
 			next.first = r.fetch(ctx, next.expected.firstBlock())
 			next.release = countHeld(ctx, next.first)
 		}
 	}
-	if release := a.objects[at].release; release != nil { // from now on, the opened file counts the block
+	// Stop counting the block's memory here, because the opened file counts it from now on.
+	if release := a.objects[at].release; release != nil {
 		release()
 	}
 	return a.objects[at].expected, a.objects[at].first

@@ -37,7 +37,8 @@ const (
 	maxMemberNameBytes = 4096
 	tarBlockBytes      = 512
 	tarMarkOffset      = 257
-	// The header of a zip file's member begins with zipHeaderMark. The name starts at the offset zipHeaderBytes.
+	// zipHeaderMark is the signature that begins each member's header in a zip file. zipHeaderBytes is the offset
+	// of the member's name in that header.
 	zipHeaderMark, zipHeaderBytes = "PK\x03\x04", 30
 )
 
@@ -54,8 +55,8 @@ type archived struct {
 	size   int64  // unpacked, in bytes
 	place  *workpb.Member
 	isLink bool
-	// refusal says why the member can't be read, as the rest of the sentence "The member …". A job fails only if
-	// it needs the member.
+	// refusal is the reason why the member can't be read, or "" if it can. The text completes the sentence "The
+	// member …", as in "is encrypted". Such a member fails a job only if the job needs it.
 	refusal string
 }
 
@@ -110,7 +111,7 @@ func brokenArchive(archive *workpb.Fragment, err error) error {
 	return processor.Fatal("%s: the archive is damaged or cut off (%v): copy or download it again", archive.GetPath(), err)
 }
 
-// eachMember calls visit for the members of an archive, in their order. It sets the archive's compression.
+// eachMember calls visit for each member of an archive, in the stored order. It also sets archive.Compression.
 func (o Options) eachMember(ctx context.Context, archive *workpb.Fragment, visit func(archived) error) error {
 	if strings.ToLower(location.Ext(archive.GetPath())) == ".zip" {
 		return o.eachInZip(ctx, archive, visit)
@@ -150,8 +151,9 @@ func (d *zipDirectory) ReadAt(p []byte, at int64) (int, error) {
 	return d.File.ReadAt(p, at)
 }
 
-// headerOffset returns the offset of a member's local header. Package zip reveals the offset only by reading
-// there. A read would cost one request per member, so zipDirectory records the offset and refuses the read.
+// headerOffset returns the offset of a member's local header. Package zip has no accessor for this offset, but
+// reads the header when asked for the member's data offset. A real read would cost one request per member, so
+// zipDirectory records the offset of the read and then refuses it.
 func (d *zipDirectory) headerOffset(f *zip.File) int64 {
 	d.left = 0
 	_, _ = f.DataOffset()
@@ -159,13 +161,14 @@ func (d *zipDirectory) headerOffset(f *zip.File) int64 {
 }
 
 // checkLayout makes two checks that package zip omits: members must not overlap, and the table of contents must
-// belong to this file. Package zip uses the last table that it finds, which in a truncated archive may belong to a
-// nested zip file.
+// belong to this file. Package zip uses the last table of contents that it finds. In a truncated archive, that
+// table may belong to a nested zip file.
 func (d *zipDirectory) checkLayout(archive *workpb.Fragment, files []*zip.File) error {
 	size := archive.GetSizeBytes()
 	places := []byteRange{{size, size}}
 	for _, f := range files {
-		if f.UncompressedSize64 == 0 && f.CRC32 != 0 { // no read would verify an empty member's checksum
+		// Check an empty member's checksum here, because the member is never read.
+		if f.UncompressedSize64 == 0 && f.CRC32 != 0 {
 			return brokenArchive(archive, fmt.Errorf("the member %.200q has a wrong size or checksum", f.Name))
 		}
 		at := d.headerOffset(f)
@@ -180,7 +183,8 @@ func (d *zipDirectory) checkLayout(archive *workpb.Fragment, files []*zip.File) 
 	if places[0].from == 0 {
 		return nil
 	}
-	start := make([]byte, len(zipHeaderMark)) // a self-extracting archive begins with a program
+	// Data before the first member is fine if it isn't zip data: a self-extracting archive begins with a program.
+	start := make([]byte, len(zipHeaderMark))
 	if _, err := d.File.ReadAt(start, 0); err != nil || string(start) != zipHeaderMark {
 		return brokenArchive(archive, err)
 	}
@@ -204,7 +208,7 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 	}
 	for _, f := range z.File {
 		name := strings.ReplaceAll(f.Name, `\`, "/") // some Windows programs write backslashes
-		if !utf8.ValidString(name) {                 // the name is in zip's default encoding
+		if !utf8.ValidString(name) {                 // a name that isn't UTF-8 is in zip's default encoding
 			name, _ = charmap.CodePage437.NewDecoder().String(name)
 		}
 		if f.Mode().IsDir() || strings.HasSuffix(name, "/") {
@@ -223,7 +227,7 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 }
 
 func zipMember(f *zip.File) archived {
-	const encrypted, maxBytes = 1, 1 << 61 // sums of sizes must not overflow
+	const encrypted, maxBytes = 1, 1 << 61 // maxBytes keeps sums of sizes from overflowing
 	a := archived{size: int64(min(f.UncompressedSize64, maxBytes)), place: &workpb.Member{Crc32: new(f.CRC32)}, isLink: f.Mode()&fs.ModeSymlink != 0}
 	switch {
 	case f.Flags&encrypted != 0:
@@ -237,20 +241,20 @@ func zipMember(f *zip.File) archived {
 	return a
 }
 
-// tarFile reads the members of a tar file in order. Read returns the content of the current one.
+// tarFile reads the members of a tar file in order. Read returns the content of the current member.
 type tarFile struct {
 	*tar.Reader
 	file    File
 	content *tarContent
 	archive *workpb.Fragment
-	end     int64 // of the current member's content
+	end     int64 // the offset at which the current member's content ends
 }
 
 // tarContent is the decompressed content of a tar file.
 type tarContent struct {
 	*decompressor
 	ctx   context.Context
-	zeros int // how many of the latest bytes are zero
+	zeros int // the number of consecutive zero bytes that were read last
 }
 
 func (c *tarContent) Read(p []byte) (int, error) {
@@ -273,16 +277,17 @@ func (c *tarContent) Seek(offset int64, whence int) (_ int64, err error) {
 	return c.offset, err
 }
 
-// openTar opens a tar file. Its first bytes show its compression.
+// openTar opens a tar file. It detects the file's compression from its first bytes.
 func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFile, error) {
 	file, err := openChecked(ctx, archive, o)
 	if err != nil {
 		return nil, err
 	}
 	start := make([]byte, tarBlockBytes)
-	n, _ := file.ReadAt(start, 0) // the next read reports an error
+	n, _ := file.ReadAt(start, 0) // ignore the error: the next read reports it
 	found := proto.CloneOf(archive)
-	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") { // the first member's name may look like a compression's magic bytes
+	// Check for a plain tar header too, because the first member's name may look like a compression's magic bytes.
+	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") {
 		found.Compression = pb.Compression_COMPRESSION_NONE
 	}
 	o.opened = borrowed{file}
@@ -295,7 +300,7 @@ func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFil
 	return &tarFile{Reader: tar.NewReader(content), file: file, content: content, archive: archive}, nil
 }
 
-// next moves to the next member. After the last, the error is io.EOF.
+// next advances to the next member. It returns io.EOF after the last member.
 func (t *tarFile) next() (a archived, err error) {
 	for {
 		h, err := t.Next()
@@ -309,7 +314,8 @@ func (t *tarFile) next() (a archived, err error) {
 		}
 		a = archived{place: &workpb.Member{Offset: t.content.offset}, isLink: h.Typeflag == tar.TypeLink || h.Typeflag == tar.TypeSymlink}
 		switch isSparse := h.PAXRecords["GNU.sparse.major"] != "" || h.PAXRecords["GNU.sparse.size"] != ""; {
-		case isSparse || h.Typeflag == tar.TypeGNUSparse: // its stored size is unknown, so the archive's end can't be checked
+		// Fail at once on a sparse file. Its stored size is unknown, so the archive's end couldn't be checked.
+		case isSparse || h.Typeflag == tar.TypeGNUSparse:
 			return a, archived{name: h.Name, refusal: "is a sparse file"}.problem(t.archive)
 		case h.Typeflag == tar.TypeReg:
 			a.size = h.Size

@@ -24,14 +24,16 @@ import (
 // Stored returns the archive that contains f, or f itself if it is not a member of an archive.
 func Stored(f *workpb.Fragment) *workpb.Fragment { return cmp.Or(f.GetMember().GetArchive(), f) }
 
-// LiesInItsArchive reports whether a member's path is its archive's path followed by a name, as List builds it.
+// LiesInItsArchive reports whether a member's path has the form that List gives it: the archive's path, followed
+// by a name.
 func LiesInItsArchive(f *workpb.Fragment) bool {
 	archive := f.GetMember().GetArchive().GetPath()
 	name, found := strings.CutPrefix(f.GetPath(), location.WithoutQuery(archive)+"/")
 	return found && IsArchive(archive) && fs.ValidPath(name)
 }
 
-// membersHint says how to choose among the members of a file's archive. It is empty for other files.
+// membersHint returns advice for an error message on how to select members of the archive that contains f. It
+// returns "" if f is not in an archive.
 func membersHint(f *workpb.Fragment) string {
 	if f.GetMember() == nil {
 		return ""
@@ -40,21 +42,22 @@ func membersHint(f *workpb.Fragment) string {
 		"To list its members: millrace run --format files 'SELECT path, size FROM input' '%[1]s/'", Stored(f).GetName())
 }
 
-// inArchive is an entry of a source that reaches into archives, as in 2026/*.zip/*.csv.
+// inArchive is a source path that names files inside archives, split into two parts. For example, 2026/*.zip/*.csv
+// splits into 2026/*.zip and *.csv.
 type inArchive struct {
-	archives string // a path or a pattern
-	members  string // empty for all
+	archives string // the path or pattern of the archives
+	members  string // the path or pattern inside each archive; empty for all members
 }
 
-// names reports whether a listed file is itself one of the archives, and not a file in a folder that is named like
-// an archive.
+// names reports whether the listed file f is one of the archives that way.archives names. It is false for a file
+// inside a folder that merely has an archive's name, such as a.zip/.
 func (way inArchive) names(f *workpb.Fragment) bool {
 	last := location.Base(way.archives)
 	return location.Base(f.GetPath()) == last || doublestar.MatchUnvalidated(last, location.Base(f.GetPath()))
 }
 
-// Packed applies to a source with a single entry that reaches into archives, such as *.zip/*.csv. It returns a
-// source that names the archives themselves. It returns nil for other sources.
+// Packed takes a source whose only path names files inside archives, such as *.zip/*.csv. It returns a source that
+// names the archives themselves, here *.zip. For any other source it returns nil.
 func Packed(src *pb.Source) *pb.Source {
 	if len(src.GetFiles()) != 1 || !mayReachIntoArchive(src.GetFiles()[0]) {
 		return nil
@@ -64,8 +67,9 @@ func Packed(src *pb.Source) *pb.Source {
 	return packed
 }
 
-// MembersIn returns the part of a source's entry that names members, such as *.csv in *.zip/*.csv. The files come
-// from listing Packed(src). MembersIn returns false unless all of them are archives that the entry reaches into.
+// MembersIn returns the part of a source's path that names archive members, such as *.csv in *.zip/*.csv. The
+// argument files is the result of listing Packed(src). MembersIn returns false unless all these files are archives
+// that the path names.
 func MembersIn(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) {
 	if Packed(src) == nil {
 		return "", false
@@ -74,8 +78,8 @@ func MembersIn(src *pb.Source, files []*workpb.Fragment) (name string, ok bool) 
 	return way.members, !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !way.names(f) })
 }
 
-// archivesIn returns the ways to split an entry into archives and members. There may be several, because a folder
-// may be named like an archive.
+// archivesIn returns all ways to split a source path into an archive part and a member part. There may be several,
+// because a folder may be named like an archive.
 func archivesIn(entry string) (ways []inArchive) {
 	start := len(entry) - len(location.Of(entry).Key)
 	for i := start; i < len(location.WithoutQuery(entry)); i++ {
@@ -88,9 +92,9 @@ func archivesIn(entry string) (ways []inArchive) {
 
 func mayReachIntoArchive(entry string) bool { return len(archivesIn(entry)) > 0 }
 
-// listWithMembers is like listCommitted, but for a source whose entries may reach into archives.
+// listWithMembers is like listCommitted, but for a source whose paths may name files inside archives.
 func listWithMembers(ctx context.Context, src *pb.Source, o Options) (list []*workpb.Fragment, _ error) {
-	named := map[string]bool{} // as in listFiles
+	named := map[string]bool{} // the files so far; true if named by their own path, as in listFiles
 	one := proto.CloneOf(src)
 	for _, entry := range src.GetFiles() {
 		one.Files = []string{entry}
@@ -112,7 +116,7 @@ func listWithMembers(ctx context.Context, src *pb.Source, o Options) (list []*wo
 	return list, nil
 }
 
-// listEntry lists the files and the members that a source's only entry names.
+// listEntry lists the files and archive members for a source that has exactly one path or pattern.
 func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	entry := one.GetFiles()[0]
 	list, failed := listOutside(ctx, one, entry, o)
@@ -120,7 +124,9 @@ func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragme
 	quiet.Note = nil
 	for _, way := range archivesIn(entry) {
 		isNamed, isPattern := way.names, hasMeta(way.archives)
-		if way.members == "" && (isPattern || len(list) == 1) { // a local listing ignores the final slash
+		// Remove the archives themselves from the list. A local listing ignores a trailing slash, so it returns
+		// a.zip for a.zip/.
+		if way.members == "" && (isPattern || len(list) == 1) {
 			list = slices.DeleteFunc(list, isNamed)
 		}
 		if isFolder := len(list) > 0 && !isPattern; isFolder {
@@ -139,7 +145,8 @@ func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragme
 				return nil, err
 			}
 		}
-		if list = append(list, archives...); !isPattern || isNoMatch(failed) { // a pattern may also match a folder that fails
+		// Keep other errors of a pattern, because the pattern may also match a folder that can't be listed.
+		if list = append(list, archives...); !isPattern || isNoMatch(failed) {
 			failed = nil
 		}
 	}
@@ -151,7 +158,7 @@ func isNoMatch(err error) bool {
 	return ok && problem.Kind == NoMatch
 }
 
-// listOutside lists the given entry with a source's options, without looking into archives.
+// listOutside lists one path or pattern with the options of src. It doesn't look inside archives.
 func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) ([]*workpb.Fragment, error) {
 	src = &pb.Source{Folder: src.GetFolder(), Hidden: src.GetHidden(), Format: src.GetFormat(), Files: []string{entry}}
 	if !o.uploaded() || location.IsURL(entry) {
@@ -161,7 +168,8 @@ func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) (
 	if err != nil {
 		return nil, err
 	}
-	seen := map[string]bool{} // several entries may name a file
+	// Drop duplicates, because several of the source's paths may name the same file.
+	seen := map[string]bool{}
 	return slices.DeleteFunc(uploadedFragments(o.Uploads), func(f *workpb.Fragment) bool {
 		wasSeen := seen[f.GetPath()]
 		seen[f.GetPath()] = true
@@ -169,8 +177,8 @@ func listOutside(ctx context.Context, src *pb.Source, entry string, o Options) (
 	}), nil
 }
 
-// Members returns the members of archives that match name, which may be a file, a folder or a pattern, as in List.
-// An empty name matches all members.
+// Members lists the members of the archives that match name. As in List, name may be a file, a folder or a
+// pattern. An empty name matches all members.
 func Members(ctx context.Context, src *pb.Source, archives []*workpb.Fragment, name string, o Options) ([]*workpb.Fragment, error) {
 	if o.NoMembers != "" {
 		return nil, Problemf("%s: %s can't read the members of an archive: unpack it into a folder, and read that", archives[0].GetPath(), o.NoMembers)
@@ -218,7 +226,7 @@ type memberListing struct {
 	members []*workpb.Fragment
 	bytes   int64    // the total size of members
 	skipped []string // hidden names
-	example string   // the first member that the name doesn't match
+	example string   // the first member that didn't match, for error messages
 	table   string   // the name of a member that tableLog matches
 }
 
@@ -248,7 +256,7 @@ func (l *memberListing) matches(name string) bool {
 	return name == l.name
 }
 
-// tableLog matches the names in the log of a lakeFormat.
+// tableLog matches the paths of files in the log of a table format such as Delta; see lakeFormat.
 var tableLog = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json)`)
 })
@@ -282,7 +290,8 @@ func (l *memberListing) add(a archived) error {
 	return nil
 }
 
-// finish sorts the members like the files of a folder, and checks them together.
+// finish sorts the members in the same order as the files of a folder. It then makes the checks that need the
+// whole list.
 func (l *memberListing) finish() error {
 	if len(l.members) == 0 {
 		return nil

@@ -26,7 +26,8 @@ func must(err error) {
 }
 
 // tarOf builds a tar file from alternating names and contents. The function change may edit each header. The
-// members' time has a fraction of a second, which gives each an extended header, as in files that Python writes.
+// modification times include a fraction of a second. This gives each member an extended header, as in tar files
+// that Python writes.
 func tarOf(change func(*tar.Header), members ...string) string {
 	var packed bytes.Buffer
 	w := tar.NewWriter(&packed)
@@ -36,13 +37,14 @@ func tarOf(change func(*tar.Header), members ...string) string {
 			change(h)
 		}
 		must(w.WriteHeader(h))
-		_, _ = io.WriteString(w, members[i+1]) // a changed header may have another size
+		_, _ = io.WriteString(w, members[i+1]) // ignore the error: a changed header may give a different size
 	}
 	_ = w.Close()
 	return packed.String()
 }
 
-// zipOf is like tarOf, but builds a zip file. If change is set, the contents are written raw.
+// zipOf is like tarOf, but builds a zip file. If change is set, the contents are stored as given, without being
+// compressed.
 func zipOf(change func(*zip.FileHeader), members ...string) string {
 	var packed bytes.Buffer
 	w := zip.NewWriter(&packed)
@@ -63,7 +65,8 @@ func zipOf(change func(*zip.FileHeader), members ...string) string {
 
 func gzipped(text string) string { return string(compressions[".gz"](text)) }
 
-// readMembers writes an archive, and returns the names and contents of the members that an entry names.
+// readMembers writes an archive to disk, and returns the names and contents of the members that match the source
+// path entry.
 func readMembers(t testing.TB, entry, archive string) (string, error) {
 	dir := t.TempDir()
 	name, _, _ := strings.Cut(entry, "/")
@@ -190,7 +193,7 @@ func TestBadArchivesAreRefused(t *testing.T) {
 	}
 }
 
-// Package tar mistakes a file that is truncated between two blocks for a complete file.
+// A truncated archive must be refused. Package tar alone would accept a file that is cut between two blocks.
 func TestCutArchivesAreRefused(t *testing.T) {
 	members := []string{"a", "A", "zeros", strings.Repeat("\x00", 1024), "b", "B"}
 	plain := tarOf(nil, members...)
@@ -330,7 +333,8 @@ func TestShards(t *testing.T) {
 	}
 }
 
-// FuzzArchives checks that any bytes give members with safe names, or an error that blames the archive.
+// FuzzArchives checks that reading arbitrary bytes as an archive gives either members with safe names, or an error
+// that blames the archive.
 func FuzzArchives(f *testing.F) {
 	members := []string{"a.txt", "one\n", "a.cls", "1", "d/b.json", "{}"}
 	for _, seed := range []string{tarOf(nil, members...), gzipped(tarOf(nil, members...)), zipOf(nil, members...), zipOf(func(*zip.FileHeader) {}, members...)} {

@@ -18,14 +18,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Opening an object costs a request. So planning opens only a sample of the text objects, and assumes that the
-// other objects with the same extensions are alike. The batch that reads such an assumed object checks the
-// assumption.
+// Opening an object costs a request. So planning opens only a sample of the text objects. It assumes that every
+// other object is like the sampled objects with the same extensions. Such an object is called "assumed", and the
+// batch that reads it checks the assumption.
 
 // SampleFiles is how many files of a source are sampled.
 const SampleFiles = 64
 
-// nameKind is what a file's name and the job say about its content.
+// nameKind is the format and compression that a file is expected to have, judging only by its name and the job's
+// options.
 type nameKind struct {
 	format      pb.Format
 	compression pb.Compression
@@ -36,12 +37,14 @@ func (s *sniffer) kindOf(f *workpb.Fragment) nameKind {
 	return nameKind{cmp.Or(s.Format, s.called(f)), compression}
 }
 
-// peekAll gives each file its traits.
+// peekAll fills in s.traits, which describes each file's format. Some objects are not opened, but are assumed to
+// be like the sampled objects.
 func (s *sniffer) peekAll() error {
 	if s.options.OpenAll || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsObject) {
 		return s.options.ForEach(s.ctx, s.fragments, s.peek)
 	}
-	if err := s.options.Measure(s.ctx, s.fragments); err != nil { // the choice of the sample depends on the sizes
+	// Get the files' sizes first, because the choice of the sample depends on them.
+	if err := s.options.Measure(s.ctx, s.fragments); err != nil {
 		return err
 	}
 	sample := Spread(s.fragments, SampleFiles)
@@ -69,8 +72,9 @@ func (s *sniffer) peekAll() error {
 	})
 }
 
-// usualCompressions returns the compression of each kind of name. It is unspecified unless all sampled files of
-// the kind have the text format that their names promise, and the same compression.
+// usualCompressions returns, for each nameKind, the compression that the sampled files of that kind have in
+// common. The compression is unspecified if these files disagree, or if one of them lacks the text format that its
+// name suggests.
 func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
 	usual := map[nameKind]pb.Compression{}
 	for _, i := range sample {
@@ -89,7 +93,7 @@ type borrowed struct{ File }
 
 func (borrowed) Close() error { return nil }
 
-// confirmFormat checks the start of an assumed object, as planning would have done.
+// confirmFormat checks the first bytes of an object that planning didn't open, and whose format was only assumed.
 func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file File) error {
 	if !f.GetAssumed() {
 		return nil
@@ -113,7 +117,7 @@ func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file Fil
 	return nil
 }
 
-// confirmHeader compares an assumed CSV object's header with the header of the sampled objects.
+// confirmHeader checks that a CSV object that planning didn't open has the same header as the sampled objects.
 func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
 	if names = Renamed(names, r.source); names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
@@ -126,7 +130,7 @@ func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 // sameName compares a column name in a header with a name in a plan, where invalid UTF-8 has been replaced.
 func sameName(own, planned string) bool { return strings.ToValidUTF8(own, "\ufffd") == planned }
 
-// Renamed replaces the first names of a CSV header with the names that the source specifies.
+// Renamed replaces the leading column names of a CSV header with the column names that the source specifies.
 func Renamed(names []string, src *pb.Source) []string {
 	if given := src.GetCsv().GetNames(); len(given) > 0 && names != nil {
 		return reader.Distinct(slices.Concat(given, names[min(len(given), len(names)):]))

@@ -36,7 +36,7 @@ func TestUTF16WithoutAMark(t *testing.T) {
 	}
 }
 
-// A file name that is not valid UTF-8 is refused, because names are sent in messages that hold only text.
+// A file name that is not valid UTF-8 is refused, because names are sent in Protobuf strings, which must be UTF-8.
 func TestNamesThatAreNoText(t *testing.T) {
 	dir := t.TempDir()
 	write(t, filepath.Join(dir, "bad\xff.txt"), "x\n")

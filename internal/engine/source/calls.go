@@ -15,16 +15,17 @@ import (
 )
 
 const (
-	// sampledFiles is how many files of a large source are sampled, and sampledBytes how much of each.
+	// sampledFiles is how many files of a large source are sampled. sampledBytes is how much of each file is read.
 	sampledFiles, sampledBytes = 16, 1 << 20
 	// estimateMargin is the factor by which an estimated number of records is enlarged. Too high an estimate costs
 	// only a few empty batches, while too low an estimate puts all remaining records into one batch.
 	estimateMargin = 1.5
 )
 
-// Number prepares text files to be cut into batches of a few records, and returns the average number of positions
-// per record. If the files total at most exactBytes, it counts their records, and positions become record numbers.
-// Otherwise plain files keep byte positions, and compressed files get an estimated number of records.
+// Number prepares text files so that they can be cut into batches of only a few records. It returns the average
+// number of positions per record. If the files total at most exactBytes, it counts their records, and a position
+// is then a record number. Otherwise uncompressed files keep their byte positions, and compressed files get an
+// estimated number of records.
 func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exactBytes int64) (perRecord int64, err error) {
 	var total int64
 	for _, f := range fragments {
@@ -37,7 +38,7 @@ func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exact
 			return err
 		})
 	}
-	var plain, compressed struct{ files, records, bytes int64 } // of the samples
+	var plain, compressed struct{ files, records, bytes int64 } // totals over the sampled files
 	for _, f := range fragments {
 		sum, own := &plain, 0.0
 		if r.numbered(f) {
@@ -66,7 +67,8 @@ func setRecords(f *workpb.Fragment, records int64) {
 	f.Numbered, f.Whole, f.Records, f.Extent = true, false, records, max(records, 1)
 }
 
-// CheckCount fails if an edited file has more or fewer records than Number has counted.
+// CheckCount fails if a file that was edited after planning no longer has the number of records that Number
+// counted.
 func (r *Reader) CheckCount(ctx context.Context, f *workpb.Fragment) error {
 	records, _, err := r.count(ctx, f, math.MaxInt64)
 	if err == nil && records != f.GetRecords() {
@@ -96,18 +98,19 @@ func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (rec
 	return records, bytes, nil
 }
 
-// Located is the place of a record in a batch.
+// Located describes where a record lies in a batch.
 type Located struct {
-	// From and To are its positions, counted from the batch's start.
+	// From and To are the positions of the record's start and end, counted from the batch's start.
 	From, To int64
-	// Split is the index of the record's split. BytesBefore and BytesTo estimate how many bytes of the batch
-	// precede the record's start and its end.
+	// Split is the index of the split that contains the record. BytesBefore estimates the batch's bytes up to the
+	// record's start, and BytesTo estimates them up to its end.
 	Split                int
 	BytesBefore, BytesTo int64
 }
 
-// MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch includes the same
-// text file twice, or if it begins at a compressed file's last position, which stands for all remaining records.
+// MayLocate reports whether Locate can find individual records in a batch. It can't if the batch includes the same
+// text file twice. Nor can it if the batch begins at a compressed file's last position, because that one position
+// covers all remaining records.
 func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	seen := make(map[string]bool, len(splits))
 	for _, s := range splits {
@@ -121,7 +124,8 @@ func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	return true
 }
 
-// Locate finds a record of a batch: by its offset in a text file or a partition, and otherwise by its index.
+// Locate finds the record that mark identifies in a batch. It uses the mark's offset for a text file or a Kafka
+// partition, and the mark's index for other inputs.
 func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark processor.Mark) (Located, error) {
 	var before Located
 	for i, s := range splits {
@@ -153,7 +157,7 @@ func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark proces
 // file, or shares its line with another JSON value.
 var ErrNoPosition = errors.New("the batch can't end at this record")
 
-// locateText returns the positions of the record at an offset of a split's file.
+// locateText returns the start and end positions of the record at the given offset in a split's file.
 func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) (from, to int64, err error) {
 	if inTopic(s) {
 		return r.locateMessage(ctx, s, offset)

@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Package sink uses these names to show readers the state of a commit.
+// Package sink creates files and folders with these names, so that a job that reads the output can see the state
+// of a commit.
 const (
 	// SuccessMark is a file that each commit writes after its last change.
 	SuccessMark = "_SUCCESS"
@@ -24,11 +25,11 @@ const (
 	BookmarkPrefix = "_bookmark-"
 	// StagingPrefix followed by a job's ID is the name of the job's staging folder.
 	StagingPrefix = "_millrace-"
-	// A local staging folder is renamed with ClosedSuffix when its commit is finished, and with UndoneSuffix
-	// before its commit is undone.
+	// ClosedSuffix is appended to a local staging folder's name when its commit is finished. UndoneSuffix is
+	// appended before its commit is undone.
 	ClosedSuffix, UndoneSuffix = ".closed", ".undone"
-	// RecordName is a file that the staging folder has while its commit is unfinished. In a bucket, it counts only
-	// if it isn't empty, and while MarkerName exists beside it.
+	// RecordName is a file that exists in the staging folder while the commit is unfinished. In a bucket, the
+	// commit counts as unfinished only if this file isn't empty and the object MarkerName exists beside it.
 	RecordName, MarkerName = "commit", "marker"
 )
 
@@ -39,8 +40,8 @@ func StagedJob(name string) (string, bool) {
 	return job, ok && !strings.HasSuffix(name, ClosedSuffix)
 }
 
-// Markers returns the names in an input folder that begin with BookmarkPrefix, with the prefix removed. It ignores
-// a folder that it may not list.
+// Markers returns the bookmark markers in an input folder: the names that begin with BookmarkPrefix, without that
+// prefix. If it lacks permission to list the folder, it returns no markers.
 func (o Options) Markers(ctx context.Context, folder string) (markers []string, err error) {
 	add := func(name string) {
 		if marker, isMarker := strings.CutPrefix(name, BookmarkPrefix); isMarker {
@@ -65,19 +66,20 @@ func (o Options) Markers(ctx context.Context, folder string) (markers []string, 
 	return markers, err
 }
 
-// ErrUnfinished means that a folder holds a part of a job's result, or both the old and the new files.
+// ErrUnfinished means that a commit to an input folder is unfinished. The folder may hold only part of a job's
+// result, or both old and new files.
 var ErrUnfinished = errors.New("a commit is unfinished")
 
 const (
-	// maxListings is how often a source is listed while commits keep changing it.
+	// maxListings is the maximum number of times that a source is listed while commits keep changing it.
 	maxListings = 8
 	// While a listing waits for an unfinished commit, its pauses double from firstPause to lastPause.
 	firstPause, lastPause = 20 * time.Millisecond, 640 * time.Millisecond
 )
 
-// listCommitted lists a source's files as they were between two commits. A listing is not atomic, so it is
-// repeated if a commit may have run meanwhile. If two listings are equal and no commit was unfinished between
-// them, they show the files as they were at that moment.
+// listCommitted lists a source's files as they were at a moment when no commit was in progress. A listing is not
+// atomic, so it is repeated if a commit may have run at the same time. Two equal listings, with no unfinished
+// commit between them, are accepted as consistent.
 func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	var earlier []*workpb.Fragment
 	var earlierMarks map[string]int64
@@ -96,7 +98,9 @@ func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fr
 			}
 		}
 		isRepeated := round > 0 && !met.waited && slices.EqualFunc(list, earlier, sameFile)
-		othersWrite := round > 1 && !met.waited && maps.Equal(marks, earlierMarks) // files come and go without a commit
+		// If the success marks haven't changed, the listings differ only because other programs add or remove
+		// files.
+		othersWrite := round > 1 && !met.waited && maps.Equal(marks, earlierMarks)
 		if isQuiet := len(marks) == 0 && !met.waited; isQuiet || isRepeated || othersWrite {
 			for _, n := range notes {
 				o.Note(n)

@@ -17,26 +17,29 @@ import (
 )
 
 const (
-	// maxSkew is how far the clock of a file server may be behind. S3 refuses requests beyond that.
+	// maxSkew is how far a file server's clock may lag behind the local clock. S3 refuses requests if the clocks
+	// differ by more.
 	maxSkew = 15 * time.Minute
-	// maxIdleProbes limits how many nested output folders are probed although the listing saw no active job in
-	// them.
+	// maxIdleProbes limits how many nested output folders are checked for a commit when the listing saw no sign of
+	// a running job in them.
 	maxIdleProbes = 16
-	// maxDistantEntries limits the search for staging folders in a local folder that merely lies above the input.
+	// maxDistantEntries limits how many entries are read in the search for staging folders. It applies to a local
+	// folder that is only an ancestor of the input.
 	maxDistantEntries = 5000
 )
 
-// outputs has the folders in which a commit would change the result of one listing.
+// outputs collects the folders that may be a job's output, and in which a commit would change the result of a
+// listing.
 type outputs struct {
 	roots  *roots.Roots
 	began  time.Time
-	waited bool // a commit was unfinished after the listing
+	waited bool // the listing had to wait for an unfinished commit
 
 	lock sync.Mutex
-	// folders maps each folder to its modification time if it is local, was listed, and had no staging folder.
-	// Other folders have the zero time.
+	// folders is the set of these folders. The value is the folder's modification time if the folder is local, was
+	// listed, and had no staging folder. Otherwise it is the zero time.
 	folders map[string]time.Time
-	distant map[string]bool // the folders that hold neither input files nor their partitions
+	distant map[string]bool // the folders that contain no input files and no partitions of the input
 }
 
 func newOutputs(r *roots.Roots) *outputs {
@@ -52,7 +55,7 @@ func (m *outputs) addWithParents(folder string) { m.addUpwards(folder, false) }
 
 func isPartition(folder string) bool { return strings.Contains(filepath.Base(folder), "=") }
 
-// addUpwards is like addWithParents, but can mark the folders as distant.
+// addUpwards is like addWithParents. If isDistant is true, it also records the folders in m.distant.
 func (m *outputs) addUpwards(folder string, isDistant bool) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
@@ -65,7 +68,8 @@ func (m *outputs) addUpwards(folder string, isDistant bool) {
 	}
 }
 
-// addListed adds a local folder that was listed. The caller must have read info before entries.
+// addListed adds a local folder that was listed. The caller must have obtained info before it read the folder's
+// entries.
 func (m *outputs) addListed(folder string, info fs.FileInfo, entries []fs.DirEntry) {
 	delete(m.distant, folder)
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), StagingPrefix) }) {
@@ -84,8 +88,9 @@ func (m *outputs) addNested(folder string, isActive bool) {
 	}
 }
 
-// probe fails if a folder has an unfinished commit. It returns the folders in which a commit may have ended
-// since the listing began, with the times of their success marks. It ignores folders that it may not list.
+// probe checks the folders for commits, and fails if a commit is unfinished. It returns the folders in which a
+// commit may have ended since the listing began. Each folder maps to the time of its success mark. Folders that
+// the process lacks permission to list are ignored.
 func (m *outputs) probe(ctx context.Context) (map[string]int64, error) {
 	folders, marks := slices.Sorted(maps.Keys(m.folders)), map[string]int64{}
 	var o Options
@@ -120,7 +125,8 @@ func (m *outputs) probeFolder(_ context.Context, folder string) (mark int64, cha
 			if err != nil {
 				continue
 			}
-			if isPlanted := info.Mode()&fs.ModeSticky != 0 && private.CheckOwner(path, record) != nil; !isPlanted { // another user's file in a folder such as /tmp
+			// Ignore a commit record that another user has planted in a shared folder such as /tmp.
+			if isPlanted := info.Mode()&fs.ModeSticky != 0 && private.CheckOwner(path, record) != nil; !isPlanted {
 				return 0, false, unfinished(folder, job)
 			}
 		}
@@ -128,12 +134,14 @@ func (m *outputs) probeFolder(_ context.Context, folder string) (mark int64, cha
 	if success, err := m.roots.Lstat(filepath.Join(folder, SuccessMark)); err == nil {
 		mark = success.ModTime().UnixNano()
 	}
-	info, err = m.roots.Stat(folder) // an undone commit leaves the old mark, but changes the folder's time
+	// Use the folder's modification time. An undone commit changes that time, but leaves the old success mark.
+	info, err = m.roots.Stat(folder)
 	isOutput := mark != 0 || len(jobs) > 0
 	return mark, isOutput && err == nil && m.isRecent(info.ModTime()), nil
 }
 
-// stagedJobs lists the jobs that have a staging folder in a local folder, which may be large.
+// stagedJobs lists the jobs that have a staging folder in the given local folder. That folder may have very many
+// entries.
 func (m *outputs) stagedJobs(folder string) (jobs []string) {
 	dir, err := m.roots.Open(folder)
 	if err != nil {
@@ -166,7 +174,7 @@ func (m *outputs) probeBucket(ctx context.Context, folder string) (mark int64, c
 			if open, err = hasRecord(ctx, b, o.Key); open {
 				return 0, false, unfinished(folder, job)
 			}
-			changed = true // its commit may have ended just now
+			changed = true // the staging folder's commit may have ended just now
 		} else if name == SuccessMark {
 			mark, changed = o.Modified.UnixNano(), changed || m.isRecent(o.Modified)
 		}

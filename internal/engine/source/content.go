@@ -15,9 +15,10 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// FormatOfText guesses the format of a text from its start, for a file whose name shows no format. It returns JSON
-// if the text begins with objects or an array, CSV if it is a table with a header, and otherwise lines. With
-// asLines, it returns JSON if the first line consists of objects, and otherwise lines.
+// FormatOfText guesses a text's format from its first bytes. It is used if the file's name gives no format. The
+// result is JSON if the text begins with objects or an array, CSV if it is a table with a header, and otherwise
+// the format "lines". If asLines is true, the result is JSON only if the first line consists of objects, and
+// otherwise "lines".
 func FormatOfText(start []byte, asLines bool) pb.Format {
 	text := bytes.TrimLeft(bytes.TrimPrefix(start, bom), " \t\r\n")
 	switch {
@@ -61,7 +62,7 @@ func NumbersColumns(spec *pb.JobSpec) bool {
 // number.
 func evenRecords(text []byte) (best [][]string) {
 	const most = 50
-	if len(text) >= peekSize/2 { // the last record may be cut off
+	if len(text) >= peekSize/2 { // the text may be truncated, so drop its last record
 		text = WholeLines(text)
 	}
 	first, _, _ := bytes.Cut(text, []byte("\n"))
@@ -91,16 +92,16 @@ func evenRecords(text []byte) (best [][]string) {
 	return best
 }
 
-// hasHeader reports whether the first record names the columns. Its fields must be distinct names. In addition,
-// either one of the columns has numbers below its name, or all names are single words that don't occur again
-// below.
+// hasHeader reports whether the first record is a header. The fields of a header must be distinct names. In
+// addition, one of two things must hold: some column has numbers in the later records, or every name is a single
+// word that doesn't recur in the later records.
 func hasHeader(records [][]string) bool {
 	if records == nil {
 		return false
 	}
 	aboveNumbers, words := false, true
 	for i, name := range records[0] {
-		if i == 0 && name == "" { // pandas writes no name above its row numbers
+		if i == 0 && name == "" { // allow an empty first name, which pandas writes above its row numbers
 			continue
 		}
 		if !isName(strings.TrimSpace(name)) || slices.Contains(records[0][:i], name) {
@@ -136,7 +137,8 @@ func tableFields(text []byte) int {
 	return len(records[0])
 }
 
-// isName reports whether a field may be a column's name. The times, addresses and paths in logs are not.
+// isName reports whether a field could be a column name. It rejects the times, addresses and paths that occur in
+// logs.
 func isName(field string) bool {
 	const longest = 64
 	odd := func(c rune) bool {

@@ -15,8 +15,8 @@ import (
 )
 
 // CopyTable copies a table's files unchanged into a new local folder. The files keep their paths relative to their
-// deepest common folder. It returns the path of the copy if the table names one file, and otherwise the path of
-// the folder.
+// deepest common folder. If the table names a single file, CopyTable returns the path of that file's copy.
+// Otherwise it returns the path of the new folder.
 func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (path string, err error) {
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil || len(fragments) == 0 {
@@ -44,7 +44,8 @@ func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (
 	return folder, nil
 }
 
-// checkRoom refuses files that together exceed MaxCopyBytes. Another worker may have a higher limit.
+// checkRoom fails if the files together exceed MaxCopyBytes. The batch may still succeed on another worker with a
+// higher limit.
 func (o Options) checkRoom(files ...*workpb.Fragment) error {
 	var size int64
 	for _, f := range files {

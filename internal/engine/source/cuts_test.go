@@ -46,7 +46,7 @@ func randomSample(r *rand.Rand) sample {
 	return s
 }
 
-// addCSV writes a head and n records in a random dialect.
+// addCSV writes the start of a CSV file and n records, in a random dialect.
 func (s *sample) addCSV(r *rand.Rand, n int) {
 	c := &pb.Csv{
 		Delimiter: new(pick(r, ",", ",", ";", "||")), Quote: new(pick(r, `"`, `"`, "'")), Escape: new(pick(r, "", "", `\`)),
@@ -83,8 +83,8 @@ func (s *sample) addCSV(r *rand.Rand, n int) {
 	}
 }
 
-// readCut reads a text in splits at random cuts, in random order, and returns each split's
-// text and the reader.
+// readCut cuts a text into splits at random offsets, and reads the splits in random order. It returns the text of
+// each split, and the reader that it used.
 func (s sample) readCut(t *testing.T, r *rand.Rand, path, text string) ([]string, *Reader) {
 	t.Helper()
 	s.source.Files = []string{write(t, path, text)}
@@ -115,7 +115,8 @@ func (s sample) readCut(t *testing.T, r *rand.Rand, path, text string) ([]string
 	return texts, reader
 }
 
-// checkSplits fails unless each text is the next few records.
+// checkSplits checks that the texts of the splits consist of whole records, and together have all records in
+// order.
 func checkSplits(t *testing.T, texts, records []string) {
 	t.Helper()
 	for i, text := range texts {
@@ -169,7 +170,7 @@ func checkWithEncodingCSV(t *testing.T, c *pb.Csv, texts []string, whole string)
 	}
 }
 
-// The splits of a damaged file give the same records as one read from its start.
+// Reading a damaged file in splits gives the same records as reading it in one pass.
 func TestSplitsOfDamagedFiles(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "x")
 	for seed := range uint64(250) {
@@ -202,8 +203,8 @@ func (c meteredFile) ReadAt(p []byte, at int64) (int, error) {
 	return c.File.ReadAt(p, at)
 }
 
-// In CSV without quotes, finding a record start with no known start nearby reads MaxRecord bytes. Neighbouring
-// splits don't repeat this read.
+// In a CSV file without quotes, finding a record start takes a read of MaxRecord bytes, unless a nearby start is
+// known. Neighbouring splits must not each repeat this read.
 func TestNeighbouringSplitsReadLittle(t *testing.T) {
 	const size, step = 4 << 20, 64 << 10
 	src := files(write(t, filepath.Join(t.TempDir(), "x.csv"), strings.Repeat("123,456\n", size/8)))

@@ -14,7 +14,8 @@ import (
 
 // OpenDatabase opens the PostgreSQL table of a source. The caller closes it.
 func OpenDatabase(ctx context.Context, src *pb.Source, o Options) (*pg.Table, error) {
-	if !jobspec.ReadsPostgres(src) { // the plan comes from another worker
+	// The plan comes from another worker, so check that the source really is a PostgreSQL table.
+	if !jobspec.ReadsPostgres(src) {
 		return nil, processor.Fatal("the plan does not match the job: it reads PostgreSQL")
 	}
 	return pg.Open(ctx, o.Network, jobspec.ParsePostgresInput(src.GetFiles()[0]))
@@ -28,7 +29,8 @@ func DatabaseFragment(ctx context.Context, t *pg.Table) *workpb.Fragment {
 	}
 }
 
-// databasePart returns the Part for a PostgreSQL table. Each call of Records sees a new snapshot.
+// databasePart returns the Part that reads a PostgreSQL table. Each call of the Part's Records function reads a
+// new snapshot of the table.
 func (r *Reader) databasePart(f *workpb.Fragment) processor.Part {
 	return processor.Part{Given: f.GetName(), Whole: true, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {

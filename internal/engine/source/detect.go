@@ -22,8 +22,8 @@ func FormatCalled(path string) pb.Format {
 	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Extensions, ext) })
 }
 
-// FormatWritten is like FormatCalled, but for an output. It returns unspecified for a format that only a user's
-// program can write.
+// FormatWritten is like FormatCalled, but for an output file. If Millrace itself can't write the format, the
+// result is unspecified.
 func FormatWritten(path string) pb.Format {
 	if f := FormatCalled(path); !formats.Of(f).InputOnly {
 		return f
@@ -49,12 +49,13 @@ func compressionOf(b []byte) pb.Compression {
 	return pb.Compression_COMPRESSION_NONE
 }
 
-// IsText reports whether a file with this start may be text. Other files don't grow.
+// IsText reports whether a file that begins with these bytes may be text. Only text files are expected to grow.
 func IsText(start []byte) bool {
 	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && foreignOf(start) == nil && binaryFormat(start) == pb.Format_FORMAT_UNSPECIFIED
 }
 
-// binaryFormat returns the format that a file's first decompressed bytes show; unspecified for text.
+// binaryFormat detects a binary format from a file's first decompressed bytes. For text, it returns the
+// unspecified format.
 func binaryFormat(b []byte) pb.Format {
 	return formats.Find(func(r *formats.Row) bool {
 		return r.Magic != "" && hasMark(b, 0, r.Magic) || r.Begins != nil && r.Begins(b)
@@ -74,7 +75,7 @@ func isObject(b []byte) bool {
 	return json.Valid(b) || len(b) > 1 && beginsJSON(b)
 }
 
-// beginsJSON reports whether a text is valid JSON as far as it goes.
+// beginsJSON reports whether b is valid JSON, or could be the beginning of valid JSON.
 func beginsJSON(b []byte) bool {
 	d := json.NewDecoder(bytes.NewReader(b))
 	for {
@@ -84,8 +85,8 @@ func beginsJSON(b []byte) bool {
 	}
 }
 
-// Misnamed returns a note if the first bytes of an output file, before Millrace compresses them, contradict its
-// name. Otherwise it returns nil.
+// Misnamed returns a note if an output file's content doesn't match the extension in its name, and otherwise nil.
+// The argument start holds the file's first bytes, before Millrace compresses them.
 func Misnamed(name string, start Start) *pb.Note {
 	named, plain := jobspec.CompressionOf(name)
 	called, content := FormatCalled(name), ""
@@ -111,5 +112,5 @@ func Misnamed(name string, start Start) *pb.Note {
 // Start keeps the first bytes that are written to a file, for Misnamed.
 type Start []byte
 
-// Add appends as much of p as is needed.
+// Add appends bytes from p until s holds peekSize bytes.
 func (s *Start) Add(p []byte) { *s = append(*s, p[:min(len(p), peekSize-len(*s))]...) }

@@ -28,7 +28,7 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := db.Exec(t.Context(), "SET TimeZone = 'UTC'"); err != nil { // the reader gives a TIMETZ as a TIME in UTC
+	if err := db.Exec(t.Context(), "SET TimeZone = 'UTC'"); err != nil { // use UTC, because the reader returns a TIMETZ as a TIME in UTC
 		t.Fatal(err)
 	}
 	columns, err := db.Describe(t.Context(), "FROM test_all_types()")
@@ -38,7 +38,7 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	queries := []string{`SELECT '{"a": [1, null]}'::JSON AS c`, "SELECT {'a': [uuid()], 'i': INTERVAL 1 MONTH, 'm': MAP {'x': uuid()}} AS c"}
 	for _, c := range columns {
 		switch {
-		case c.Type == "GEOMETRY": // nothing can be cast to the type that this has in the file
+		case c.Type == "GEOMETRY": // skip it: no value can be cast to the type that it has in the file
 		default:
 			queries = append(queries, fmt.Sprintf("SELECT %s AS c FROM (SELECT *, row_number() OVER () AS n FROM test_all_types()) ORDER BY n DESC", duckdb.QuoteName(c.Name)))
 		}
@@ -53,7 +53,8 @@ func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	readAlike(t, db, write(t, filepath.Join(t.TempDir(), "pandas.parquet"), parquetOfPandas(t)))
 }
 
-// readAlike compares a file's rows, read in the types that DuckDB reports, with the rows that DuckDB reads.
+// readAlike checks that the reader and DuckDB get the same rows from a file. The reader uses the column types that
+// DuckDB reports.
 func readAlike(t *testing.T, db *duckdb.DB, path string) {
 	t.Helper()
 	fragments, s := planned(t, files(path))
@@ -67,7 +68,8 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 		t.Errorf("%s is not plain", theirs)
 	}
 	for _, c := range s.Columns {
-		if strings.HasPrefix(c.Type, "STRUCT(UTINYINT, ") { // a UNION: nothing can be cast to that, and it is planned as text
+		// This STRUCT is a UNION. No value can be cast to it, so the planner reads it as text.
+		if strings.HasPrefix(c.Type, "STRUCT(UTINYINT, ") {
 			c.Type = "VARCHAR"
 		}
 	}

@@ -14,9 +14,10 @@ import (
 
 // Record is a record of a source, as it appears in its file. A row of Parquet or Arrow is converted to JSON.
 type Record struct {
-	// File is the path of the record's file; empty for the job's own records.
+	// File is the path of the record's file. It is empty for inline records, which come from the job's spec.
 	File string
-	// Offset is the record's place in the decompressed file: in bytes, rows or inline records.
+	// Offset is the record's location in the decompressed file. Depending on the input, it counts bytes, rows or
+	// inline records.
 	Offset int64
 	// Start is the record's first bytes, without its line end. It is valid until the next record.
 	Start []byte
@@ -31,7 +32,7 @@ func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, most int, f f
 		undivided, err := r.undivided(ctx, splits[i])
 		switch {
 		case err != nil:
-		case r.input.Format == pb.Format_FORMAT_FILES: // the content stays in its file
+		case r.input.Format == pb.Format_FORMAT_FILES: // describe the file by its path and size, without reading it
 			object := format.RowText(pathAndSize(splits[i].GetSource()), 0)
 			err = f(Record{part.Name, 0, object[:min(len(object), most)], int64(len(object))})
 		case inTopic(splits[i]):
@@ -120,8 +121,8 @@ func (r *Reader) OfFiles() *Reader {
 	return &whole
 }
 
-// undivided reports whether a file counts as one record. That holds after OfFiles, for JSON
-// documents, and for binary files that are read as lines.
+// undivided reports whether a whole file counts as one record. This is the case for a reader from OfFiles, for
+// JSON documents, and for binary files that are read as lines.
 func (r *Reader) undivided(ctx context.Context, s *workpb.Split) (bool, error) {
 	if r.files || r.input.Documents {
 		return true, nil

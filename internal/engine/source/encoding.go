@@ -12,8 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// encodingOf returns the encoding of a name; nil for UTF-8. It also knows DuckDB's names: latin-1, and
-// utf-16, which is little-endian unless a byte order mark says otherwise.
+// encodingOf returns the text encoding with the given name, or nil for UTF-8. It also accepts DuckDB's names
+// "latin-1" and "utf-16". The latter is little-endian unless a byte order mark says otherwise.
 func encodingOf(name string) (encoding.Encoding, error) {
 	switch plain := strings.ReplaceAll(strings.ToLower(name), "_", "-"); plain {
 	case "", "utf-8", "utf8":
@@ -58,8 +58,8 @@ func encoded(src *pb.Source) bool {
 	return from != nil || err != nil
 }
 
-// Decodes reports whether the reader converts text to UTF-8, in which case its offsets differ from the offsets in
-// the files.
+// Decodes reports whether the reader converts text to UTF-8. If it does, offsets in the converted text differ from
+// offsets in the files.
 func (r *Reader) Decodes() bool { return encoded(r.source) }
 
 // KnowsEncoding reports whether text in the named encoding can be read.

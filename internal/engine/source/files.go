@@ -17,10 +17,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In the format "files", each file is a fragment with one position. Steps get each file as a part with one Arrow
-// record, so the reader holds only one file in memory at a time.
+// In the format "files", each input file is one record, and so a fragment with one position. Each file is passed
+// to the steps as a separate part with a single row, so the reader holds only one file in memory at a time.
 
-// Content is the column with a file's bytes. Files are opened only if the plan has this column.
+// Content is the name of the column that holds a file's bytes. Files are opened only if the plan has this column.
 const Content = "content"
 
 // FileColumns returns the columns of the format "files".
@@ -51,7 +51,7 @@ func StepFormat(f pb.Format) pb.Format {
 	return f
 }
 
-// fileRecords yields the one record of a file.
+// fileRecords yields the single record that represents a file in the format "files".
 func (r *Reader) fileRecords(ctx context.Context, f *workpb.Fragment) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		if err := ctx.Err(); err != nil {
@@ -76,7 +76,7 @@ func fileRecord(f *workpb.Fragment, content arrow.Array) arrow.RecordBatch {
 	return array.NewRecordBatch(withContent, append(pathAndSize(f).Columns(), content), 1)
 }
 
-// unreadRecords yields a file's record as a *processor.Unread.
+// unreadRecords yields a file's record as a *processor.Unread, whose content is read only on demand.
 func unreadRecords(ctx context.Context, f *workpb.Fragment, read func(context.Context) (arrow.Array, error)) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		var mu sync.Mutex
@@ -94,7 +94,8 @@ func unreadRecords(ctx context.Context, f *workpb.Fragment, read func(context.Co
 	}
 }
 
-// WithContent reads the file of a *processor.Unread. It returns other records as they are.
+// WithContent returns a batch that includes the file's content if batch is a *processor.Unread. It returns any
+// other batch unchanged.
 func WithContent(ctx context.Context, batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	file, isUnread := batch.(*processor.Unread)
 	if !isUnread {

@@ -18,11 +18,11 @@ import (
 type foreignFormat struct {
 	name       string
 	extensions string   // separated by spaces
-	marks      []string // magic bytes, any of which may be at offset; none for text formats
+	marks      []string // magic bytes, one of which must appear at offset; empty for text formats
 	offset     int
-	inside     []string // if set, the file's start must also contain one of these
-	advice     string   // how to read it; FILE stands for its path
-	tool       string   // a pattern for the program that unpacks the format, if any
+	inside     []string // if set, the file's first bytes must also contain one of these strings
+	advice     string   // tells the user how to read the format; FILE stands for the file's path
+	tool       string   // a pattern for the names of programs that unpack the format, if any
 }
 
 const (
@@ -76,11 +76,12 @@ var foreignFormats = []foreignFormat{
 	{name: "markup", extensions: ".xml .html .yaml .yml"},
 }
 
-// markBytes is how many bytes at a file's start are searched for marks.
+// markBytes is how many bytes at a file's start are searched for magic bytes.
 const markBytes = 512
 
-// hasMark reports whether a file's start has a mark at an offset. A short mark such as ORC may also
-// begin a text, so it counts only if a control character is near.
+// hasMark reports whether start, the first bytes of a file, has the magic bytes mark at the given offset. Ordinary
+// text may also begin with a short mark such as "ORC", so a short mark counts only if a control character is
+// nearby.
 func hasMark(start []byte, offset int, mark string) bool {
 	const longMark = 7
 	isControl := func(c byte) bool { return c < ' ' && !strings.ContainsRune("\t\n\f\r\x1b", rune(c)) }
@@ -102,8 +103,8 @@ func foreignOf(start []byte) *foreignFormat {
 	return nil
 }
 
-// foreignProblem returns an error if the start of a file's decompressed content shows a foreign format or a second
-// compression. Otherwise it returns nil.
+// foreignProblem returns an error if a file's decompressed content begins like an unsupported format, or like
+// another layer of compression. Otherwise it returns nil.
 func foreignProblem(file *workpb.Fragment, start []byte) error {
 	if f := foreignOf(start); f != nil && f.advice == programAdvice && file.GetMember() != nil {
 		return Problemf("%s: is %s: --format files '%s/' makes each member a record, and --format webdataset each sample of a tar file",
@@ -117,8 +118,8 @@ func foreignProblem(file *workpb.Fragment, start []byte) error {
 	return nil
 }
 
-// IsBinary reports whether a file's start can't be text. Zeros alone prove nothing, since a log may have
-// some after a crash.
+// IsBinary reports whether a file's first bytes prove that it isn't text. Zero bytes alone are no proof, because a
+// crash can leave zeros in a log file.
 func IsBinary(start []byte) bool {
 	return bytes.IndexByte(start, 0) >= 0 && !utf8.Valid(start[:max(len(start)-utf8.UTFMax, 0)])
 }
@@ -142,12 +143,13 @@ func Unwritable(path string) string {
 
 // Archive is a file whose content Millrace can't unpack.
 type Archive struct {
-	// File is its name, and Kind completes "The file is …".
+	// File is the file's name. Kind describes its format, and completes the sentence "The file is …".
 	File, Kind string
 	tool       string
 }
 
-// archiveOf returns the Archive that the start of a file's decompressed content shows, or nil.
+// archiveOf returns an Archive if a file's decompressed content begins like an archive that Millrace can't unpack.
+// Otherwise it returns nil.
 func archiveOf(file *workpb.Fragment, start []byte) *Archive {
 	if f := foreignOf(start); f != nil && f.tool != "" {
 		return &Archive{file.GetName(), f.name, f.tool}

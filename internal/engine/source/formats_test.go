@@ -21,7 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 )
 
-// registered is a test format that no other code knows: magic bytes followed by an Arrow stream.
+// registered is a file format that exists only in this test. A file consists of magic bytes followed by an Arrow
+// stream.
 const registered pb.Format = 1000
 
 func init() {
@@ -40,7 +41,7 @@ func init() {
 	})
 }
 
-// Each format has a row, and does what its row says.
+// Every format must have an entry in package formats, and must behave as that entry says.
 func TestEveryFormat(t *testing.T) {
 	all := []pb.Format{registered}
 	for number := range pb.Format_name {
@@ -59,7 +60,9 @@ func TestEveryFormat(t *testing.T) {
 					t.Errorf("foreignFormats still refuses it as %s", foreign.name)
 				}
 			}
-			if row.InputOnly || len(row.Extensions) == 0 { // tables and shards hold no arbitrary records, and have their own tests
+			// Skip table formats and WebDataset shards. They can't hold arbitrary records, and have their own
+			// tests.
+			if row.InputOnly || len(row.Extensions) == 0 {
 				return
 			}
 			content := twoWords(t, f)

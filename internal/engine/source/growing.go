@@ -6,7 +6,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unlessAwaited returns err, unless it only says that an entry has no files and files may still arrive.
+// unlessAwaited returns nil if err only says that a path matches no files, and o.Growing allows files to arrive
+// later. Otherwise it returns err.
 func (o Options) unlessAwaited(err error) error {
 	if isNoMatch(err) && o.Growing {
 		return nil
@@ -14,8 +15,8 @@ func (o Options) unlessAwaited(err error) error {
 	return err
 }
 
-// VersionOf returns a text that changes whenever a listed file's content changes. It omits an object's
-// modification time, because servers report the same time in several ways.
+// VersionOf returns a string that changes whenever a listed file's content changes. For an object, the string
+// doesn't include the modification time, because a server may report the same time in different ways.
 func VersionOf(f *workpb.Fragment) string {
 	if f.GetVersion() != "" {
 		return f.GetVersion()

@@ -13,12 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Halve returns where to cut a failed batch in order to find the record that breaks it. It cuts around the record
-// bad if the batch has it, and otherwise in the middle of the records. Cuts are positions from the batch's start.
-// There are no cuts if the records can't be separated.
+// Halve returns the positions at which to cut a failed batch, in order to isolate the record that makes it fail.
+// If the batch contains the given bad record, the cuts lie before and after that record. Otherwise one cut divides
+// the records in half. Positions count from the batch's start. There are no cuts if the records can't be
+// separated.
 func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
 	var n, first int64               // the number of records, and the position of the first
-	var firsts []place               // the first record of each later split
+	var firsts []place               // the first record of each split except the first split
 	from, to := int64(-1), int64(-1) // the positions of the bad record and of the next record
 	err = r.places(ctx, splits, func(p place) error {
 		if n++; n == 1 {
@@ -36,7 +37,8 @@ func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadR
 	if cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first }); err != nil || len(cuts) > 0 || n < 2 {
 		return cuts, err
 	}
-	// Prefer a cut between two splits, which is cheaper to read, unless it makes the search longer.
+	// Prefer a cut between two splits, because the halves are then cheaper to read. Don't use it if the halves
+	// would be so uneven that the search takes more rounds.
 	larger := func(p place) int64 { return max(p.index, n-p.index) }
 	if len(firsts) > 0 {
 		best := slices.MinFunc(firsts, func(a, b place) int { return cmp.Compare(larger(a), larger(b)) })
@@ -58,7 +60,7 @@ func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadR
 	return cuts, err
 }
 
-// place is where a record of a batch lies.
+// place describes where a record lies in a batch.
 type place struct {
 	index int64 // the number of records before it
 	at    int64 // its position from the batch's start
@@ -76,7 +78,9 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 		s, before := splits[i], index
 		byBytes, last := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource()), s.GetTo()-1-s.GetFrom()
 		err := r.spans(ctx, s, part, func(offset, size int64) error {
-			at := min(index-before, last) // the last position of a numbered file stands for all further records
+			// Cap the position. If a file's positions are record numbers, its last position covers all remaining
+			// records.
+			at := min(index-before, last)
 			if inTopic(s) && at > 0 {
 				at = offset - part.Offset
 			} else if byBytes && at > 0 {
@@ -92,7 +96,8 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 	return nil
 }
 
-// spans calls f with the offset and size of each record of a split. Rows and messages have the size 0.
+// spans calls f with the offset and size of each record of a split. The size is 0 for rows of a binary format and
+// for Kafka messages.
 func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // counted in rows or inline records
 	switch undivided, err := r.undivided(ctx, s); {

@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// cutSplits cuts the splits of a batch at a place, as the ledger does.
+// cutSplits divides the splits of a batch at the given position, as the ledger does.
 func cutSplits(splits []*workpb.Split, at int64) (before, behind []*workpb.Split) {
 	for _, s := range splits {
 		size := s.To - s.From
@@ -50,7 +50,8 @@ func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	return list
 }
 
-// Random files are cut repeatedly where Halve says. Each record must end up in exactly one part.
+// Random files are cut repeatedly at the positions that Halve returns. Each record must end up in exactly one
+// part.
 func TestHalvesHaveEachRecordOnce(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(r *rapid.T) {
@@ -110,7 +111,8 @@ func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string
 	return append(all, recordsOfParts(r, reader, splits)...)
 }
 
-// restOnly reports whether a batch is just a file's last position, which stands for all remaining records.
+// restOnly reports whether a batch consists only of a file's last position. If positions are record numbers, that
+// position covers all remaining records.
 func restOnly(splits []*workpb.Split) bool {
 	n := int64(0)
 	for _, s := range splits {
@@ -154,7 +156,8 @@ func TestOneOfManyIsFound(t *testing.T) {
 	}
 }
 
-// checkFound keeps halving the part of a batch that has the bad record, until it can't be cut any more.
+// checkFound halves a batch repeatedly, always continuing with the half that contains the bad record, until no
+// further cut is possible.
 func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
 	t.Helper()
 	want := recordsOf(t, r, splits)
@@ -208,7 +211,7 @@ func TestNamedRecordsAreCutOut(t *testing.T) {
 	}
 }
 
-// Files are never cut if their record boundaries are unknown, or if each file is processed as a unit.
+// A file is never cut if its record boundaries are unknown, or if the job processes whole files.
 func TestFilesAreOneRecord(t *testing.T) {
 	dir := t.TempDir()
 	a, b := write(t, filepath.Join(dir, "a.json"), "[{\"a\":1},\n{\"a\":2}]"), write(t, filepath.Join(dir, "b.json"), "[]")

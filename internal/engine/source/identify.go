@@ -24,21 +24,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Inputs describes the entries of a source for package fileid.
+// Inputs describes a source's paths and patterns in the form that package fileid needs.
 type Inputs struct {
-	// Folders lists the entries' folders, without duplicates.
+	// Folders lists the folders that the source's paths and patterns refer to, without duplicates.
 	Folders []*bookmarkpb.InputFolder
-	// Real maps these folders, as the listing spells them, to their paths without links.
+	// Real maps each folder's path, as it appears in the listing, to the path with all links resolved.
 	Real map[string]string
 
 	options Options
 }
 
-// InputsOf finds the folders of a source's entries. It uses the listed files to tell files from folders, and
-// patterns from names with special characters.
+// InputsOf finds the folders that a source's paths and patterns refer to. The listed files show whether a path is
+// a file or a folder. They also show whether a path with special characters is a pattern or a literal name.
 func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 	in := &Inputs{Real: map[string]string{}, options: o}
-	isFile := make(map[string]bool, len(listed)) // false for a folder
+	isFile := make(map[string]bool, len(listed)) // maps each file to true, and its parent folders to false
 	for _, f := range listed {
 		for path := f.GetPath(); ; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
 			if _, known := isFile[path]; known {
@@ -47,7 +47,7 @@ func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 			isFile[path] = path == f.GetPath()
 		}
 	}
-	workDir, _ := filepath.Abs(Below(src, ".")) // the listing has reported the error
+	workDir, _ := filepath.Abs(Below(src, ".")) // ignore the error: the listing has already reported it
 	absolute := func(path string) string {
 		if location.IsAbs(path) {
 			return path
@@ -71,7 +71,8 @@ func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
 	return in
 }
 
-// RealPath resolves the links in an absolute path, as far as it exists in the data roots.
+// RealPath resolves the links in an absolute path. It resolves only the leading part of the path that exists
+// within the data roots.
 func (o Options) RealPath(path string) string {
 	if !filepath.IsAbs(path) || path == "/" || o.uploaded() {
 		return path
@@ -82,7 +83,7 @@ func (o Options) RealPath(path string) string {
 	return filepath.Join(o.RealPath(filepath.Dir(path)), filepath.Base(path))
 }
 
-// Path returns the path by which a bookmark knows a listed file.
+// Path returns the path under which a bookmark records a listed file.
 func (in *Inputs) Path(f *workpb.Fragment) string {
 	if folder, _ := fileid.Deepest(in.Real, f.GetPath()); in.Real[folder] != folder {
 		return in.Real[folder] + f.GetPath()[len(folder):]
@@ -90,8 +91,8 @@ func (in *Inputs) Path(f *workpb.Fragment) string {
 	return f.GetPath()
 }
 
-// Identify returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs
-// and have been measured.
+// Identify returns a fileid.Listing of the given files, in the same order. The files must belong to these inputs,
+// and must have their sizes and times; see Options.Measure.
 func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
 	o := in.options.withThreadsFor(fragments)
 	l := fileid.Listing{Inputs: in.Folders, Files: make([]fileid.File, len(fragments))}
@@ -112,8 +113,9 @@ func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fi
 	return l
 }
 
-// renameRule returns a function that reports whether an apparent rename is false. It is false if the old file
-// still exists and was merely not listed, or if the two paths have different partition values.
+// renameRule returns a function that examines an apparent rename. The function returns true if the two paths are
+// really different files. They are different if the old file still exists and was merely not listed, or if the
+// paths have different partition values.
 func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
 	listed := make(map[string]bool, len(files))
 	for _, f := range files {
@@ -140,14 +142,14 @@ func (o Options) HasContent(ctx context.Context, path string) (bool, error) {
 	return err == nil && f.GetSizeBytes() > 0, nil
 }
 
-// MayBeOriginal reports whether file f may be the uncompressed original of archive. It compares their first bytes,
-// as far as the archive can be read yet.
+// MayBeOriginal reports whether file f may be the uncompressed original of archive. It compares the first bytes of
+// their content. The archive may still be incomplete, so only its readable bytes are compared.
 func (in *Inputs) MayBeOriginal(ctx context.Context, f, archive *workpb.Fragment) bool {
 	const comparedBytes = 32 << 10
 	start := func(content fileid.Content) []byte {
 		defer content.Close()
 		text := make([]byte, comparedBytes)
-		n, _ := content.ReadAt(text, 0) // the batch that reads the file reports its errors
+		n, _ := content.ReadAt(text, 0) // ignore the error: the batch that reads the file reports it
 		return text[:n]
 	}
 	archive = proto.CloneOf(archive)
@@ -173,8 +175,8 @@ func CheckBeginning(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.K
 	return nil
 }
 
-// unpacked reads a compressed file at any offset. To go back to an earlier offset, it decompresses from the start
-// again.
+// unpacked gives random access to a compressed file's content. To go back to an earlier offset, it decompresses
+// from the start again.
 type unpacked struct {
 	ctx      context.Context
 	fragment *workpb.Fragment
@@ -182,7 +184,8 @@ type unpacked struct {
 	content  *decompressor // nil before the first read
 }
 
-// ReadAt treats corrupt data as the file's end. The batch that reads the file reports it.
+// ReadAt treats corrupt data as the end of the file. The corruption is reported later, by the batch that reads the
+// file.
 func (u *unpacked) ReadAt(p []byte, at int64) (n int, err error) {
 	if u.content == nil || at < u.content.offset {
 		u.Close()

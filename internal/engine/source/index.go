@@ -9,8 +9,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Index sets the Cuts of fragments at every n records. An empty line counts as a record; a header doesn't. A
-// fragment that is marked Whole gets no cuts, and a fragment that gets no cuts is marked Whole.
+// Index sets each fragment's Cuts, with one cut after every n records. An empty line counts as a record, but a
+// header doesn't. Fragments that are marked Whole are skipped. If a fragment ends up without cuts, Index marks it
+// Whole.
 func (r *Reader) Index(ctx context.Context, fragments []*workpb.Fragment, n int64) error {
 	return r.options.ForEach(ctx, fragments, func(i int) error {
 		switch f := fragments[i]; {
@@ -45,8 +46,8 @@ func (r *Reader) indexText(ctx context.Context, f *workpb.Fragment, n int64) err
 	}
 }
 
-// every cuts rows or inline records at every n, without reading. An Arrow file is cut at the next end
-// of a record batch.
+// every sets a cut after every n rows or inline records, without reading the file. In an Arrow file, each cut
+// moves forward to the end of a record batch.
 func every(f *workpb.Fragment, n int64) {
 	var cuts []int64
 	if len(f.Cuts) > 0 {

@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// naive scans CSV text byte by byte, without an automaton. It returns where records start, and whether any newline
-// lies inside quotes. The only escape that it knows is a doubled quote.
+// naive is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which records
+// start, and whether any newline lies inside quotes. The only escape that it knows is a doubled quote.
 func naive(text string, delimiter byte) (starts []int64, inside bool) {
 	quoted, fieldStart, closed, space := false, true, false, true
 	for i := 0; i < len(text); i++ {
@@ -32,7 +32,7 @@ func naive(text string, delimiter byte) (starts []int64, inside bool) {
 		case b == '"' && (fieldStart || closed):
 			quoted, fieldStart, closed = true, false, false
 		case b == ' ' && fieldStart && space:
-			space = false // one space at a field's start, no more
+			space = false // allow at most one space before a field's opening quote
 		default:
 			fieldStart = false
 		}
@@ -68,7 +68,7 @@ func TestIndexByRecords(t *testing.T) {
 			t.Fatal(err)
 		}
 		starts, _ := naive(text, ',')
-		starts = starts[:len(starts)-1] // the last is the end
+		starts = starts[:len(starts)-1] // drop the last offset, which is the end of the text
 		var want []int64
 		for i := every; i < int64(len(starts)); i += every {
 			want = append(want, starts[i])
@@ -80,7 +80,7 @@ func TestIndexByRecords(t *testing.T) {
 	}
 }
 
-// A file that can't be cut stays whole, however small the batches should be.
+// A file that can't be cut stays whole, even if the job asks for very small batches.
 func TestIndexLeavesWholeFilesWhole(t *testing.T) {
 	for name, src := range map[string]*pb.Source{
 		"a.txt.gz": {}, "a.txt": {Encoding: "latin-1"}, "a.json": {}, "a.arrows": {},

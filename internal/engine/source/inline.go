@@ -47,8 +47,8 @@ func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 	return format.Text{Reader: &pieces{next: next}, Closer: io.NopCloser(nil), Start: -1}
 }
 
-// appendCombination appends a combination of the lists' values as a CSV record without its line end. The
-// last list varies fastest.
+// appendCombination appends the combination of values with the given index, one value from each list. It writes a
+// CSV record without a line end. As the index increases, the last list varies fastest.
 func appendCombination(to []byte, lists []*pb.ValueList, index int64) []byte {
 	values := make([]string, len(lists))
 	for i, list := range slices.Backward(lists) {

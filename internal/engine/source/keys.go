@@ -7,13 +7,14 @@ import (
 	"github.com/bmatcuk/doublestar/v4"
 )
 
-// keyPattern matches the keys of a bucket as walker matches the files of a disk.
+// keyPattern is a glob pattern for the keys of a bucket. It follows the same rules that the type walker applies to
+// local files.
 type keyPattern struct {
-	// folder is the start of the pattern that has no wildcards. It is empty or ends with a slash.
+	// folder is the leading part of the pattern, before any wildcard. It is empty or ends with a slash.
 	folder string
-	// parts match the names below folder. Without parts, all files match.
+	// parts are the remaining path elements of the pattern. If there are none, all files below folder match.
 	parts []string
-	// withHidden is as in walker.
+	// withHidden lets all wildcards match hidden names.
 	withHidden bool
 }
 
@@ -25,7 +26,8 @@ func folderPattern(key string) keyPattern {
 	return keyPattern{folder: key}
 }
 
-// keyPatterns parses a pattern, with one result for each alternative that has a slash.
+// keyPatterns parses a glob pattern. If the pattern's braces contain a slash, as in {a/b,c}, it returns one
+// keyPattern per alternative.
 func keyPatterns(pattern string) (all []keyPattern) {
 	for _, alternative := range braces(pattern) {
 		p := keyPattern{parts: strings.Split(strings.TrimRight(alternative, "/"), "/")}
@@ -46,14 +48,14 @@ func (p keyPattern) prefix() string {
 	return p.folder + p.parts[0][:strings.IndexAny(p.parts[0]+"*", metaCharacters)]
 }
 
-// match reports whether a key matches. A key that ends with a slash matches if keys below it may match. If a file
-// or folder fails to match only because it is hidden, its key is returned as skipped.
+// match reports whether a key matches. A key that ends with a slash is a folder, and matches if keys below it
+// could match. If a file or folder would match but is hidden, its key is returned in the result skipped.
 func (p keyPattern) match(key string) (matches bool, skipped string) {
 	rest, inside := strings.CutPrefix(key, p.folder)
 	if !inside {
 		return false, ""
 	}
-	states := []int{0} // each is a number of parts that have matched
+	states := []int{0} // each state is a count of pattern parts that have matched so far
 	for rest != "" {
 		name, below, isFolder := strings.Cut(rest, "/")
 		next, isHidden := p.step(states, name, isFolder)
@@ -68,7 +70,8 @@ func (p keyPattern) match(key string) (matches bool, skipped string) {
 	return true, ""
 }
 
-// step returns the states after one more name, and whether a part has refused the name for being hidden.
+// step advances the matching states past one more path element, name. It also reports whether a part of the
+// pattern rejected the name because it is hidden.
 func (p keyPattern) step(states []int, name string, isFolder bool) (next []int, isHidden bool) {
 	for i := 0; i < len(states); i++ {
 		part, after := "**", len(p.parts)

@@ -21,12 +21,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// lakeFormat is a table format whose log says which Parquet files, and which of their rows, belong to
-// the table. Its other files hold rows that were deleted, replaced or never committed.
+// lakeFormat describes a table format such as Delta. The table's log says which Parquet files, and which of their
+// rows, belong to the table. Other files in the table's folder hold rows that were deleted, replaced or never
+// committed.
 type lakeFormat struct {
 	name   string
-	log    string    // a folder in the table's folder
-	entry  string    // a pattern for a file in the log, if the folder's name alone is ambiguous
+	log    string    // the name of the subfolder that holds the log
+	entry  string    // a pattern that some file in the log must match, if the folder's name isn't proof
 	data   string    // the subfolder of the Parquet files, if there is one
 	format pb.Format // unspecified if Millrace can't read such a table
 }
@@ -37,8 +38,8 @@ var lakeFormats = []lakeFormat{
 	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, format: pb.Format_FORMAT_ICEBERG},
 }
 
-// managedFormats are the kinds of folders that no job may write into. For the kinds that are not in lakeFormats,
-// jobs may still read the files.
+// managedFormats are the kinds of folders that other systems manage, and that a job may not write files into. If a
+// kind is not also in lakeFormats, jobs may still read the folder's files.
 var managedFormats = slices.Concat(lakeFormats, []lakeFormat{
 	{name: "the output of a Spark stream", log: "_spark_metadata"},
 	{name: "a Paimon table", log: "snapshot", entry: `^snapshot-[0-9]+$`},
@@ -57,11 +58,14 @@ func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
 		if location.IsURL(above) {
 			break
 		}
-		if real, err := in.Real(above); err == nil { // a link may lead into a table
+		// Also check the parents of the resolved path, because a link may lead into a table.
+		if real, err := in.Real(above); err == nil {
 			folders = append(folders, foldersAbove(&workpb.Fragment{Path: filepath.Join(real, "file")}, seen)...)
 		}
 	}
-	for _, above := range folders { // a job may write into a table's hidden folders, but not into its log
+	// A job may write into a table's hidden folders, but not into its log. So for a folder named like a log, check
+	// its parent too.
+	for _, above := range folders {
 		if slices.ContainsFunc(managedFormats, func(l lakeFormat) bool { return l.log == location.Base(above) }) {
 			folders = append(folders, location.Dir(above))
 		}
@@ -101,7 +105,8 @@ func managed(folder, table string) error {
 func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	log := filepath.Join(folder, l.log)
 	if info, err := in.Stat(log); err != nil {
-		_, err = in.Lstat(log) // a link that is broken, or leaves the roots
+		// Stat fails for a link that is broken or leaves the roots, so check whether the link itself exists.
+		_, err = in.Lstat(log)
 		return err == nil && l.entry == ""
 	} else if !info.IsDir() || l.entry == "" {
 		return info.IsDir()
@@ -111,14 +116,15 @@ func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return name.MatchString(e.Name()) })
 }
 
-// MayBeInLake reports whether a Delta, Hudi or Iceberg table can have files of a format. Iceberg has Avro
-// files as manifests, and may have them as data.
+// MayBeInLake reports whether a Delta, Hudi or Iceberg table can contain files of the given format. This includes
+// Avro, which Iceberg uses for manifests and sometimes for data.
 func MayBeInLake(f pb.Format) bool {
 	return f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_AVRO
 }
 
-// LakeProblem returns a problem if one of a source's local Parquet or Avro files lies in a Delta, Hudi or Iceberg
-// table. A source that is one file by its own name may be read, and so may a table's hidden folders.
+// LakeProblem returns a Problem if one of a source's local Parquet or Avro files lies inside a Delta, Hudi or
+// Iceberg table. There are two exceptions: a source that names exactly one file, and files in a table's hidden
+// folders.
 func LakeProblem(src *pb.Source, files []*workpb.Fragment, in *roots.Roots) error {
 	seen := map[string]bool{}
 	for _, f := range files {
@@ -138,13 +144,14 @@ func (l lakeFormat) problem(folder string) error {
 	advice := "name its folder alone, and choose rows with WHERE; combine tables in the query, as with UNION ALL BY NAME"
 	if l.format == pb.Format_FORMAT_UNSPECIFIED {
 		advice = "export it to Parquet first, for example with Spark"
-	} else if location.IsURL(folder) && FormatCalled(folder) != pb.Format_FORMAT_UNSPECIFIED { // see lakeFormatIn
+	} else if location.IsURL(folder) && FormatCalled(folder) != pb.Format_FORMAT_UNSPECIFIED { // lakeFormatIn skips such a name
 		advice = fmt.Sprintf("its name ends like a file's, so write %s('%s')", formats.Of(l.format).Functions[0], folder)
 	}
 	return Problemf("%s: is %s, whose files also hold deleted and replaced rows: %s", folder, l.name, advice)
 }
 
-// foldersAbove returns the parent folders of a file that may be a table's root. It skips the folders in seen.
+// foldersAbove returns the ancestor folders of a file that could be the root of a table. It skips the folders in
+// seen.
 func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
 		seen[folder], folders = true, append(folders, folder)
@@ -155,8 +162,9 @@ func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	return folders
 }
 
-// remoteLakeProblem is like LakeProblem, but for objects. To save requests, it checks only the logs that a listing
-// came across, and the logs of a table that may enclose an entry.
+// remoteLakeProblem is like LakeProblem, but for objects in a bucket. To save requests, it checks only some
+// possible table logs: the logs that appeared in a listing, and the logs that a table above the source's path
+// would have.
 func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing) error {
 	var checks []func() error
 	asked := map[string]bool{}
@@ -183,8 +191,9 @@ func remoteLakeProblem(ctx context.Context, src *pb.Source, listings []*listing)
 	return Options{Threads: bucket.Requests}.each(ctx, len(checks), func(i int) error { return checks[i]() })
 }
 
-// suspectEnclosingTable adds the possible logs of a table that encloses the entry. The listing can't see these
-// logs if the entry is, for example, table/year=2026, table/part-*.parquet or Iceberg's table/data.
+// suspectEnclosingTable adds to l.logs the log folders that would exist if the listed path were inside a table.
+// The listing itself can't see these logs if the path is, for example, table/year=2026, table/part-*.parquet or
+// Iceberg's table/data.
 func (l *listing) suspectEnclosingTable() {
 	prefix := l.entry.Key
 	if hasMeta(prefix) {
@@ -206,8 +215,8 @@ func (l *listing) suspectEnclosingTable() {
 	}
 }
 
-// checkIn returns a problem if a bucket's folder is a table of this format. A log that may not be listed is
-// ignored.
+// checkIn returns a Problem if a folder in a bucket is a table of this format. It returns nil if it lacks
+// permission to list the log.
 func (l lakeFormat) checkIn(ctx context.Context, b bucket.Bucket, folder string) error {
 	log, name := location.Of(location.Join(folder, l.log)).Key+"/", regexp.MustCompile(l.entry)
 	for o, err := range b.List(ctx, log, "", true) {

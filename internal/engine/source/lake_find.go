@@ -29,7 +29,8 @@ type Lake struct {
 	Format pb.Format
 	// Name is the table as the job spells it, without its version or time.
 	Name string
-	// Key is the same for all spellings of one path with one version or time.
+	// Key identifies the table together with the requested version or time. It is the same however the path is
+	// spelled.
 	Key string
 	// Choices has the version or time that the job asks for, if any.
 	Choices []location.Choice
@@ -41,7 +42,8 @@ type Lake struct {
 // metadataFile matches the name of an Iceberg table's metadata file.
 var metadataFile = regexp.MustCompile(`(^|/)metadata/v?[0-9][^/*]*\.metadata\.json(\.gz)?$`)
 
-// FindLake returns the table that a source names; nil if it names other files. It reads no log.
+// FindLake returns the Delta or Iceberg table that a source names, or nil if the source names ordinary files. It
+// doesn't read the table's log.
 func FindLake(ctx context.Context, src *pb.Source, o Options) (*Lake, error) {
 	if len(src.GetFiles()) != 1 {
 		return nil, checkNoLake(src)
@@ -91,8 +93,8 @@ func (l *Lake) notFound(path string) error {
 
 func isLake(f pb.Format) bool { return formats.Lake(formats.Of(f)) }
 
-// checkNoLake refuses a source that lists a table together with other entries. Tables that can be recognized only
-// by their folder's content are left to LakeProblem.
+// checkNoLake fails if a source names a table together with other paths. It recognizes tables only by their paths.
+// LakeProblem catches the tables that must be recognized by their folder's content.
 func checkNoLake(src *pb.Source) error {
 	isTable := func(entry string) bool {
 		_, choices := location.CutChoices(entry)
@@ -104,8 +106,8 @@ func checkNoLake(src *pb.Source) error {
 	return nil
 }
 
-// lakeFormatIn returns the format of the table in a folder; unspecified if there is none. It sends no request
-// for a pattern, or for a name with the extension of a data file.
+// lakeFormatIn returns the format of the table in a folder, or the unspecified format if there is no table. To
+// save requests, it assumes that a URL is not a table if it is a pattern or has the extension of a data file.
 func lakeFormatIn(ctx context.Context, in *roots.Roots, folder string) (pb.Format, error) {
 	isFiles := hasMeta(folder) || FormatCalled(folder) != pb.Format_FORMAT_UNSPECIFIED
 	if location.Of(folder).IsWeb() || location.IsURL(folder) && isFiles {
@@ -186,9 +188,10 @@ func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error)
 	return s, lakeError(err)
 }
 
-// Earlier returns the snapshot that Chosen returned when the table was at the given version. An Iceberg table's
-// columns can change without a new snapshot, so the version's own columns may be out of date. Unless the job asks
-// for a version or time, Earlier uses the columns of chosen instead.
+// Earlier returns the snapshot that Chosen would have returned when the table was at the given version. An Iceberg
+// table's columns can change without a new snapshot, so the columns stored with that version may be out of date.
+// Earlier therefore takes the columns from the argument chosen, unless the job asks for a specific version or
+// time.
 func (l *Lake) Earlier(ctx context.Context, chosen *lake.Snapshot, version int64) (*lake.Snapshot, error) {
 	s, err := l.Snapshot(ctx, lake.At{Version: &version})
 	if err == nil && l.Format == pb.Format_FORMAT_ICEBERG && len(l.Choices) == 0 {
@@ -197,7 +200,8 @@ func (l *Lake) Earlier(ctx context.Context, chosen *lake.Snapshot, version int64
 	return s, err
 }
 
-// Files returns a snapshot's files. If after is set, it returns those whose rows were appended after that version.
+// Files returns a snapshot's data files. If after is not nil, it returns only the files whose rows were appended
+// after that version.
 func (l *Lake) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files []*lake.File, _ error) {
 	var all iter.Seq2[*lake.File, error]
 	if after == nil {
@@ -209,7 +213,8 @@ func (l *Lake) Files(ctx context.Context, s *lake.Snapshot, after *int64) (files
 		if err == nil && len(files) == jobspec.MaxFragments {
 			err = Problemf("%s: has more than %d files: compact it", l.Name, jobspec.MaxFragments)
 		}
-		if err == nil && len(files) == 0 { // a catalog may name any folder
+		// Check the first file against the data roots, because a catalog may point to any folder.
+		if err == nil && len(files) == 0 {
 			err = l.roots.Check(f.Path)
 		}
 		if err != nil {
@@ -247,8 +252,8 @@ func lakeError(err error) error {
 // NoLakeFile returns a placeholder fragment for a table without files. Readers skip it.
 func NoLakeFile() []*workpb.Fragment { return []*workpb.Fragment{lakeFragment(nil, &lake.File{})} }
 
-// ListCurrent is like List, but for a client, whose source may be a table. For a table, it returns the files of
-// the chosen snapshot.
+// ListCurrent is like List, but also accepts a source that is a Delta or Iceberg table. For such a table, it
+// returns the files of the snapshot that the source selects. Clients use it.
 func ListCurrent(ctx context.Context, src *pb.Source, zone string) ([]*workpb.Fragment, error) {
 	l, err := FindLake(ctx, src, Options{})
 	if err != nil {

@@ -24,12 +24,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List returns the fragments of a source, in the order of its entries.
+// List returns the fragments of a source, in the order of the source's entries. An entry is a file, a folder or a
+// pattern.
 //
 // A folder includes all its subfolders. The files of a folder or a pattern are sorted by name, folder by folder. A
-// path that exists is never treated as a pattern. Folders and patterns omit names that begin with a dot or an
-// underscore, unless the name is a partition, or that part of the pattern begins with the same character. Folders
-// and patterns add each file only once, but a file whose own path is given several times is read several times.
+// path that exists is never treated as a pattern. Folders and patterns add each file only once, but a file whose
+// own path is given several times is read several times.
+//
+// Folders and patterns skip hidden names, which begin with a dot or an underscore. A hidden name is not skipped if
+// it is a partition, or if the matching part of the pattern begins with the same character.
 //
 // Links are followed, unless they form a loop or lead out of the data roots. A folder with an unfinished commit
 // gives an error that matches ErrUnfinished. A zip or tar file works as a folder, so a.zip/*.csv names members of
@@ -45,7 +48,7 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, e
 	return list, o.Measure(ctx, list)
 }
 
-// Measure gives sizes and times to the fragments that lack them.
+// Measure fills in the file size and modification time of each fragment that lacks them.
 func (o Options) Measure(ctx context.Context, list []*workpb.Fragment) error {
 	return o.each(ctx, len(list), func(i int) error {
 		if list[i].GetExtent() > 0 {
@@ -92,13 +95,14 @@ func InlineFragment(records int64) []*workpb.Fragment {
 	return []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
 
-// measure gives the fragment of a file its size and time. Before that, its extent is 0.
+// measure copies a file's size and modification time into its fragment. Until then, the fragment's extent is 0.
 func measure(f *workpb.Fragment, info os.FileInfo) {
 	f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
 	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
 }
 
-// listFiles lists a source once. It adds the folders that may be the output of a job to met.
+// listFiles lists a source once, without retrying for concurrent commits. It records in met the folders that may
+// be a job's output.
 func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*workpb.Fragment, error) {
 	folder, err := filepath.Abs(Below(src, "."))
 	if err != nil {
@@ -109,11 +113,12 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 		return nil, err
 	}
 	var list []*workpb.Fragment
-	// named has each file so far. The value is true if an entry names the file by its own path.
+	// The map named has a key for each file found so far. The value is true if the source gives the file's own
+	// path, rather than a folder or a pattern.
 	w, named := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
 		again, known := named[path]
-		if len(src.GetFiles()) > 1 { // a single entry can't name a file twice
+		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
 			named[path] = again || isFile
 		}
 		if !known || again && isFile {
@@ -128,7 +133,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 			for _, f := range l.files {
 				add(f.GetPath(), l.isFile, f)
 			}
-		case o.uploaded(): // the client has listed the entry
+		case o.uploaded(): // the client has already listed this path and uploaded its files
 			n := leadingIn(&pb.Source{Folder: src.GetFolder(), Files: []string{entry}}, uploaded)
 			list, uploaded = append(list, uploaded[:n]...), uploaded[n:]
 		default:
@@ -136,7 +141,9 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 			if o.unlessAwaited(err) != nil {
 				return nil, err
 			}
-			if isFile && len(src.GetFiles()) > 1 { // a shell may have expanded a pattern
+			// Several file names may be a shell's expansion of a pattern, so check their folder for commits, as
+			// for a pattern.
+			if isFile && len(src.GetFiles()) > 1 {
 				met.addWithParents(filepath.Dir(paths[0]))
 			}
 			for _, path := range paths {
@@ -147,7 +154,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 	list = append(list, uploaded...)
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
-		if len(src.GetFiles()) > 1 && !o.Growing { // an incremental job reads each file once
+		// Warn about repeated files, except in an incremental job, which reads each file only once.
+		if len(src.GetFiles()) > 1 && !o.Growing {
 			noteRepeated(list, o.Note)
 		}
 	}
@@ -175,7 +183,7 @@ func uploadedFragments(files *uploads.Files) (list []*workpb.Fragment) {
 	return list
 }
 
-// leadingIn returns how many fragments at the start of the list are named by a source.
+// leadingIn returns how many consecutive fragments at the start of the list match the source's paths.
 func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 	scope, err := ScopeOf(src)
 	for err == nil && n < len(fragments) && scope.Contains(fragments[n].GetPath()) {
@@ -207,8 +215,8 @@ func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) s
 	}
 }
 
-// noteRepeated gives a note if a file is listed twice, because its records are then read twice.
-// Overlapping shell patterns cause this.
+// noteRepeated emits a note if a file is listed twice, because its records are then read twice. The usual cause is
+// overlapping shell patterns.
 func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
 	times := make(map[string]int, len(list))
 	var repeated []string
@@ -229,8 +237,9 @@ func counted(n int, one, many string) string {
 	return fmt.Sprint(n, " ", many)
 }
 
-// givenName returns a file's path in the style of its entry: absolute, or relative to a folder. It has
-// all folders that the entry names, and no others.
+// givenName returns a file's path as the user would write it. If the source's entry is an absolute path, the
+// result is absolute. Otherwise the result is relative to folder, and begins with the same "../" elements as the
+// entry.
 func givenName(path, entry, folder string) string {
 	if name, ok := pipeName(path); ok {
 		return name
@@ -248,8 +257,9 @@ func givenName(path, entry, folder string) string {
 	return path
 }
 
-// Folders returns the folders whose names may give a file columns: those that the source's entry
-// names or matches. The working directory and the folders above it never count.
+// Folders returns the part of a file's path from which columns such as year=2026 may be taken. This part has only
+// the folders that the source's path names or matches. It never includes the working directory or the folders
+// above it.
 func Folders(src *pb.Source, f *workpb.Fragment) string {
 	if f.GetLake() != nil || src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
 		return ""
@@ -258,11 +268,11 @@ func Folders(src *pb.Source, f *workpb.Fragment) string {
 	return folders
 }
 
-// copiesFolder holds a client's copies of standard input and of pipes.
+// copiesFolder is the name of the folder in which a client stores its copies of standard input and of pipes.
 const copiesFolder = "millrace-pipes"
 
-// CopyPath returns the path below folder for the copy of a pipe. For the records of the copy, the column
-// "filename" shows the pipe's name.
+// CopyPath returns the path, below folder, at which to store the copy of the named pipe. When the copy is read,
+// the column "filename" shows the pipe's name instead of this path.
 func CopyPath(folder, name string) string {
 	return filepath.Join(folder, copiesFolder, url.QueryEscape(name))
 }
@@ -277,8 +287,8 @@ func pipeName(path string) (string, bool) {
 	return name, err == nil && utf8.ValidString(name)
 }
 
-// resolveCopy follows the link that stands in for a copy when standard input is a file. It returns other paths
-// unchanged.
+// resolveCopy returns the real file behind the copy of standard input. If standard input is a regular file, that
+// copy is only a link to it. Other paths are returned unchanged.
 func resolveCopy(path string) string {
 	if _, ok := pipeName(path); ok {
 		if real, err := filepath.EvalSymlinks(path); err == nil {
@@ -288,8 +298,8 @@ func resolveCopy(path string) string {
 	return path
 }
 
-// entry returns the files of a source's entry, and whether the entry is itself a file. The argument place is the
-// entry joined with the source's folder.
+// entry returns the files that one path or pattern of a source names. It also reports whether the path is itself a
+// file. The argument place is the path joined with the source's folder.
 func (w *walker) entry(entry, place string) (paths []string, isFile bool, err error) {
 	if entry == "" {
 		return nil, false, Problemf(`"": the path is empty`)
@@ -300,7 +310,8 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if err := checkPlace(place, w.roots); err != nil {
 		return nil, false, outside(place, err)
 	}
-	if w.roots.Plain() { // skipped with data roots, because the check would look outside them
+	// Check the parents only if there are no data roots, because the check would look outside the roots.
+	if w.roots.Plain() {
 		if err := roots.CheckParents(place); err != nil {
 			return nil, false, Problemf("%w", err)
 		}
@@ -342,8 +353,9 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	return nil, false, &Problem{fmt.Errorf("%s: %s", entry, none), NoMatch}
 }
 
-// missing reports whether an error means that a path doesn't exist. That includes a path that is too long or
-// passes through a file, as an odd name or a pattern may.
+// missing reports whether an error means that a path doesn't exist. This includes the errors for a path that is
+// too long or that passes through a file. A pattern or an unusual name can cause these errors when it is tried as
+// a path.
 func missing(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) ||
 		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
@@ -351,7 +363,8 @@ func missing(err error) bool {
 
 func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
 
-// outside returns the problem for a path outside the worker's data roots. No worker accepts a relative path.
+// outside returns the Problem for a path outside the worker's data roots. For a relative path the problem is
+// final, because no other worker would accept the path either.
 func outside(path string, err error) error {
 	if !location.IsAbs(path) {
 		return Problemf("%s: can't be used: %w", path, err)
@@ -369,7 +382,8 @@ func unreadable(path string, err error) error {
 	return Problemf("%s: can't be read: %w", path, err)
 }
 
-// pathHint adds advice for a missing path that uses the syntax of a shell or of GNU parallel.
+// pathHint returns advice for the error about a missing path, if the path seems to use the syntax of a shell or of
+// GNU parallel.
 func pathHint(entry string) string {
 	switch {
 	case strings.HasPrefix(entry, "~/"):
@@ -380,7 +394,7 @@ func pathHint(entry string) string {
 	return ""
 }
 
-// hiddenHint adds advice for a pattern without a match, if hidden names were skipped.
+// hiddenHint returns advice for the error about a pattern that matches nothing, if hidden names were skipped.
 func hiddenHint(skipped map[string]bool) string {
 	for _, isHidden := range skipped {
 		if isHidden {

@@ -22,7 +22,8 @@ func tree(t *testing.T, paths ...string) {
 	}
 }
 
-// listed returns the paths that entries name, relative to the working directory.
+// listed lists the given source paths and patterns. It returns the files' paths, relative to the working
+// directory.
 func listed(t *testing.T, entries ...string) ([]string, error) {
 	t.Helper()
 	fragments, err := List(t.Context(), files(entries...), Options{Threads: 2})

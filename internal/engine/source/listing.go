@@ -25,30 +25,32 @@ import (
 const (
 	// pageKeys is how many keys a server lists in one answer.
 	pageKeys = 1000
-	// fewFolders decides when a prefix is listed folder by folder: the pages so far must span at most this many
-	// folders. With many small folders, listing each would take far more requests than paging does.
+	// fewFolders is the threshold for switching from a flat listing to one listing per folder. The switch happens
+	// only if the pages so far span at most this many folders. With many small folders, listing each folder would
+	// take far more requests than the flat listing.
 	fewFolders = 8
 )
 
-// listing finds the objects of one entry of a source.
+// listing finds the objects that one URL of a source names. The URL may be an object, a folder or a pattern.
 type listing struct {
 	entry  location.Location
 	bucket bucket.Bucket
 	met    *outputs
-	count  *atomic.Int64 // of the objects of all entries
-	isFile bool          // the entry is an object itself
+	count  *atomic.Int64 // the number of objects found so far, for all URLs of the source
+	isFile bool          // the URL names a single object
 
-	withHidden bool // as in walker
+	withHidden bool // wildcards also match hidden names
 	growing    bool // as in Options
 
 	lock    sync.Mutex
 	files   []*workpb.Fragment
 	keys    map[string]bool // the keys of the objects in files
-	skipped map[string]bool // as in walker
+	skipped map[string]bool // the hidden names that were skipped
 	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
 }
 
-// listURLs lists the entries of a source that are URLs. The results for other entries are nil.
+// listURLs lists those of a source's entries that are URLs. The result has one element per entry, which is nil for
+// a local path.
 func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*listing, error) {
 	entries := src.GetFiles()
 	listings := make([]*listing, len(entries))
@@ -78,11 +80,13 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*
 	return listings, remoteLakeProblem(ctx, src, listings)
 }
 
-// find resolves the entry. It tries the entry as an object, then as a folder, and then as a pattern.
+// find lists the objects for l.entry. It tries the URL as an object, then as a folder, and then as a pattern.
 func (l *listing) find(ctx context.Context) error {
 	key := l.entry.Key
 	l.keys = map[string]bool{}
-	var denied error // S3 answers "denied" for a missing object if the caller may not list the bucket
+	// Remember a "denied" error instead of failing. S3 gives it for a missing object if the caller may not list
+	// the bucket.
+	var denied error
 	if l.entry.IsWeb() || key != "" && !strings.HasSuffix(key, "/") {
 		switch o, err := l.bucket.Stat(ctx, key); {
 		case err == nil:
@@ -116,8 +120,8 @@ func (l *listing) find(ctx context.Context) error {
 	return err
 }
 
-// standsForFolder reports whether an object is empty and has objects below its key. Some tools mark a folder in
-// this way. It returns false if the folder may not be listed.
+// standsForFolder reports whether an object is a placeholder for a folder: it is empty, and there are objects
+// below its key. Some tools create such placeholders. It returns false if it lacks permission to list the folder.
 func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, error) {
 	if o.Size > 0 || l.entry.IsWeb() {
 		return false, nil
@@ -131,7 +135,8 @@ func (l *listing) standsForFolder(ctx context.Context, o bucket.Object) (bool, e
 	return false, nil
 }
 
-// dropMarkers removes the empty objects that stand for folders. The files of a folder are sorted right after it.
+// dropMarkers removes the empty objects that are placeholders for folders. It relies on the sort order, in which a
+// folder's files directly follow its placeholder.
 func (l *listing) dropMarkers() {
 	kept := l.files[:0]
 	for i, f := range l.files {
@@ -160,8 +165,9 @@ func (l *listing) listPattern(ctx context.Context, pattern string) error {
 	return nil
 }
 
-// list adds the objects that a pattern matches. Each round lists the subfolders that the previous round found. It
-// lists each from its start, because servers differ in how they order keys.
+// list adds the objects that a pattern matches. It works in rounds, and each round lists the subfolders that the
+// previous round found. Each subfolder is listed from its first key, even if some keys were already seen, because
+// servers differ in how they order keys.
 func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 	p.withHidden = l.withHidden
 	for prefixes := []string{p.prefix()}; len(prefixes) > 0 && err == nil; {
@@ -178,8 +184,9 @@ func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 	return err
 }
 
-// listFlat adds the objects with a prefix, without regard to folders. It stops early if listing folder by folder
-// would be cheaper: most keys of a full page lie in subfolders, and few subfolders so far can match.
+// listFlat adds the matching objects under a prefix, using one recursive listing. It stops early if listing folder
+// by folder would be cheaper. That is the case if most keys of a full page lie in subfolders, and only a few of
+// the subfolders seen so far can match.
 func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (stopped bool, err error) {
 	var keys, inFolders int // counts for the current page
 	folders, previous := 0, ""
@@ -226,7 +233,8 @@ func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (f
 	return folders, nil
 }
 
-// meet records the folder of a success mark or a staged object, if the pattern may match files in that folder.
+// meet checks whether an object is a success mark or a staged file, and so belongs to a job's output folder. If
+// the pattern may match files in that folder, meet records the folder, so that it is checked for commits.
 func (l *listing) meet(p keyPattern, o bucket.Object) {
 	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingPrefix)
 	folder, isMark := strings.CutSuffix(folder, "/"+SuccessMark)
@@ -267,7 +275,8 @@ func (l *listing) add(o bucket.Object) error {
 	}
 	path := l.entry.WithKey(o.Key)
 	f := &workpb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
-	// Use whole seconds, because only listings report fractions. A web server may report no time at all.
+	// Truncate the time to whole seconds, because listings report fractions but other requests don't. A web server
+	// may report no time at all.
 	modified := time.Unix(max(o.Modified.Unix(), 0), 0)
 	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
 	l.files = append(l.files, f)

@@ -19,10 +19,10 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// keyBucket is a bucket of empty objects, which counts the pages of its listings.
+// keyBucket is a fake bucket of empty objects. It counts how many pages its listings return.
 type keyBucket struct {
 	bucket.Bucket
-	keys     []string // in the order of listings
+	keys     []string // all keys, in the order in which they are listed
 	listable string   // the prefix that may be listed
 	pages    atomic.Int64
 }
@@ -64,7 +64,7 @@ func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool)
 	}
 }
 
-// find returns the keys of an entry.
+// find returns the keys that match a source's path or pattern.
 func (b *keyBucket) find(ctx context.Context, entry string) (keys []string, err error) {
 	l := &listing{entry: location.Of("s3://b/" + entry), bucket: b, met: newOutputs(nil), count: new(atomic.Int64), skipped: map[string]bool{}, logs: map[string]bool{}}
 	if err := l.find(ctx); err != nil {
@@ -105,7 +105,8 @@ func TestKeysMatchAsFilesDo(t *testing.T) {
 			t.Errorf("%s:\n got %q (%v)\nwant %q", entry, got, err, want)
 		}
 		scope, _ := ScopeOf(&pb.Source{Files: []string{"s3://b/" + entry}})
-		isAmbiguous := strings.Contains(entry, "[a]") || strings.Contains(entry, "*.txt") // a name and a pattern
+		// Such an entry can be read both as a literal name and as a pattern.
+		isAmbiguous := strings.Contains(entry, "[a]") || strings.Contains(entry, "*.txt")
 		for _, key := range keys {
 			has := scope.Contains("s3://b/" + key)
 			if has != slices.Contains(want, key) && !(has && isAmbiguous) || scope.Contains("s3://b2/"+key) {
@@ -165,7 +166,8 @@ func TestLakesOfObjectsAreRefused(t *testing.T) {
 	}
 }
 
-// A hierarchical namespace lists a/ before a-b/, though a slash is the larger byte.
+// A bucket with a hierarchical namespace lists a/ before a-b/, although "/" sorts after "-". The listing must not
+// depend on the order.
 func TestListingNeedsNoOrder(t *testing.T) {
 	b := &keyBucket{}
 	for _, folder := range []string{"a", "a-b"} {

@@ -19,9 +19,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file reads the files that a program has made for the next step. They lie in a temporary folder.
+// This file reads the output files that a user's program has written for the next step. Those files lie in a
+// temporary folder.
 
-// HasNoRecords reports whether a name has the extension of a format that is neither text nor a table.
+// HasNoRecords reports whether a file name has the extension of a binary format that Millrace can't read as
+// records, such as an image.
 func HasNoRecords(name string) bool {
 	const unmarked = ".bin .raw .bam .cram .bcf .pt .onnx .safetensors"
 	_, plain := jobspec.CompressionOf(strings.ToLower(name))
@@ -30,7 +32,8 @@ func HasNoRecords(name string) bool {
 		slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
 }
 
-// openMade opens a file as one part. It follows no link that leads out of folder. The caller must call release.
+// openMade opens a file that a program has written, and returns it as a single part. It doesn't follow links that
+// lead out of folder. The caller must call release.
 func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment) (_ processor.Part, release func() error, _ error) {
 	confined, err := roots.Open([]string{folder})
 	if err != nil {
@@ -45,7 +48,8 @@ func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Frag
 	return NewReader(src, plan, options).Parts([]*workpb.Split{{To: f.GetExtent(), Source: f}})[0], confined.Close, nil
 }
 
-// CopyMade copies the decompressed bytes of a file below a folder.
+// CopyMade writes the decompressed content of a program's output file to the given writer. The name is relative to
+// folder.
 func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
 	part, release, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, &workpb.Fragment{Path: filepath.Join(folder, name)})
 	if err != nil {
@@ -61,8 +65,9 @@ func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
 	return err
 }
 
-// MadeRecords yields the records of a Parquet or Arrow file. For the format "files", it yields a single record
-// whose path is name. If withContent is false, that record is a *processor.Unread.
+// MadeRecords yields the records of a Parquet or Arrow file that a program has written. For the format "files", it
+// yields a single record, with the argument name in its path column. If withContent is false, that record is a
+// *processor.Unread.
 func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withContent bool) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := &workpb.Fragment{Path: path, Name: name}

@@ -19,8 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// newMapping matches a table's columns with the fields of a file. It skips columns whose values are in the log,
-// such as partition values.
+// newMapping matches the columns of a Delta or Iceberg table with the fields of one of its data files. It skips
+// columns whose values come from the table's log, such as partition values.
 func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[string]*string) (_ *processor.Mapping, err error) {
 	m := &processor.Mapping{Columns: make([]processor.Match, len(columns)), NeedsOwnReader: confusesDuckDB(stored, "file_index", "file_row_number")}
 	for i, c := range columns {
@@ -35,8 +35,8 @@ func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[st
 	return m, nil
 }
 
-// confusesDuckDB reports whether any field, at any depth, has an empty name or the name of a sibling. Top-level
-// fields also must not have a name in taken.
+// confusesDuckDB reports whether any field, at any depth, has an empty name or the same name as a sibling. It also
+// returns true if a top-level field has one of the names in taken.
 func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
 	seen := map[string]bool{"": true}
 	for _, name := range taken {
@@ -51,8 +51,9 @@ func confusesDuckDB(fields []arrow.Field, taken ...string) bool {
 	return false
 }
 
-// findField returns the index of a column or a struct's member among the stored fields, or -1 if it is missing. If
-// both sides have IDs, names are ignored, because a new field may have the name of a dropped field.
+// findField returns the index of a table's column or struct member among a file's stored fields, or -1 if it is
+// missing. If both the table and the file have field IDs, it matches by ID alone, because a new field may reuse
+// the name of a dropped field.
 func findField(f *workpb.LakeField, stored []arrow.Field) int {
 	if f.GetId() != 0 && slices.ContainsFunc(stored, func(s arrow.Field) bool { return fieldID(s) > 0 }) {
 		return slices.IndexFunc(stored, func(s arrow.Field) bool { return fieldID(s) == int(f.GetId()) })
@@ -69,7 +70,7 @@ func findField(f *workpb.LakeField, stored []arrow.Field) int {
 	})
 }
 
-// fieldID returns a field's ID in its Parquet file; at most 0 if it has none.
+// fieldID returns a field's ID in its Parquet file. The result is 0 or negative if the field has no ID.
 func fieldID(f arrow.Field) int {
 	text, _ := f.Metadata.GetValue("PARQUET:field_id")
 	id, _ := strconv.Atoi(text)
@@ -118,8 +119,8 @@ func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match
 	return m, nil
 }
 
-// widens reports whether a file's values may be read in the table's type. A cast then keeps each value or
-// fails, except that a timestamp may lose its nanoseconds.
+// widens reports whether values stored with the type from may be read as the table's type typ. If so, the cast
+// either preserves a value or fails. The one exception is that a timestamp may lose its nanoseconds.
 func widens(from arrow.DataType, typ string) bool {
 	to := reader.TypeOf(typ)
 	switch name := format.TypeName(from); {
@@ -141,8 +142,9 @@ func widens(from arrow.DataType, typ string) bool {
 	}
 }
 
-// tableRecords converts records of a file to the columns of its table. It does for Millrace's own reader what the
-// projection in package sql does for DuckDB.
+// tableRecords converts the records of a data file to the columns of its Delta or Iceberg table. It is used when
+// Millrace reads the file itself. When DuckDB reads the file, a projection in package sql does the same
+// conversion.
 func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	var stored []arrow.ArrayData
 	for _, column := range b.Columns() {
@@ -174,7 +176,7 @@ func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, 
 		return widened(ctx, array.MakeFromData(own), m.Type)
 	}
 	parent := own
-	if m.Kind == "MAP" { // a list of entries
+	if m.Kind == "MAP" { // Arrow stores a map as a list of key-value structs
 		parent = own.Children()[0]
 	}
 	rows = parent.Offset() + parent.Len()
@@ -198,7 +200,7 @@ func mapped(ctx context.Context, m processor.Match, siblings []arrow.ArrayData, 
 	return array.MakeFromData(with(own, to, children)), nil
 }
 
-// widened casts values that are not nested.
+// widened casts an array of a non-nested type to the type typ.
 func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, error) {
 	switch c := values.(type) {
 	case *array.FixedSizeBinary:
@@ -213,8 +215,9 @@ func widened(ctx context.Context, values arrow.Array, typ string) (arrow.Array, 
 	return format.Cast(ctx, values, reader.TypeOf(typ))
 }
 
-// Arrow's reader converts Spark's INT96 timestamps to nanoseconds. An overflow shows as a value whose last three
-// digits are not 0, and so also gives this error.
+// errNanoseconds is the error for a timestamp that can't be converted to microseconds exactly. It also covers
+// Spark's INT96 timestamps that overflow when Arrow's reader converts them to nanoseconds, because the last three
+// digits of such a value are not 0.
 var errNanoseconds = errors.New("a timestamp has nanoseconds, or is outside the years 1678 to 2261: only SQL can read it")
 
 func hasNanoseconds(c *array.Timestamp) bool {

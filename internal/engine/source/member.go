@@ -30,17 +30,18 @@ type memberFile struct {
 	archive  File
 
 	lock     sync.Mutex
-	stored   *io.SectionReader // the member's bytes in the archive; nil before the first read
-	inflater io.Reader         // nil, or positioned at the offset in checked
-	checked  int64             // how many leading bytes sum covers
+	stored   *io.SectionReader // the member's raw bytes in the archive; nil before the first read
+	inflater io.Reader         // nil, or a decompressor that is positioned at the offset m.checked
+	checked  int64             // how many leading bytes have been added to the checksum
 	sum      uint32
 	copy     *unpackedCopy // nil before it is needed
-	err      error         // of the first failed read
+	err      error         // the error of the first failed read
 }
 
 // openMember opens a member without reading. The context must last until the file is closed.
 func openMember(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
-	if Stored(f).GetMember() != nil { // refuse nesting: the plan is forged, and only one archive path is verified
+	// Refuse a nested archive. Only a forged plan can have one, and only one level of archive paths is verified.
+	if Stored(f).GetMember() != nil {
 		return nil, processor.Fatal("%s: an archive in an archive can't be read", f.GetPath())
 	}
 	archive, err := openChecked(ctx, Stored(f), o)
@@ -72,7 +73,7 @@ func (m *memberFile) ReadAt(p []byte, at int64) (int, error) {
 	return n, nil
 }
 
-// fill reads all of p.
+// fill fills p completely with the unpacked bytes at the given offset.
 func (m *memberFile) fill(p []byte, at int64) (err error) {
 	place := m.fragment.GetMember()
 	isInOrder := m.copy == nil && (at == 0 || at == m.checked)
@@ -105,8 +106,8 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 	return nil
 }
 
-// locate finds the member's bytes. In a zip file they follow a header of variable length, so it must read the
-// header.
+// locate finds where the member's data begins in the archive. In a zip file the data follows a header of variable
+// length, so locate must read that header.
 func (m *memberFile) locate() error {
 	const usualRest = 1 << 10
 	place := m.fragment.GetMember()
@@ -131,7 +132,8 @@ func (m *memberFile) locate() error {
 	return nil
 }
 
-// fetchUpTo keeps the requests for a remote archive from reaching into later members.
+// fetchUpTo limits prefetching from a remote archive to the bytes before end, so that later members aren't
+// downloaded.
 func (m *memberFile) fetchUpTo(end int64) {
 	if object, ok := m.archive.(*objectFile); ok {
 		object.lock.Lock()
@@ -143,7 +145,7 @@ func (m *memberFile) fetchUpTo(end int64) {
 func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
 	f, place := m.fragment, m.fragment.GetMember()
 	key := copyKey{version: m.options.memberVersion(f), path: f.GetPath(), byteRange: byteRange{0, f.GetSizeBytes()}}
-	if place.GetDeflatedBytes() == 0 { // the members of a tar file share one copy
+	if place.GetDeflatedBytes() == 0 { // all members of a tar file share one unpacked copy of the whole file
 		key = copyKey{m.options.memberVersion(Stored(f)), Stored(f).GetPath(), byteRange{place.GetListedFrom(), place.GetListedTo()}}
 		at += place.GetOffset() - key.from
 	}
@@ -156,7 +158,7 @@ func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
 	return err
 }
 
-// unpack opens the content that fillFromCopy copies.
+// unpack opens the decompressed content from which fillFromCopy makes its copy.
 func (m *memberFile) unpack() (io.ReadCloser, error) {
 	if m.fragment.GetMember().GetDeflatedBytes() == 0 {
 		return openCompressed(m.ctx, Stored(m.fragment), m.options)
@@ -165,7 +167,7 @@ func (m *memberFile) unpack() (io.ReadCloser, error) {
 	return io.NopCloser(section(inOrder, m.fragment.GetSizeBytes())), nil
 }
 
-// Stat describes the planned member. It fails if the archive has changed, or a read has failed.
+// Stat describes the member as it was at planning. It fails if the archive has changed, or if a read has failed.
 func (m *memberFile) Stat() (fs.FileInfo, error) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
@@ -185,14 +187,15 @@ func (m *memberFile) Close() error {
 	return m.archive.Close()
 }
 
-// memberVersion returns a cache key that changes with the content of a member or an archive. Jobs don't share the
-// key of an upload, because its path and time are only what the client claims.
+// memberVersion returns a cache key that changes whenever the content of a member or an archive changes. For an
+// uploaded file, the key differs from job to job, because the file's path and time come from the client and can't
+// be trusted.
 func (o Options) memberVersion(f *workpb.Fragment) string {
 	return fmt.Sprint(VersionOf(Stored(f)), " ", Stored(f).GetCompression(), " ", f.GetMember().GetOffset(), " ", o.Uploads.Folder())
 }
 
-// memberObject returns a member as an object for package excerpt, which copies the parts of a Parquet file that
-// DuckDB needs.
+// memberObject wraps an archive member as a processor.Object. Package excerpt uses the object to copy the parts of
+// a Parquet file that DuckDB needs.
 func (o Options) memberObject(f *workpb.Fragment) processor.Object {
 	return processor.Object{
 		URL: f.GetPath(), Version: o.memberVersion(f), Size: f.GetSizeBytes(),

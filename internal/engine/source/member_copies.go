@@ -18,10 +18,10 @@ import (
 // members share that copy. Otherwise the work would be quadratic in the number of members.
 
 const (
-	// copyLinger is how long an unused copy is kept.
+	// copyLinger is how long an unpacked copy is kept after its last use.
 	copyLinger = 2 * time.Minute
-	// When a new copy is made, the oldest unused copies are dropped until at most maxIdleCopies and maxIdleBytes
-	// remain. The limit on bytes always spares one copy per core.
+	// When a new unpacked copy is made, the oldest unused copies are dropped until at most maxIdleCopies copies
+	// and maxIdleBytes bytes remain. The byte limit never reduces the unused copies to fewer than one per core.
 	maxIdleCopies, maxIdleBytes = 128, 1 << 30
 )
 
@@ -31,25 +31,25 @@ type copyKey struct {
 	byteRange
 }
 
-// unpackedCopy is a temporary file without a name.
+// unpackedCopy holds the decompressed content of an archive or a member, in an unlinked temporary file.
 type unpackedCopy struct {
 	key  copyKey
-	turn chan struct{} // a lock, held while a reader sets or checks file
+	turn chan struct{} // a lock, held while a reader sets or checks the field file
 	file *os.File      // nil until the copy is complete
 
-	users  int         // guarded by copies.lock, like expiry
+	users  int         // users and expiry are guarded by copies.lock
 	expiry *time.Timer // nil while there are users
 }
 
-// copies has the copies of the process.
+// copies is the process-wide cache of unpacked copies.
 var copies = struct {
 	lock  sync.Mutex
 	byKey map[copyKey]*unpackedCopy
 	idle  []*unpackedCopy // without users, the oldest first
 }{byKey: map[copyKey]*unpackedCopy{}}
 
-// takeCopy returns a complete copy, which the caller releases. If there is no copy yet, it makes one from the
-// content that unpack opens.
+// takeCopy returns the complete unpacked copy for key. If there is no such copy yet, it makes one from the reader
+// that unpack returns. The caller must release the copy.
 func takeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.ReadCloser, error)) (_ *unpackedCopy, err error) {
 	c := useCopy(key)
 	select {
@@ -84,7 +84,7 @@ func writeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.Re
 	if err != nil {
 		return nil, err
 	}
-	_ = os.Remove(file.Name()) // the folder is removed later anyway
+	_ = os.Remove(file.Name()) // ignore the error: the whole folder is removed later anyway
 	if _, err = io.CopyN(io.Discard, cancellable{ctx, content}, key.from); err == nil {
 		_, err = io.CopyN(file, cancellable{ctx, content}, key.size())
 	}
@@ -95,7 +95,7 @@ func writeCopy(ctx context.Context, key copyKey, o Options, unpack func() (io.Re
 	return file, nil
 }
 
-// useCopy adds a user to a copy, which may still be incomplete.
+// useCopy returns the unpacked copy for key, and increments its count of users. The copy may still be incomplete.
 func useCopy(key copyKey) *unpackedCopy {
 	copies.lock.Lock()
 	defer copies.lock.Unlock()
@@ -115,7 +115,8 @@ func dropOldCopies() {
 	for i, c := range slices.Backward(copies.idle) {
 		newer := len(copies.idle) - 1 - i
 		if bytes += c.key.size(); newer >= maxIdleCopies || bytes > maxIdleBytes && newer >= runtime.GOMAXPROCS(0) {
-			c.drop() // safe in this loop: it shifts only copies that were already visited
+			// Dropping c during the loop is safe, because it only shifts the copies that were already visited.
+			c.drop()
 		}
 	}
 }

@@ -13,10 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// numbered reports whether a file's positions are record numbers. That holds for files that can only be read from
-// their start: compressed files, text that is not UTF-8, and binary files without blocks. Unless Number has
-// counted its records, such a file has as many positions as bytes. The last position stands for all remaining
-// records.
+// numbered reports whether a file's positions are record numbers rather than byte offsets. This is the case for
+// files that can only be read from their start: compressed files, text that is not UTF-8, and binary files without
+// blocks. Unless the method Number has counted the records, the file's size in bytes serves as its number of
+// positions. The last position then covers all remaining records.
 func (r *Reader) numbered(f *workpb.Fragment) bool {
 	return f.GetNumbered() || f.GetUnit().IsBytes() &&
 		(jobspec.Compresses(f.GetCompression()) || r.hasCodec() || encoded(r.source))
@@ -28,7 +28,8 @@ func (r *Reader) hasCodec() bool {
 	return row.Decoded() && row.Types == formats.Stored
 }
 
-// span returns the record numbers of a split of a numbered file.
+// span returns the range of record numbers that a split covers, for a file whose positions are record numbers. The
+// file's last split has no upper limit.
 func span(s *workpb.Split) (from, to int64) {
 	if s.GetTo() >= s.GetSource().GetExtent() {
 		return s.GetFrom(), math.MaxInt64
@@ -36,7 +37,7 @@ func span(s *workpb.Split) (from, to int64) {
 	return s.GetFrom(), s.GetTo()
 }
 
-// openNumbered opens the text of a split of a numbered file.
+// openNumbered opens the text of a split, for a file whose positions are record numbers.
 func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCloser, err error) {
 	f := s.GetSource()
 	content, err := openCompressed(ctx, f, r.options)
@@ -80,7 +81,8 @@ func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCl
 	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped(f) + passed}, nil
 }
 
-// pieces is a reader over the texts that next returns. It ends when next returns an error and no text.
+// pieces is an io.Reader that concatenates the chunks returned by its function next. It ends when next returns an
+// error and an empty chunk.
 type pieces struct {
 	next    func() ([]byte, error)
 	pending []byte

@@ -19,12 +19,12 @@ import (
 )
 
 const (
-	// leastBlock and mostBlock bound the bytes of one request.
+	// leastBlock and mostBlock are the minimum and maximum number of bytes that one request fetches.
 	leastBlock, mostBlock = headSize, 8 << 20
 	// aheadBytes is how far a reader prefetches.
 	aheadBytes = 32 << 20
-	// behindBytes is how many bytes a reader keeps behind its current offset. Finding a record boundary in a CSV
-	// file without quotes reads 16 MiB, and the batch then reads these bytes again.
+	// behindBytes is how many bytes before the current offset a reader keeps in memory. In a CSV file without
+	// quotes, the search for a record boundary reads 16 MiB ahead, and the batch then needs these bytes again.
 	behindBytes = 17 << 20
 	// crowdedBlock replaces mostBlock while memory is short.
 	crowdedBlock = 1 << 20
@@ -34,13 +34,15 @@ const (
 // only one small block at a time. This matters because a job may have far more slots than cores.
 var crowdedBytes = int64(max(runtime.GOMAXPROCS(0), 4)) * 64 << 20
 
-// memoryShare lowers crowdedBytes, unless it is 0.
+// memoryShare is a second, optional limit that applies if it is lower than crowdedBytes. Zero means that it is not
+// set.
 var memoryShare atomic.Int64
 
-// LimitMemory limits the fetched blocks of the process to a third of bytes, which is the memory for its batches.
+// LimitMemory limits the memory that the process uses for fetched blocks of objects. The argument is the memory
+// available for all batches, and the blocks get a third of it.
 func LimitMemory(bytes int64) { memoryShare.Store(bytes / 3) }
 
-// heldBytes is the size of the blocks of all open and upcoming objects.
+// heldBytes is the total size of the blocks that are held for open objects and for prefetched objects.
 var heldBytes atomic.Int64
 
 func isCrowded() bool {
@@ -69,13 +71,13 @@ func (r byteRange) has(at int64) bool { return r.from <= at && at < r.to }
 
 func (r byteRange) size() int64 { return r.to - r.from }
 
-// firstBlock returns the first of the equal blocks into which the range divides.
+// firstBlock divides the range into blocks of equal size, and returns the first block.
 func (r byteRange) firstBlock() byteRange {
 	blocks := max((r.size()+mostBlock-1)/mostBlock, 1)
 	return byteRange{r.from, r.from + (r.size()+blocks-1)/blocks}
 }
 
-// block is one request for a byte range. The fields with its result are valid once done is closed.
+// block is one request for a byte range, and its result. The result fields are valid once done is closed.
 type block struct {
 	byteRange
 	done chan struct{}
@@ -100,12 +102,12 @@ type rangeReader interface {
 	Read(ctx context.Context, o bucket.Object, offset, length int64) (io.ReadCloser, error)
 }
 
-// remote is one version of an object.
+// remote identifies one version of an object, and fetches byte ranges of it.
 type remote struct {
 	bucket rangeReader
 	object bucket.Object
 	spool  *Spool  // nil unless several batches read the same bytes
-	name   spooled // the object's key in the spool, without a range
+	name   spooled // the object's key in the spool, with the byte range left unset
 }
 
 func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
@@ -151,7 +153,7 @@ func (r remote) read(ctx context.Context, wanted byteRange) ([]byte, error) {
 	return bytes, err
 }
 
-// objectFile is an opened object. It keeps the blocks around its latest read.
+// objectFile is a File that reads an object by range requests. It caches the blocks near its latest read.
 type objectFile struct {
 	remote
 	fragment *workpb.Fragment
@@ -164,8 +166,8 @@ type objectFile struct {
 	unneeded int64
 
 	lock   sync.Mutex
-	blocks []*block // they don't overlap
-	err    error    // of the first failed read
+	blocks []*block // the cached blocks, which don't overlap
+	err    error    // the error of the first failed read
 }
 
 // openObject opens an object without a request. The context must last until the file is closed.
@@ -183,7 +185,7 @@ func openObject(ctx context.Context, f *workpb.Fragment, o Options) (File, error
 	return file, nil
 }
 
-// ReadAt reads bytes of the planned version. After a failure, all reads fail.
+// ReadAt reads from the version of the object that was planned. Once a read has failed, all later reads fail.
 func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 	if offset < 0 {
 		return 0, fs.ErrInvalid
@@ -201,7 +203,9 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 		switch {
 		case f.ctx.Err() != nil:
 			f.err = f.ctx.Err()
-		case b.cancelled: // an earlier reader of the batch started the request
+		// An earlier reader of the batch started this request, and was cancelled. Drop the block, so that it is
+		// requested again.
+		case b.cancelled:
 			f.drop(func(held *block) bool { return held == b })
 		case b.err != nil:
 			f.err = readFailed(f.ctx, f.fragment, b.err)
@@ -212,7 +216,8 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 	return n, f.err
 }
 
-// blockAt returns the block that has a byte, and requests it if necessary. The reader needs size bytes now.
+// blockAt returns the block that contains the byte at the given offset, and requests the block if necessary. The
+// argument size is how many bytes the reader needs now.
 func (f *objectFile) blockAt(at, size int64) *block {
 	end := min(max(f.object.Size-f.unneeded, at+size), f.object.Size)
 	for _, b := range f.blocks {
@@ -233,14 +238,16 @@ func (f *objectFile) blockAt(at, size int64) *block {
 	return f.hold(f.fetch(f.ctx, byteRange{at, at + min(size, mostBlock, end-at)}))
 }
 
-// slide drops the blocks that are far from the offset being read, and prefetches the following blocks. The block
-// current contains the offset.
+// slide drops the blocks that are far from the offset being read, and prefetches the following blocks. The
+// argument current is the block that contains that offset.
 func (f *objectFile) slide(at int64, current *block) {
 	near := byteRange{at - behindBytes, at + behindBytes + aheadBytes}
 	if isCrowded() || f.fragment.GetWhole() {
 		near.from = at
 	}
-	isHead := at < f.expected.from && current.from == 0 // the reader goes on to the expected range
+	// If the reader is at the file's head, it will jump to the expected range next, so keep the blocks of that
+	// range.
+	isHead := at < f.expected.from && current.from == 0
 	f.drop(func(b *block) bool { return b.to <= near.from || b.from >= near.to && !isHead })
 	end := at
 	if f.expected.has(at) {
@@ -268,15 +275,16 @@ func (f *objectFile) drop(unneeded func(*block) bool) {
 	}
 }
 
-// Stat describes the planned version, or returns the error of a failed read. Readers call verify before they
-// report bad content, so they see the read error instead.
+// Stat describes the version of the object that was planned. After a failed read, it returns that read's error
+// instead. Readers call verify, and so Stat, before they report bad content. A failed read is therefore not
+// mistaken for bad content.
 func (f *objectFile) Stat() (fs.FileInfo, error) {
 	f.lock.Lock()
 	defer f.lock.Unlock()
 	return &roots.Info{Path: f.fragment.GetPath(), Bytes: f.object.Size, Modified: time.Unix(0, f.fragment.GetModifiedUnixNanos())}, f.err
 }
 
-// Close ends the file's requests.
+// Close cancels the file's outstanding requests.
 func (f *objectFile) Close() error {
 	f.cancel()
 	f.lock.Lock()

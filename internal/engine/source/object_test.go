@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// oneObject is a bucket whose requests fail if they include a certain byte.
+// oneObject is a fake bucket with a single object. A request fails if its range includes a chosen offset.
 type oneObject struct {
 	bucket.Bucket
 	content []byte

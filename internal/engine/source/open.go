@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// openChecked opens a fragment's file, if it is unchanged since planning.
+// openChecked opens a fragment's file. It fails if the file has changed since planning.
 func openChecked(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
 	file, err := o.open(ctx, f)
 	if err != nil {
@@ -60,7 +60,8 @@ func verify(file File, f *workpb.Fragment) error {
 	switch {
 	case f.GetLake() != nil && info.Size() != f.GetSizeBytes():
 		return damaged(f, "it has %d bytes, and not %d", info.Size(), f.GetSizeBytes())
-	case f.GetLake() != nil: // the log has no exact time
+	// Compare only the size, because a Delta or Iceberg log has no exact modification time.
+	case f.GetLake() != nil:
 	case info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos():
 		return Changed(f)
 	}
@@ -70,8 +71,8 @@ func verify(file File, f *workpb.Fragment) error {
 // Changed returns the failure for a file that is no longer as it was listed.
 func Changed(f *workpb.Fragment) error { return gone(f, "has changed since it was planned") }
 
-// Current returns a copy of a fragment with the size, time and version that its file has now. The fragment of a
-// Delta or Iceberg table has only a size.
+// Current returns a copy of a fragment that has the file's current size, time and version. For a file of a Delta
+// or Iceberg table, only the size is filled in.
 func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now, err := stat(ctx, f, in)
 	if now.GetLake() != nil {
@@ -82,7 +83,8 @@ func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.
 
 func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
-	if archive := Stored(f); archive != f { // if the archive has changed, the member may have moved
+	// For a member, require that its archive is unchanged. Otherwise the member may have moved within the archive.
+	if archive := Stored(f); archive != f {
 		current, err := stat(ctx, archive, in)
 		if err == nil && !proto.Equal(current, archive) {
 			err = Changed(archive)
@@ -118,13 +120,13 @@ func gone(f *workpb.Fragment, text string) error {
 type decompressor struct {
 	fragment *workpb.Fragment
 	file     File
-	raw      *io.SectionReader // the file's own bytes
+	raw      *io.SectionReader // the file's raw, compressed bytes
 	in       io.Reader
 	release  func() // returns the decoder to its pool
-	offset   int64  // of the next byte of content
+	offset   int64  // the offset of the next decompressed byte
 }
 
-// openCompressed opens the content of a file. A plain file is read as it is.
+// openCompressed opens a file and decompresses its content. An uncompressed file is read as it is.
 func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decompressor, error) {
 	file, err := openChecked(ctx, f, o)
 	if err != nil {
@@ -143,7 +145,7 @@ func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decomp
 		err = d.xz(raw)
 	}
 	if err != nil && err != io.EOF {
-		err = d.failed(err) // before Close, because it checks the file
+		err = d.failed(err) // call failed before Close, because it needs the open file
 		d.Close()
 		return nil, err
 	}
@@ -153,7 +155,8 @@ func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decomp
 	return d, nil
 }
 
-// Unpack opens the content of a local file if its first bytes show a compression. Otherwise it returns nil.
+// Unpack returns a reader of a local file's decompressed content, if start, the file's first bytes, shows that it
+// is compressed. Otherwise it returns nil.
 func Unpack(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	c := compressionOf(start)
 	if c == pb.Compression_COMPRESSION_NONE {
@@ -186,14 +189,14 @@ func (d *decompressor) gzip(raw io.Reader) error {
 	return m.next()
 }
 
-// members reads the members of a gzip file. Like zcat, it ignores the zero padding that a tape or a block device
-// adds.
+// members reads a gzip file that may consist of several concatenated streams, which gzip calls members. Like zcat,
+// it ignores the zero padding that a tape or a block device adds.
 type members struct {
 	z   *gzip.Reader
 	raw *bufio.Reader
 }
 
-// next begins a member.
+// next starts reading the next gzip member.
 func (m members) next() error {
 	err := m.z.Reset(m.raw)
 	if m.z.Multistream(false); err == io.EOF {

@@ -13,8 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// object returns a fragment's object for package excerpt, if the roots allow it. The files of a Delta or Iceberg
-// table never change, so the table's ID serves as their version.
+// object returns a fragment as a processor.Object, from which package excerpt can copy byte ranges. It fails if
+// the data roots forbid access. The files of a Delta or Iceberg table never change, so the table's ID serves as
+// their version.
 func (o Options) object(f *workpb.Fragment, tableID string) (processor.Object, error) {
 	r, err := remoteOf(f, o)
 	if err != nil {
@@ -41,8 +42,8 @@ func (r remote) copy(ctx context.Context, offset, length int64, to io.Writer) er
 	return &bucket.Error{Location: r.object.Key, Kind: bucket.ErrChanged, Text: "has another size than its listing says"}
 }
 
-// isParquetObject reports whether an object's name or the job says that it is Parquet. Reading the footer will
-// confirm this, so the object's start need not be fetched.
+// isParquetObject reports whether f is a remote object that is Parquet according to its name or the job's options.
+// The first bytes of such an object need not be fetched, because reading its footer confirms the format.
 func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 	if !s.options.isRemote(f) || f.GetExtent() == 0 {
 		return false

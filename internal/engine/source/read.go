@@ -20,9 +20,9 @@ import (
 
 // Reader reads the splits of one job's source.
 type Reader struct {
-	input   processor.Input // without its parts
+	input   processor.Input // describes the input to steps; its Parts are left empty
 	dialect *reader.Dialect
-	invalid error // why there is no dialect
+	invalid error // the error from building the dialect, if any
 	headers []*workpb.Header
 	files   bool // see OfFiles
 	raw     bool // opened text includes the byte order mark, the preamble and the header
@@ -40,10 +40,12 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
 		DirFolder: plan.GetInputFolder(),
 	}}
-	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the planner may have detected this format
+	// Check the plan's format rather than the source's, because the planner may have detected the format.
+	if plan.GetFormat() == pb.Format_FORMAT_FILES {
 		r.input.MaxRecordBytes = cmp.Or(src.GetMaxRecordBytes(), jobspec.DefaultFileBytes)
 	}
-	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is not ignored: it restarts the job
+	// Don't ignore a record that would be valid with wider column types. Such a record restarts the job.
+	if src.GetIgnoreErrors() {
 		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }
 	}
 	r.assumedHeader = plan.GetAssumedHeader().GetNames()
@@ -62,8 +64,8 @@ func (r *Reader) Input(splits []*workpb.Split) processor.Input {
 	return in
 }
 
-// Parts returns one part for each split, without opening any. A file that has changed since planning
-// gives a failure of class INPUT_GONE, when it is opened or at its end. Broken content gives one of
+// Parts returns one part for each split, without opening any file. If a file has changed since planning, its part
+// fails with class INPUT_GONE, either when it is opened or when its end is reached. Corrupt content fails with
 // class FATAL.
 func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	r = r.over(splits)
@@ -113,7 +115,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		p.Unread = func(ctx context.Context) processor.Records {
 			return unreadRecords(ctx, f, func(ctx context.Context) (arrow.Array, error) { return r.readFile(ctx, f) })
 		}
-	case formats.Of(r.input.Format).Decoded(): // this format has no text, only records
+	case formats.Of(r.input.Format).Decoded(): // leave p.Open nil: this format yields only records, not text
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
 		p.Compressed = jobspec.Compresses(f.GetCompression())
@@ -129,7 +131,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 	return p
 }
 
-// parquetPart completes the part of a Parquet file.
+// parquetPart fills in the fields of p that are specific to Parquet files.
 func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
 	f := s.GetSource()
 	p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
@@ -149,8 +151,8 @@ func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
 	return p
 }
 
-// fromFooter returns a function that reads a list from a Parquet file's footer. The list is empty if the file
-// can't be opened.
+// fromFooter returns a function that opens a Parquet file and calls read to extract a list from its footer. The
+// list is empty if the file can't be opened.
 func fromFooter[T any](r *Reader, f *workpb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
 	return func() []T {
 		file, err := r.options.open(context.Background(), f)
@@ -169,15 +171,16 @@ func splitBytes(s *workpb.Split) int64 {
 	switch {
 	case f.GetUnit() == workpb.Unit_UNIT_RECORDS && !inTopic(s):
 		return 8 * n
-	case (f.GetNumbered() || !f.GetUnit().IsBytes()) && f.GetExtent() > 0: // the splits of a file add up to its size
+	// Give each split its share of the file's size, so that the estimates for all splits add up to that size.
+	case (f.GetNumbered() || !f.GetUnit().IsBytes()) && f.GetExtent() > 0:
 		before := func(at int64) int64 { return int64(float64(f.GetSizeBytes()) * (float64(at) / float64(f.GetExtent()))) }
 		return before(s.GetTo()) - before(s.GetFrom())
 	}
 	return min(n, f.GetSizeBytes())
 }
 
-// check returns a failure of class INPUT_GONE if a file has changed since planning. An object needs no
-// check, because each read demands its version.
+// check returns a failure of class INPUT_GONE if a file has changed since planning. An object in a bucket needs no
+// check, because each request asks for the planned version.
 func check(f *workpb.Fragment, o Options) error {
 	if IsObject(f) || atOrigin(f, o.Roots) {
 		return nil
@@ -189,7 +192,8 @@ func check(f *workpb.Fragment, o Options) error {
 	return file.Close()
 }
 
-// withHead opens a split's text, preceded by everything that comes before the file's first record.
+// withHead returns a function that opens a split's text with the file's head prepended. The head is everything
+// before the file's first record, such as a CSV header.
 func (r *Reader) withHead(s *workpb.Split) func(context.Context) (io.ReadCloser, error) {
 	return func(ctx context.Context) (io.ReadCloser, error) {
 		plain := *r

@@ -71,7 +71,7 @@ func body(text string, header bool) string {
 	return text
 }
 
-// cutAt makes splits of a fragment at some of its positions.
+// cutAt cuts a fragment into splits at the given positions.
 func cutAt(f *workpb.Fragment, cuts []int) []*workpb.Split {
 	at := []int64{0, f.Extent}
 	for _, c := range cuts {
@@ -202,7 +202,7 @@ func TestChangedWhileRead(t *testing.T) {
 var compressions = map[string]func(string) []byte{
 	".gz": func(text string) []byte {
 		var b bytes.Buffer
-		for _, half := range []string{text[:len(text)/2], text[len(text)/2:]} { // two members
+		for _, half := range []string{text[:len(text)/2], text[len(text)/2:]} { // write two concatenated gzip streams
 			w := gzip.NewWriter(&b)
 			w.Write([]byte(half))
 			w.Close()
@@ -232,7 +232,7 @@ func TestCompressed(t *testing.T) {
 	for ending, compress := range compressions {
 		dir := t.TempDir()
 		data := compress(text)
-		for _, name := range []string{"named.csv" + ending, "x.csv"} { // by name, and by content
+		for _, name := range []string{"named.csv" + ending, "x.csv"} { // detect the compression by name, and by content
 			src := headed(write(t, filepath.Join(dir, name), string(data)))
 			fragments, s := planned(t, src)
 			if !fragments[0].Whole || s.Format != pb.Format_FORMAT_CSV {
@@ -337,8 +337,8 @@ func TestInline(t *testing.T) {
 	}
 }
 
-// Part.Open omits the text before the first record, and Part.All includes it. Part.Plain is set only if the file
-// holds the text unchanged.
+// Part.Open omits the text before the first record, such as a header, and Part.All includes it. Part.Plain is set
+// only if the file stores the text as it is, for example without compression.
 func TestAllOfAFile(t *testing.T) {
 	for name, c := range map[string]struct {
 		text, encoding string
@@ -362,7 +362,7 @@ func TestAllOfAFile(t *testing.T) {
 	}
 }
 
-// The preamble is a number of lines. Comments may follow before the header.
+// The reader skips a fixed number of preamble lines, and then any comment lines before the header.
 func TestHeadsOfFiles(t *testing.T) {
 	text := "# \"by x\njunk, \"\n# more\n\"a\nb\",c\n1,2\n# last\n"
 	for name, content := range map[string]string{"a.csv": text, "a.csv.gz": string(compressions[".gz"](text))} {
@@ -375,7 +375,8 @@ func TestHeadsOfFiles(t *testing.T) {
 	}
 }
 
-// A file with a header of its own keeps its names. As in DuckDB, é and É are different columns.
+// If a file's header differs from the plan's columns, its part keeps the file's own column names. As in DuckDB, é
+// and É are different columns.
 func TestFieldsOfFiles(t *testing.T) {
 	names := []string{"é", "ID", "É"}
 	plan := &workpb.Plan{

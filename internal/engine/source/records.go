@@ -17,18 +17,18 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	_ "github.com/millrace/millrace/internal/engine/avrofile" // registers its codec
+	_ "github.com/millrace/millrace/internal/engine/avrofile" // registers the Avro codec
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// rowsPerBatch is the size of a record batch that is read from Parquet.
+// rowsPerBatch is the number of rows in a record batch that is read from Parquet.
 const rowsPerBatch = 8 << 10
 
-// records reads the rows of a split in a common schema. It checks before and after that the file is
-// unchanged.
+// records reads the rows of a split, and converts them to the schema that all files of the batch share. It checks
+// that the file is unchanged, both before and after reading.
 func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchema) processor.Records {
 	if r.input.Format == pb.Format_FORMAT_FILES {
 		return r.fileRecords(ctx, s.GetSource())
@@ -36,8 +36,8 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
 		options := r.options
-		// A single row is probably a bad row, which is read several times: to locate it, to describe it and to set
-		// it aside.
+		// A split of one row is probably a bad row. Such a row is read several times: to locate it, to describe it
+		// and to set it aside.
 		options.again = s.GetTo()-s.GetFrom() == 1
 		in, err := openChecked(ctx, f, options)
 		if err != nil {
@@ -103,8 +103,8 @@ func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(
 	return rows.Err()
 }
 
-// protect turns a panic in f into an error, since broken files make Arrow's readers panic. A panic while *yielding
-// is true comes from the consumer, and is not recovered.
+// protect calls f and turns a panic into an error, because corrupt files make Arrow's readers panic. If *yielding
+// is true, the panic comes from the code that consumes the records, and protect doesn't recover it.
 func protect(yielding *bool, f func() error) (err error) {
 	defer func() {
 		if *yielding {
@@ -119,8 +119,8 @@ func protect(yielding *bool, f func() error) (err error) {
 
 func section(f io.ReaderAt, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
-// openParquet opens a Parquet file. Like DuckDB, the reader ignores the file's key-value metadata, which is
-// returned separately.
+// openParquet opens a Parquet file. The returned reader ignores the file's key-value metadata, as DuckDB does. The
+// metadata is returned separately.
 func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata, error) {
 	pf, err := file.NewParquetReader(in)
 	if err != nil {
@@ -158,7 +158,9 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	}
 	defer rows.Release()
 	at := s.GetFrom()
-	if hasLists(pf) { // SeekToRow can land on another row, or inside a list
+	// With list columns, SeekToRow can land on the wrong row or inside a list. So read from the row group's start
+	// instead.
+	if hasLists(pf) {
 		at -= skip
 	} else if skip > 0 {
 		if err := rows.SeekToRow(skip); err != nil {
@@ -199,7 +201,7 @@ func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
 	all := byteRange{from: size}
 	for i := range g.NumColumns() {
 		c, err := g.ColumnChunk(i)
-		if err != nil { // the reader reports it
+		if err != nil { // leave the error for the Parquet reader to report
 			return byteRange{}
 		}
 		from := cmp.Or(c.DictionaryPageOffset(), c.DataPageOffset())
@@ -226,8 +228,8 @@ func blockRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.R
 	return nil
 }
 
-// withoutGaps repairs the lists that DuckDB writes for arrays of a fixed size. Arrow's reader counts
-// elements for NULL arrays, although the file has none.
+// withoutGaps repairs list data that was read from DuckDB's encoding of fixed-size arrays. For a NULL array,
+// Arrow's reader counts elements that the file doesn't contain.
 func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 	children := make([]arrow.ArrayData, len(d.Children()))
 	for i, child := range d.Children() {

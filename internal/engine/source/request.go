@@ -12,8 +12,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RequestFailure converts the error of a request to a bucket or web server to an attempt's failure. It returns nil
-// for other errors. Such a failure never causes a batch to be halved or a record to be set aside.
+// RequestFailure converts an error from a bucket or web server request into an attempt's failure. It returns nil
+// for any other error. Such a failure is never blamed on the data, so no batch is halved and no record is set
+// aside.
 func RequestFailure(err error) *processor.Failure {
 	switch {
 	case !errors.As(err, new(*bucket.Error)):
@@ -28,14 +29,15 @@ func RequestFailure(err error) *processor.Failure {
 
 type watchKey struct{}
 
-// WatchReads returns a context that stores the first failed read of an object in first. The error of such a read
+// WatchReads returns a context that records read failures. When a read of an object fails under this context, the
+// failure is stored in *first, unless that is already set. The caller can't rely on the returned error alone: it
 // passes through decoders, DuckDB and the user's code, any of which may mistake it for bad data.
 func WatchReads(ctx context.Context, first *atomic.Pointer[processor.Failure]) context.Context {
 	return context.WithValue(ctx, watchKey{}, first)
 }
 
-// readFailed returns the failure for a failed read of a fragment's object, and reports it to WatchReads.
-// It returns other errors unchanged.
+// readFailed converts an error from reading a fragment's object to a failure, and records the failure for
+// WatchReads. Errors that don't come from a request are returned unchanged.
 func readFailed(ctx context.Context, f *workpb.Fragment, err error) error {
 	failure := RequestFailure(err)
 	switch {
@@ -43,7 +45,7 @@ func readFailed(ctx context.Context, f *workpb.Fragment, err error) error {
 		return err
 	case errors.Is(err, bucket.ErrChanged):
 		failure = processor.Fatal("%s has changed since it was planned: run the job again to read it as it is now", f.GetName())
-	case errors.Is(err, fs.ErrNotExist): // Google gives this answer for a replaced object, too
+	case errors.Is(err, fs.ErrNotExist): // Google Cloud Storage also answers "not found" for a replaced object
 		failure = processor.Fatal("%s was deleted or has changed since it was planned: run the job again", f.GetName())
 	}
 	return report(ctx, failure)

@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hostile creates a folder with a data root and with secrets outside it. The root has links that lead inside and
-// outside.
+// hostile creates a folder that contains a data root, and secret files outside that root. Some links in the root
+// point inside it, and others point outside.
 func hostile(t *testing.T) (base string, o Options) {
 	t.Helper()
 	base, err := filepath.EvalSymlinks(t.TempDir())
@@ -91,8 +91,8 @@ func TestListOutsideOfRoots(t *testing.T) {
 	}
 }
 
-// Anyone who may write into a folder can add a link that leads out of the roots. The other files are still read,
-// and the user gets a note.
+// Any user who can write to a folder can add a link that leads out of the data roots. The listing skips such a
+// link with a note, and still reads the other files.
 func TestALinkThatLeadsOut(t *testing.T) {
 	base, o := hostile(t)
 	for entry, want := range map[string]struct {
@@ -114,7 +114,8 @@ func TestALinkThatLeadsOut(t *testing.T) {
 	}
 }
 
-// A coordinator's lease may name any file, so readers check the data roots too.
+// A lease from the coordinator may name any file. So the data roots are checked when a file is read, and not only
+// when it is listed.
 func TestReadOutsideOfRoots(t *testing.T) {
 	base, o := hostile(t)
 	for path, served := range map[string]bool{

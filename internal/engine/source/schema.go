@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// commonSchema converts the records of all files of a batch to one schema: the plan's columns, in
-// its order and its types. A column that a file lacks is NULL.
+// commonSchema converts the records of all files in a batch to one schema, which has the plan's column order and
+// types. If a file lacks a column, the column is filled with NULLs.
 type commonSchema struct {
 	columns []*workpb.Column // from the plan, or from the first file if the plan has none
 	several bool             // the batch has more than one part
@@ -51,8 +51,8 @@ func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.
 	return array.NewRecordBatch(s.schema, columns, b.NumRows()), nil
 }
 
-// find locates the plan's columns in a file's schema. If several Arrow types correspond to a column's DuckDB type,
-// the first file decides which is used.
+// find locates the plan's columns in a file's schema. One DuckDB type can correspond to several Arrow types. In
+// that case, the Arrow type in the first file is used for all files.
 func (s *commonSchema) find(theirs *arrow.Schema) {
 	if theirs == s.theirs {
 		return
@@ -75,7 +75,8 @@ func (s *commonSchema) find(theirs *arrow.Schema) {
 	}
 }
 
-// plain returns a type that DuckDB accepts, and that the values of other files can be cast to.
+// plain returns the Arrow type in which values of type t are passed on. DuckDB must accept the type, and it must
+// be possible to cast the values of other files to it.
 func (s *commonSchema) plain(t arrow.DataType) arrow.DataType {
 	switch d := t.(type) {
 	case *arrow.DictionaryType:

@@ -14,19 +14,19 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// Scope is the set of paths that a source's files, folders and patterns can name. It lists
-// no folders.
+// Scope is the set of all paths that a source's files, folders and patterns could match. It works on names alone,
+// without listing any folder.
 type Scope struct {
 	paths    map[string]bool
 	patterns []string
-	keys     map[string][]keyPattern // by the URL of their bucket
+	keys     map[string][]keyPattern // the patterns for objects, by the URL of their bucket
 
-	withHidden bool // as in walker
+	withHidden bool // wildcards also match hidden names
 
-	archives *Scope // the scope of the archives that entries reach into; may be nil
+	archives *Scope // the archives whose members the source names; may be nil
 
 	source *pb.Source
-	lake   atomic.Pointer[string] // the folder of the source's table; nil before AddLake
+	lake   atomic.Pointer[string] // the folder of a Delta or Iceberg source; nil before AddLake
 }
 
 // ScopeOf returns the scope of a source.
@@ -44,7 +44,8 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 	return s, err
 }
 
-// scopeOutside is like ScopeOf, but omits the archives that entries reach into.
+// scopeOutside is like ScopeOf, but leaves out archives whose members the source names, such as a.zip in
+// a.zip/*.csv.
 func scopeOutside(src *pb.Source) (*Scope, error) {
 	s := &Scope{paths: map[string]bool{}, keys: map[string][]keyPattern{}, withHidden: src.GetHidden(), source: src}
 	for _, entry := range src.GetFiles() {
@@ -102,8 +103,8 @@ func (s *Scope) addURL(l location.Location) {
 	}
 }
 
-// Contains reports whether the source names a file, or a folder above it. As in List,
-// a folder does not include its hidden files.
+// Contains reports whether the source names the given file, or a folder that contains it. As in List, a folder
+// does not include its hidden files.
 func (s *Scope) Contains(path string) bool {
 	if folder := s.lake.Load(); folder != nil {
 		found, err := lake.Within(*folder, path)
@@ -134,8 +135,8 @@ func (s *Scope) Contains(path string) bool {
 	return true
 }
 
-// namesHidden reports whether each hidden name in a path matches a part of the pattern
-// that begins with the same character.
+// namesHidden reports whether a pattern explicitly asks for every hidden name in a path. It does if the matching
+// part of the pattern begins with the same dot or underscore as the name.
 func namesHidden(pattern, path string) bool {
 	for name := range strings.SplitSeq(path, "/") {
 		matches := func(part string) bool {

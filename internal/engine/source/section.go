@@ -20,11 +20,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A fragment with a section opens as a virtual file that has only the head and the new records, and that never
-// grows. So sampling, cutting and all steps can treat it like any other file. Only the offsets of records include
-// the skipped bytes.
+// A section is the part of a growing file that a job reads. A fragment with a section opens as a virtual file that
+// has only the file's head (such as a CSV header) and the new records. The virtual file never grows, so sampling,
+// cutting and all steps can treat it like any other file. Only the reported offsets of records include the skipped
+// bytes.
 
-// MayGrow returns a copy of a listed file that stays readable while the file grows.
+// MayGrow returns a copy of a file's fragment that can still be read after data is appended to the file.
 func MayGrow(f *workpb.Fragment) *workpb.Fragment {
 	f = proto.CloneOf(f)
 	f.SizeBytes, f.Section = storedEnd(f), &workpb.Section{}
@@ -33,7 +34,7 @@ func MayGrow(f *workpb.Fragment) *workpb.Fragment {
 
 func skipped(f *workpb.Fragment) int64 { return f.GetSection().GetSkipped() }
 
-// storedEnd returns the offset in a fragment's file at which the fragment ends.
+// storedEnd returns the offset at which a fragment ends in its real file.
 func storedEnd(f *workpb.Fragment) int64 {
 	if jobspec.Compresses(f.GetCompression()) {
 		return f.GetSizeBytes()
@@ -41,7 +42,8 @@ func storedEnd(f *workpb.Fragment) int64 {
 	return f.GetSizeBytes() + skipped(f)
 }
 
-// fromStart returns a fragment that also includes the records that f's section skips.
+// fromStart returns a version of f that begins at the start of the file, and so includes the records that f's
+// section skips.
 func fromStart(f *workpb.Fragment) *workpb.Fragment {
 	if skipped(f) == 0 {
 		return f
@@ -51,7 +53,7 @@ func fromStart(f *workpb.Fragment) *workpb.Fragment {
 	return all
 }
 
-// sectionFile is the section of a plain file.
+// sectionFile presents a section of an uncompressed file as a virtual file.
 type sectionFile struct {
 	File
 	fragment *workpb.Fragment
@@ -85,7 +87,8 @@ func (s sectionFile) Stat() (fs.FileInfo, error) {
 	return planned, nil
 }
 
-// skipping returns the section of a compressed file's content.
+// skipping applies a section to a compressed file's decompressed content. The returned reader yields the head, and
+// then everything after the skipped bytes.
 func skipping(content io.Reader, s *workpb.Section) io.Reader {
 	skip := &pieces{next: func() ([]byte, error) {
 		_, err := io.CopyN(io.Discard, content, s.GetSkipped())
@@ -94,7 +97,8 @@ func skipping(content io.Reader, s *workpb.Section) io.Reader {
 	return io.MultiReader(io.LimitReader(content, s.GetHead()), skip, content)
 }
 
-// Unread is the place of a text's unread records, in decompressed bytes.
+// Unread describes where the records that haven't been read yet lie in a text file. Its offsets count decompressed
+// bytes.
 type Unread struct {
 	// Head is the offset of the file's first record.
 	Head     int64
@@ -104,8 +108,9 @@ type Unread struct {
 // ErrRecordGrown means that a record has become longer since it was read.
 var ErrRecordGrown = errors.New("the last record that was read has grown")
 
-// Unread finds the records after the first done bytes of a sniffed text file. Unless the file is finished, it leaves
-// out a last record that may still grow.
+// Unread locates the records that follow the bytes already read from a text file. The argument done is the number
+// of those bytes. Sniff must have been called for the file. If finished is false, the file may still grow, so an
+// incomplete last record is left out.
 func (r *Reader) Unread(ctx context.Context, f *workpb.Fragment, done int64, finished bool) (u Unread, err error) {
 	if r.invalid != nil {
 		return u, r.invalid
@@ -119,7 +124,8 @@ func (r *Reader) Unread(ctx context.Context, f *workpb.Fragment, done int64, fin
 	if err != nil {
 		return u, err
 	}
-	if whole, _ := r.dialect.Head(start, false); whole < 0 && !finished { // the header may still grow
+	// The header is incomplete and may still grow, so there are no records to read yet.
+	if whole, _ := r.dialect.Head(start, false); whole < 0 && !finished {
 		return Unread{From: done, To: done}, nil
 	}
 	u = Unread{Head: int64(head), From: int64(head), To: size}
@@ -146,8 +152,8 @@ func (r *Reader) openContent(ctx context.Context, f *workpb.Fragment) (fileid.Co
 	return file, size, err
 }
 
-// nextRecord returns the start of the record after the first done bytes. It returns ErrRecordGrown if anything but
-// a line end lies in between.
+// nextRecord returns the start of the first record at or after the offset done. Only a line end may lie between
+// that offset and the record. Otherwise the error is ErrRecordGrown.
 func (r *Reader) nextRecord(file io.ReaderAt, all Unread, done int64) (int64, error) {
 	next, err := r.dialect.Start(file, all.To, all.From, done)
 	if err != nil || next == done {
@@ -173,5 +179,5 @@ func (r *Reader) lastRecordEnd(file io.ReaderAt, u Unread) (int64, error) {
 			return at + int64(size), err
 		}
 	}
-	return u.To, nil // the steps decide about a record that is too long
+	return u.To, nil // the last record is too long; include it, and let the steps handle it
 }

@@ -13,7 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A growing file is listed at two arbitrary sizes. The section between them is cut at arbitrary bytes.
+// A growing file is listed twice, at arbitrary sizes. The bytes that were added in between are cut into splits at
+// arbitrary offsets.
 func TestSectionHasTheNewRecordsAtTheirOffsets(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "a.csv")
 	csv := &pb.Csv{Delimiter: new(","), Quote: new(`"`), Header: new(true)}

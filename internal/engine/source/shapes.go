@@ -26,37 +26,43 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Shape describes the columns that a group of files has in common, in a format that stores a schema.
+// Shape describes the columns that a group of files has in common. It is used for formats that store a schema,
+// such as Parquet.
 type Shape struct {
-	// Path is the first of these files.
+	// Path is the path of the first file with this shape.
 	Path string
 	// Empty is a Parquet file of this shape without rows. It is nil for other formats.
 	Empty []byte
 	// Columns have DuckDB's types.
 	Columns []*workpb.Column
-	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
+	// Plain is true if DuckDB is known to read the Parquet columns with the same names and types as in Columns.
 	Plain bool
-	// Marked has the types of the columns that have marks, by name.
+	// Marked maps column names to SQL types, for columns whose Arrow fields carry a type annotation; see
+	// format.HasMarks.
 	Marked map[string]string
-	// Folders has the types that Millrace has recorded for the columns of the files' folders, by name.
+	// Folders maps the names of partition columns, which come from folder names, to the types that Millrace
+	// recorded for them when it wrote the files.
 	Folders map[string]string
-	// Retyped says how some columns change even if no query reads them, by name.
+	// Retyped lists the columns whose type or name changes on reading, even if no query uses them. It maps each
+	// column's name to a description of the change.
 	Retyped map[string]string
-	// Losses maps column names to what is lost when a query reads the column. See format.LostOnReading.
+	// Losses maps a column's name to a description of the information that is lost when a query reads the column.
+	// See format.LostOnReading.
 	Losses map[string]string
-	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
+	// Zones maps the names of timestamp columns to their time zones. Columns in UTC are left out.
 	Zones map[string]string
-	// Variants has the results of format.VariantOf, by column.
+	// Variants maps column names to the results of format.VariantOf.
 	Variants map[string]string
-	// Metadata maps column names to the keys of the metadata that other programs have stored. The file's own keys
-	// are under "".
+	// Metadata maps each column's name to the metadata keys that other programs have stored for it. The keys of
+	// the file-level metadata are under "".
 	Metadata map[string][]string
 }
 
-// nullType is the type of a column without values. If another file gives the column a type, that type is used.
+// nullType is the type of a column that has only NULLs. If another file gives the same column a real type, that
+// type is used.
 const nullType = `"NULL"`
 
-// readShapes finds the columns and the rows of files with a schema.
+// readShapes reads the columns and the row count of each file, for formats that store a schema.
 func (s *sniffer) readShapes() error {
 	shapes := make([]*Shape, len(s.fragments))
 	err := s.options.ForEach(s.ctx, s.fragments, func(i int) error {
@@ -95,8 +101,8 @@ func (s *sniffer) readShapes() error {
 	return nil
 }
 
-// unite matches the columns of all shapes by name. The planner finds a common type for a column
-// whose types differ.
+// unite combines the columns of all shapes into one list, matching them by name. If a column's type differs
+// between shapes, the planner finds a common type later.
 func (s *sniffer) unite() {
 	first := ""
 	for k, shape := range s.Shapes {
@@ -121,7 +127,8 @@ func (s *sniffer) unite() {
 	}
 }
 
-// difference describes the first column of a that b lacks or has in another type; "" if there is none.
+// difference describes the first column of shape a that is missing from shape b, or that has a different type
+// there. It returns "" if there is no such column.
 func difference(a, b *Shape) string {
 	for _, c := range a.Columns {
 		at := columnAt(b.Columns, c.GetName())
@@ -140,8 +147,8 @@ func columnAt(columns []*workpb.Column, name string) int {
 	return slices.IndexFunc(columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
-// shapeOf describes a file with a schema. The argument recorded is the Arrow schema that the file's writer stored
-// in it, and keys are the keys of the file's metadata.
+// shapeOf returns the Shape of a file with the given schema. The argument recorded is the Arrow schema that the
+// writing program stored in the file's metadata. The argument keys lists the keys of that metadata.
 func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
 	if text, _ := recorded.Metadata().GetValue("pandas"); isPlainFrame(text) {
 		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
@@ -199,7 +206,9 @@ func isPlainFrame(metadata string) bool {
 		Dtype string `json:"numpy_type"`
 	}
 	var frame struct {
-		Indexes    []index `json:"index_columns"` // a stored index is a string, which fails to decode
+		// An index that is stored as a column appears here as a string. Decoding then fails, and the result is
+		// false.
+		Indexes    []index `json:"index_columns"`
 		Columns    []column
 		Attributes map[string]any
 	}
@@ -210,8 +219,8 @@ func isPlainFrame(metadata string) bool {
 		!slices.ContainsFunc(frame.Columns, func(c column) bool { return !impliedDtype.MatchString(c.Dtype) })
 }
 
-// shared returns the single Shape that all files with the same description share. The argument stored is the
-// file's schema as text, which is part of the description.
+// shared deduplicates shapes: it returns the same *Shape for all files with equal descriptions. The argument
+// stored is the file's schema as text, and is compared too.
 func (s *sniffer) shared(stored string, shape *Shape) *Shape {
 	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Columns, shape.Marked, shape.Folders, shape.Losses, shape.Retyped, shape.Zones, shape.Variants, shape.Metadata}), shape)
 	return known.(*Shape)
@@ -245,10 +254,11 @@ func (s *sniffer) remoteShape(f *workpb.Fragment, footer *excerpt.Footer) (*Shap
 
 // shapeOfParquet returns the shape of a file. For a new shape, it calls empty to get Shape.Empty.
 func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
-	// A column named file_row_number hides the row numbers that DuckDB cuts by.
+	// DuckDB selects row ranges by its virtual column file_row_number. A real column with that name hides the
+	// virtual column, so such a file can't be cut.
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0
 	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
-	// Hash the footer's description, because pandas records a different schema in each file.
+	// Use a hash as the cache key to keep the keys small, because pandas records a different schema in each file.
 	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
 	if known, ok := s.shapes.Load(footer); ok {
 		return known.(*Shape), nil
@@ -263,8 +273,9 @@ func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, meta
 	return shape, nil
 }
 
-// arrowSchemaOf converts a Parquet schema for the comparison of files. It never refuses a file, because DuckDB
-// decides what a query can read. A column that Arrow's library can't convert, such as a VARIANT, is text.
+// arrowSchemaOf converts a Parquet schema to an Arrow schema, for comparing files with each other. It never
+// refuses a file, because DuckDB decides what a query can read. If Arrow's library can't convert a column, such as
+// a VARIANT, the column is treated as text.
 func arrowSchemaOf(s *schema.Schema) *arrow.Schema {
 	if whole, err := pqarrow.FromParquet(s, &pqarrow.ArrowReadProperties{}, nil); err == nil {
 		return whole
@@ -309,12 +320,13 @@ const maxDecimalDigits = 38
 
 var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double}
 
-// maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
+// maxRowGroupCuts limits the total number of cuts in all Parquet files of a table, because the cuts are stored in
+// the plan.
 const maxRowGroupCuts = 8192
 
-// setRowGroups sets a file's number of rows, and adds cuts between its row groups, whose sizes are in groups. If
-// there are too many row groups, it cuts at evenly spaced ones. A cut inside a row group would make two batches
-// decompress the group.
+// setRowGroups sets a file's number of rows, and adds cuts at the boundaries of its row groups. The argument
+// groups holds the size of each row group. If there are too many row groups, only evenly spaced boundaries get a
+// cut. A cut inside a row group would make two batches decompress the same group.
 func (s *sniffer) setRowGroups(f *workpb.Fragment, rows int64, groups []int64) {
 	setRows(f, rows)
 	f.Cuts = nil

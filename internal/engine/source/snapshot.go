@@ -10,9 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// OfSnapshot returns a plan with the format and the columns of a Delta or Iceberg table, and one fragment for each
-// of the given files. It replaces List and Sniff, and opens nothing. Call CountRows for the fragments that the job
-// will read. The argument given is the table's folder, spelled as it should appear in the column "filename".
+// OfSnapshot returns a plan for reading a Delta or Iceberg table. The plan has the table's format and columns, and
+// one fragment for each of the given files. For such tables, OfSnapshot takes the place of List and Sniff. It
+// opens no file, so call CountRows for the fragments that the job will read. The argument given is the table's
+// folder, spelled as it should appear in the column "filename".
 func OfSnapshot(s *lake.Snapshot, files []*lake.File, given string) (*workpb.Plan, error) {
 	plan := &workpb.Plan{Format: pb.Format_FORMAT_PARQUET, LakeSchema: &workpb.LakeSchema{TableId: s.ID, Fields: lakeFields(s.Columns)}}
 	if name := repeatedName(s.Columns); name != "" {
@@ -29,7 +30,8 @@ func OfSnapshot(s *lake.Snapshot, files []*lake.File, given string) (*workpb.Pla
 	return plan, nil
 }
 
-// repeatedName returns a name that two columns have, or two members of a struct; "" if there is none.
+// repeatedName returns a name that is shared by two columns, or by two members of one struct. It returns "" if
+// there is no such name.
 func repeatedName(fields []lake.Field) string {
 	seen := map[string]bool{}
 	for _, f := range fields {

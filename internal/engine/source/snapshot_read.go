@@ -28,11 +28,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The positions in a file of a Delta or Iceberg table count only the rows that are not deleted. So batches, counts
-// and bad records need no special case. Only the code that reads the file uses its own row numbers.
+// In a file of a Delta or Iceberg table, positions count only the rows that are not deleted. So batches, counts
+// and bad records need no special handling of deletes. Only the code that reads the file deals with physical row
+// numbers.
 
-// CountRows sets the number of records of fragments from OfSnapshot, if the log lacks it. It reads Iceberg's
-// positional deletes, and the footers of files that have no statistics.
+// CountRows fills in the number of records for each fragment from OfSnapshot whose count is not in the table's
+// log. To do so, it reads Iceberg's positional deletes, and the footers of files that have no statistics.
 func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) error {
 	return o.ForEach(ctx, fragments, func(i int) (err error) {
 		f := fragments[i]
@@ -86,11 +87,11 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 	return stored, rows, err
 }
 
-// maxRowsWithDeletes limits the rows of a file that has deleted rows, because a query gets a bitmap with one bit
-// per row.
+// maxRowsWithDeletes is the maximum number of rows in a file that has deleted rows. The limit exists because the
+// query receives a bitmap with one bit per row.
 const maxRowsWithDeletes = math.MaxInt32
 
-// deletedRows reads the numbers of a file's deleted rows.
+// deletedRows returns the row numbers of a file's deleted rows.
 func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring64.Bitmap, error) {
 	all, rows := roaring64.New(), f.GetLake().GetRows()
 	for _, d := range f.GetLake().GetDeletes() {
@@ -116,7 +117,7 @@ func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring6
 	return all, nil
 }
 
-// deletesFailed returns the failure for deleted rows that can't be read.
+// deletesFailed returns the failure to report when the list of a file's deleted rows can't be read.
 func deletesFailed(ctx context.Context, f *workpb.Fragment, d *workpb.LakeDeletes, err error) error {
 	own := &workpb.Fragment{Path: d.GetPath(), Name: d.GetPath(), Lake: f.GetLake()}
 	switch {
@@ -133,7 +134,7 @@ func damaged(f *workpb.Fragment, format string, args ...any) error {
 	return processor.Fatal("%s: doesn't fit the table's log, so the table is damaged: %s", f.GetPath(), fmt.Sprintf(format, args...))
 }
 
-// lakeTable is the table whose files a Reader reads.
+// lakeTable describes the Delta or Iceberg table whose files a Reader reads.
 type lakeTable struct {
 	*workpb.LakeSchema
 	digest func() [sha256.Size]byte
@@ -148,25 +149,25 @@ func digestOf(m proto.Message) [sha256.Size]byte {
 	return sha256.Sum256(encoded)
 }
 
-// These caches hold footers and deleted rows, so that the batches that read one file, or join one table, don't
-// each read them again.
+// These caches hold Parquet footers and lists of deleted rows. Without them, every batch that reads a file, or
+// joins a table, would read this data again.
 var (
 	lakeFiles memo[*processor.LakeFile]
 	mappings  memo[*processor.Mapping]
 )
 
-// memo is a cache whose keys are the digests of a table and of an item in it. It drops all entries when it is
-// full.
+// memo is a cache for data about Delta and Iceberg tables. Each key is a pair of digests: one of the table, and
+// one of an item in it, such as a file. The cache drops all entries when it is full.
 type memo[V any] struct {
 	lock   sync.Mutex
 	values map[[2][sha256.Size]byte]V
 	bytes  int
 }
 
-// memoBytes limits each memo, and entryBytes is the estimated size of a small value.
+// memoBytes limits the size of each memo cache. entryBytes is the size that is assumed for a small value.
 const memoBytes, entryBytes = 64 << 20, 1 << 10
 
-// get returns a known value, or else computes and keeps it.
+// get returns the cached value for an item. If there is none, it calls compute and caches the result.
 func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes int, _ error)) (V, error) {
 	key := [2][sha256.Size]byte{table, item}
 	m.lock.Lock()
@@ -181,7 +182,9 @@ func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes 
 	}
 	m.lock.Lock()
 	defer m.lock.Unlock()
-	if first, ok := m.values[key]; ok { // equal mappings must be one pointer
+	// Another goroutine has stored a value meanwhile. Return that value, because equal column mappings must share
+	// one pointer.
+	if first, ok := m.values[key]; ok {
 		return first, nil
 	}
 	if m.values == nil || m.bytes > memoBytes {
@@ -191,7 +194,8 @@ func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes 
 	return value, nil
 }
 
-// lakeFile reads the footer and the deleted rows of a table's file, and compares their counts with the log's.
+// lakeFile reads the footer and the deleted rows of a table's data file. It checks their row counts against the
+// table's log.
 func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.LakeFile, error) {
 	fields := r.lake.GetFields()
 	isAstray := func(v *workpb.LakeValue) bool { return int(v.GetColumn()) >= len(fields) }
@@ -226,7 +230,8 @@ func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.L
 	})
 }
 
-// storedRows converts the positions [from, to) to the file's own row numbers.
+// storedRows converts the positions [from, to), which don't count deleted rows, to physical row numbers in the
+// file.
 func storedRows(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
 	row := func(position int64) int64 { // the row number of the undeleted row at a position
 		remain := func(skipped int) bool { return int(deleted.Rank(uint64(position)+uint64(skipped))) <= skipped }
@@ -273,8 +278,8 @@ func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield f
 	return cmp.Or(err, invalid)
 }
 
-// remaining returns the rows [from, to) of a file that are not deleted, or nil if there are none. It takes them
-// from batch b, which begins at row number first.
+// remaining returns the part of batch b that lies in the file's rows [from, to) and is not deleted, or nil if no
+// row remains. The argument first is the row number at which b begins.
 func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bitmap) (_ arrow.RecordBatch, err error) {
 	runs, rows, next := make([][]arrow.Array, b.NumCols()), int64(0), deleted.Iterator()
 	for next.AdvanceIfNeeded(uint64(from)); from < to; {

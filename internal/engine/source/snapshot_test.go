@@ -52,7 +52,7 @@ func sparkTable(t *testing.T, name string, change func(*lake.Snapshot, *lake.Fil
 	return plan, CountRows(t.Context(), plan.GetFragments(), Options{})
 }
 
-// sortedRows reads a plan's files in splits of some rows, and returns the rows as JSON.
+// sortedRows reads a plan's files in splits of the given number of rows. It returns the rows as JSON, sorted.
 func sortedRows(t *testing.T, plan *workpb.Plan, size int64) (rows []string, _ error) {
 	t.Helper()
 	for _, f := range plan.GetFragments() {

@@ -23,26 +23,28 @@ import (
 
 // Sniffed describes the files of a source.
 type Sniffed struct {
-	// Format of all files; never unspecified.
+	// Format is the format of all files. It is never unspecified.
 	Format pb.Format
 	// Inner is JSON or CSV if the files are lines only by their names, and look like that format. Otherwise it is
 	// unspecified.
 	Inner pb.Format
 	// Columns is nil for a format whose types are guessed.
 	Columns []*workpb.Column
-	// Documents means that the JSON doesn't have one record per line, so the files can't be cut.
+	// Documents is true if the files are JSON that doesn't have one record per line. Such files can't be cut into
+	// batches.
 	Documents bool
 	// FirstLines has the first line of each CSV file. An entry is empty if the line is long, or the file has no
 	// line.
 	FirstLines []string
-	// Shapes are the distinct sets of columns among files with a schema, in the order of the files.
+	// Shapes lists the distinct sets of columns that the files have, in the order of the files. It is set only for
+	// formats that store a schema.
 	Shapes []*Shape
-	// Mixed means that some shapes lack a column, or have it in another type.
+	// Mixed is true if a column is missing from one of the shapes, or if its type differs between shapes.
 	Mixed bool
-	// Packed explains why only programs can read one of the files, such as an archive. It is nil if there is no
-	// such file.
+	// Packed is set if one of the files can be read only by a user's program, as is the case for an archive. The
+	// error explains why. It is nil if there is no such file.
 	Packed error
-	// Archive is the first file that stays packed; nil if there is none.
+	// Archive describes the first file that Millrace can't unpack. It is nil if there is no such file.
 	Archive *Archive
 }
 
@@ -86,9 +88,12 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		s.Inner = cmp.Or(s.Inner, t.inner)
 	}
 	for _, f := range fragments {
-		hasChecksum := f.Member != nil && f.Member.Crc32 != nil // only a sequential read can verify the checksum
+		// An archive member with a checksum must stay whole, because only a sequential read can verify the
+		// checksum.
+		hasChecksum := f.Member != nil && f.Member.Crc32 != nil
 		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || hasChecksum || encoded(src) || s.Documents
-		if formats.Of(s.Format).Binary() { // such a file is also read by its path, and must not grow
+		// Binary files get no section: they are also read directly by their path, and must not grow.
+		if formats.Of(s.Format).Binary() {
 			f.Section = nil
 		}
 	}
@@ -111,14 +116,14 @@ type sniffer struct {
 	traits    []traits // one for each fragment
 	shapes    sync.Map // *Shape values, keyed by description and by the hash of a Parquet footer
 
-	anyDocument atomic.Bool // a file's traits have document set
+	anyDocument atomic.Bool // at least one file holds JSON documents; see Sniffed.Documents
 }
 
-// traits is what the name and the start of one file show.
+// traits holds what was learned about one file from its name and its first bytes.
 type traits struct {
 	format   pb.Format
 	inner    pb.Format // see Sniffed.Inner
-	guessed  bool      // the choice of CSV or lines rests only on the content
+	guessed  bool      // the format (CSV or lines) was guessed from the content alone
 	fields   int       // fields per line, if the file is guessed to be lines but may be a table
 	first    string    // see Sniffed.FirstLines
 	blocks   bool      // see format.Codec.HasBlocks
@@ -127,7 +132,7 @@ type traits struct {
 	archive  *Archive
 }
 
-// peek looks at the start of one file.
+// peek reads the first bytes of file i, and records the file's traits.
 func (s *sniffer) peek(i int) error {
 	f, t := s.fragments[i], &s.traits[i]
 	f.Assumed = false
@@ -186,7 +191,7 @@ func (s *sniffer) peek(i int) error {
 	return err
 }
 
-// guess finds the format of a file whose name shows none.
+// guess detects a file's format from its content. It is used when the file's name doesn't show the format.
 func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) {
 	asLines := s.options.AsLines
 	if t.packed == nil && IsBinary(head) {
@@ -216,8 +221,9 @@ func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) 
 	return nil
 }
 
-// settleGuesses chooses one format for all files that were guessed to be CSV or lines. It chooses CSV if each of
-// them looks like a table or has the same first line as a table, and no other file has the format lines.
+// settleGuesses chooses one format for all files that were guessed to be CSV or lines. It chooses CSV only if two
+// conditions hold. Each of these files looks like a table, or has the same first line as a file that does. And no
+// other file is known to have the format "lines".
 func (s *sniffer) settleGuesses() {
 	first := slices.IndexFunc(s.traits, func(t traits) bool { return t.guessed })
 	if first < 0 {
@@ -260,16 +266,18 @@ func (s *sniffer) lakeProblem() error {
 	return LakeProblem(s.source, files, s.options.Roots)
 }
 
-// longJSONStart extends the start of a JSON file whose first line is long.
+// longJSONStart reads more of a JSON file if its first line doesn't end within head. It returns the extended head.
 func (s *sniffer) longJSONStart(f *workpb.Fragment, head []byte) (_ []byte, err error) {
 	text := func() []byte { return bytes.TrimSpace(bytes.TrimPrefix(head, bom)) }
 	most := int64(peekSize)
 	switch {
-	case s.anyDocument.Load(): // all files are read as documents
-	case bytes.HasPrefix(text(), []byte("[")): // an array is a single record if another line follows it
+	case s.anyDocument.Load(): // no need to read more: all files are already read as documents
+	case bytes.HasPrefix(text(), []byte("[")): // read the whole first line: if another follows, each array is one record
 		most += MaxRecordBytes(s.source)
 	case f.GetSizeBytes() > MaxRecordBytes(s.source) || f.GetCompression() != pb.Compression_COMPRESSION_NONE:
-		most = longPeekSize // objects must be read as documents if their line may be too long
+		// Read on to see whether the line is very long. If it may exceed the record limit, the file must be read
+		// as documents.
+		most = longPeekSize
 	}
 	for size := int64(peekSize); size < most && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
 		size = min(most, max(8*size, longPeekSize))
@@ -278,7 +286,7 @@ func (s *sniffer) longJSONStart(f *workpb.Fragment, head []byte) (_ []byte, err 
 	return head, err
 }
 
-// look records the traits that the start of a text shows.
+// look sets the traits that can be derived from the first bytes of a text.
 func (t *traits) look(head []byte) {
 	switch t.format {
 	case pb.Format_FORMAT_CSV:
@@ -288,8 +296,8 @@ func (t *traits) look(head []byte) {
 	}
 }
 
-// open opens a fragment's file. If the fragment comes from ListNames, open measures the file. Otherwise it checks
-// that the file is unchanged.
+// open opens a fragment's file. If the fragment comes from ListNames, it has no size and time yet, so open fills
+// them in. Otherwise open checks that the file is unchanged.
 func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 	if f.GetExtent() > 0 {
 		return openChecked(s.ctx, f, s.options)
@@ -307,8 +315,8 @@ func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 	return file, nil
 }
 
-// start sets a file's compression, and returns the first size bytes of its decompressed content. Unless raw is
-// set, the bytes are converted to UTF-8. The result may share memory with buffer.
+// start detects and sets a file's compression, and returns up to size bytes from the beginning of its decompressed
+// content. Unless raw is set, the bytes are converted to UTF-8. The result may share memory with buffer.
 func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
 	f = fromStart(f) // peek at the file's real start: a section's first record may look like another format
 	file, err := s.open(f)
@@ -323,7 +331,7 @@ func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool)
 	}
 	found := compressionOf(head)
 	if named, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
-		found = cmp.Or(named, found) // reading will say what is wrong with the file
+		found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
 	}
 	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
 		return head, nil

@@ -55,7 +55,7 @@ func TestSniff(t *testing.T) {
 		{lines, []string{"a.unknown", "{not json}\n"}},
 		{lines, []string{"a.log", "{\"a\":1}\n"}},
 		{lines, []string{"noname", ""}},
-		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the content overrules the name
+		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the file's content overrides its extension
 	} {
 		if got, err := sniffed(t, &pb.Source{}, c.contents...); got != c.want || err != nil {
 			t.Errorf("%.40q:\n got %q, %v\nwant %q", c.contents, got, err, c.want)
@@ -215,7 +215,8 @@ func TestSniffConflicts(t *testing.T) {
 	}
 }
 
-// First lines show which files have their own header. Long first lines are not kept.
+// Sniff records each file's first line, so that files with different headers can be recognized. Long first lines
+// are not recorded.
 func TestFirstLines(t *testing.T) {
 	dir := t.TempDir()
 	_, s := planned(t, files(

@@ -32,32 +32,34 @@ type File = roots.File
 
 // Options say how a source's files are reached.
 type Options struct {
-	// Roots list and open the files; nil allows all.
+	// Roots confines file access to the worker's data roots. If it is nil, all files are allowed.
 	Roots *roots.Roots
 	// Network limits the brokers that may be reached; nil allows all.
 	Network *network.Rules
-	// Uploads are the files that the job's client has uploaded. If any of them are input, they
-	// replace the local files of Roots.
+	// Uploads are the files that the job's client has uploaded. If they include input files, the source reads the
+	// uploads instead of the worker's local files.
 	Uploads *uploads.Files
-	// Note takes a note for the job's user. It may be nil.
+	// Note receives notes for the job's user. It may be nil.
 	Note func(*pb.Note)
 	// Threads is the number of threads that may work at once; 0 means one per core.
 	Threads int
-	// Growing means that the caller selects a job's files from the listing. List then accepts any number of files,
-	// entries without files, and names that are not UTF-8.
+	// Growing is true if the input gains files over time, and the caller picks the job's files from the listing.
+	// List then accepts any number of files, paths that match no files, and names that are not UTF-8.
 	Growing bool
-	// Uncommitted lets List return the files of unfinished commits. A stream gets the rest in a later listing.
+	// Uncommitted lets List return files from unfinished commits. This suits a stream, which sees the commit's
+	// remaining files in a later listing.
 	Uncommitted bool
-	// NoWait makes List report an unfinished commit at once.
+	// NoWait makes List fail at once if it finds an unfinished commit, instead of waiting for the commit to end.
 	NoWait bool
 	// BrokenLink is called for each link without a target. If it is nil, such a link makes List fail.
 	BrokenLink func(path string)
-	// KeepPacked makes List return the archives that entries reach into, in place of their members.
+	// KeepPacked makes List return the archive itself, rather than its members, for a path such as a.zip/*.csv.
 	KeepPacked bool
-	// NoMembers makes List refuse the members of archives, unless it is empty. It names the flag that is the
-	// reason.
+	// NoMembers makes List refuse the members of archives, unless it is empty. Its value is the flag that rules
+	// them out, for use in the error message.
 	NoMembers string
-	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
+	// AnyText lets Sniff accept UTF-16 text and report it in Sniffed.Packed. It is for jobs that pass the file's
+	// raw bytes to a program.
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
 	AsLines bool
@@ -65,35 +67,38 @@ type Options struct {
 	NumbersColumns bool
 	// LinesAs replaces the format of the files whose names mean lines, unless it is unspecified.
 	LinesAs pb.Format
-	// EarlierFormat is the format of earlier runs. It replaces Sniff's guess between CSV and lines.
+	// EarlierFormat is the input format that earlier runs of the job used. Sniff uses it instead of guessing
+	// between CSV and lines.
 	EarlierFormat pb.Format
-	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.
+	// OpenAll makes Sniff open every object, instead of assuming that the objects are like a sample.
 	OpenAll bool
-	// FlagTable is the table name that notes must include in the flags that they suggest; empty if the flags need
-	// none.
+	// FlagTable is the table name to include when a note suggests a command-line flag. It is empty if the flags
+	// need no table name.
 	FlagTable string
-	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
+	// Starts caches the record boundaries that readers of the job with the number Job have found. It may be nil.
 	Starts *Starts
 	Job    uint64
-	// Spool keeps the bytes that several batches of this Job read. It may be nil.
+	// Spool caches downloaded bytes that several batches of the same job read. It may be nil.
 	Spool *Spool
-	// MaxCopyBytes limits a program's copy of a file or a table, and an unpacked copy; no limit if 0.
+	// MaxCopyBytes limits the size of temporary copies: a file or table that is copied for a program, or an
+	// unpacked archive. Zero means no limit.
 	MaxCopyBytes int64
-	// TempDir is the folder for unpacked copies; the system's if empty.
+	// TempDir is the folder for unpacked copies of archives. If it is empty, the system's temporary folder is
+	// used.
 	TempDir string
-	// TimeZone is the job's, in which a database's times are shown; UTC if empty.
+	// TimeZone is the job's time zone, in which times from a database are shown. Empty means UTC.
 	TimeZone string
-	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
-	// holds one record of another file.
+	// Shift is added to the offsets of records in uncompressed text files. A replay copies a single record into a
+	// new file, and uses Shift to report the record's original offset.
 	Shift int64
 
 	ahead  *fetchAhead // nil unless the objects of a batch are read in order
-	opened File        // if not nil, open returns it
+	opened File        // if not nil, the method open returns this file instead of opening one
 	again  bool        // later attempts will read the same bytes
 }
 
-// Below returns the path of a source's entry. A relative entry starts from the source's folder, or
-// else from the working directory.
+// Below resolves one of a source's paths. A relative path is joined to the source's folder, or to the working
+// directory if the source has no folder.
 func Below(src *pb.Source, entry string) string {
 	if src.GetFolder() == "" || location.IsAbs(entry) || entry == "" {
 		return entry
@@ -150,13 +155,14 @@ func (o Options) Path(path string) (string, error) {
 	return real, err
 }
 
-// isRemote reports whether a fragment is read by network requests. A URL doesn't prove that, because replay
-// uploads a record under its object's URL.
+// isRemote reports whether a fragment is read by network requests. Having a URL as its path is not enough: a
+// replay uploads a copy of a record, and keeps the original object's URL as the path.
 func (o Options) isRemote(f *workpb.Fragment) bool {
 	return f.GetMember() == nil && (IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots))
 }
 
-// atOrigin reports whether a fragment is a file on the user's machine, and this process a host of `run --ssh`.
+// atOrigin reports whether a fragment's file must be fetched from the user's machine. That is the case on a host
+// of `run --ssh`.
 func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
 	return in.Origin() != nil && f.GetPath() != "" && !IsObject(f)
 }
@@ -164,7 +170,8 @@ func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
 // originFile returns the planned version of a file on the user's machine; see atOrigin.
 func originFile(f *workpb.Fragment) bucket.Object {
 	file := bucket.Object{Key: f.GetPath(), Size: storedEnd(f), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
-	if f.GetSection() != nil { // a version that is a single number allows the file to grow
+	// Use a single number as the version, which tells the user's machine that the file is allowed to grow.
+	if f.GetSection() != nil {
 		file.Version = fmt.Sprint(f.GetSection().GetEnds())
 	}
 	return file
@@ -195,13 +202,13 @@ func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, erro
 	return o.Roots.OpenAt(f.GetPath())
 }
 
-// Problem is a fault of a source that its user can correct.
+// Problem is an error in a job's source that the user can correct.
 type Problem struct {
 	error
 	Kind ProblemKind
 }
 
-// ProblemKind distinguishes the problems that depend on the worker.
+// ProblemKind classifies a Problem. Some kinds depend on the worker, and may not occur on another worker.
 type ProblemKind int
 
 // The kinds of problems.
@@ -249,8 +256,8 @@ func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
 	return o
 }
 
-// each calls f for 0 to n-1 on several threads. It stops after an error, and returns the error with the smallest
-// index.
+// each calls f(i) for i from 0 to n-1, on several threads. It stops after an error. If several calls fail, it
+// returns the error of the smallest i.
 func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
 	var next atomic.Int64
 	var threads sync.WaitGroup

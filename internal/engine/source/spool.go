@@ -11,11 +11,12 @@ import (
 // maxSpoolBytes limits the disk space of a Spool.
 const maxSpoolBytes = 1 << 30
 
-// Spool caches the blocks of numbered objects in a temporary file, because each batch reads such an object from
-// its start. If the disk fails to store or return a block, the block is fetched again. A nil Spool caches nothing.
+// Spool caches downloaded blocks in a temporary file. It is for objects that can only be read from their start,
+// such as compressed files, because every batch of such an object reads the same leading blocks. If the disk fails
+// to store or return a block, the block is fetched again. A nil Spool caches nothing.
 type Spool struct {
 	Temp *temp.Folder
-	// MaxBytes lowers maxSpoolBytes, unless it is 0.
+	// MaxBytes is an optional lower limit than maxSpoolBytes. Zero means that it is not set.
 	MaxBytes int64
 
 	lock    sync.Mutex
@@ -25,7 +26,7 @@ type Spool struct {
 	job     uint64 // the job that added the latest block
 }
 
-// spooled names a block.
+// spooled is the key of a block in a Spool.
 type spooled struct {
 	job           uint64
 	path, version string
@@ -48,8 +49,8 @@ func (s *Spool) get(key spooled) []byte {
 	return nil
 }
 
-// put adds a block. A full spool ignores blocks until the first block of an object arrives, and then empties
-// itself.
+// put adds a block. When the spool is full, it ignores new blocks until it is given the first block of an object.
+// It then discards its content and starts over.
 func (s *Spool) put(key spooled, bytes []byte) {
 	if s == nil {
 		return
@@ -68,7 +69,7 @@ func (s *Spool) put(key spooled, bytes []byte) {
 		s.offsets, s.size = map[spooled]int64{}, 0
 	}
 	if err := s.write(bytes); err != nil {
-		s.release() // the job's own files need the space
+		s.release() // after a failed write, free the disk space for the job's own files
 		return
 	}
 	s.offsets[key], s.size, s.job = s.size, s.size+key.size(), key.job
@@ -79,7 +80,7 @@ func (s *Spool) write(bytes []byte) (err error) {
 		if s.file, err = os.CreateTemp(s.Temp.Path(), "spool-"); err != nil {
 			return err
 		}
-		_ = os.Remove(s.file.Name()) // the folder is removed later anyway
+		_ = os.Remove(s.file.Name()) // ignore the error: the whole folder is removed later anyway
 	}
 	_, err = s.file.WriteAt(bytes, s.size)
 	return err

@@ -14,9 +14,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// ReadStart reads about the first n bytes of a fragment's text, up to a line end. The text is decompressed, in
-// UTF-8, and has no byte order mark. If n bytes hold only one line, it reads more, because a header says little
-// about the records. The dialect is not yet known, so the text may end inside a quoted value.
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end. The text is decompressed,
+// converted to UTF-8, and has no byte order mark. If n bytes hold only one line, ReadStart reads more, because
+// that line may be just a header. The dialect is not yet known, so the text may end inside a quoted value.
 func ReadStart(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
@@ -52,7 +52,7 @@ func ReadDocuments(ctx context.Context, src *pb.Source, f *workpb.Fragment, n in
 		return reader.Sample{}, err
 	}
 	defer in.Close()
-	var text bytes.Buffer // the original text, since the scanner removes the punctuation of arrays
+	var text bytes.Buffer // keep a copy of the original text, because the scanner strips arrays' punctuation
 	dialect := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: MaxRecordBytes(src)}
 	_, err = reader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
 	if err == nil || err == io.EOF {
@@ -69,8 +69,8 @@ func openLines(ctx context.Context, src *pb.Source, f *workpb.Fragment, o Option
 	return NewReader(src, &workpb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 }
 
-// WholeLines returns a text of unknown dialect up to its last \n. If there is no \n, it returns the text up to its
-// last \r. A single \r at the very end doesn't count, because a \n may still follow.
+// WholeLines trims an incomplete last line from a text whose line ending is unknown. It cuts after the last \n, or
+// after the last \r if there is no \n. A single \r at the very end doesn't count, because a \n may still follow.
 func WholeLines(text []byte) []byte {
 	end := bytes.LastIndexByte(text, '\n')
 	if first := bytes.IndexByte(text, '\r'); end < 0 && first < len(text)-1 {
@@ -79,8 +79,8 @@ func WholeLines(text []byte) []byte {
 	return text[:end+1]
 }
 
-// Spread picks about n fragments for a sample: the first, the last, the largest, and some between. It
-// omits empty files.
+// Spread picks about n fragments for a sample, and returns their indexes. It picks the first, the last, the
+// largest, and some in between. It skips empty files.
 func Spread(fragments []*workpb.Fragment, n int) []int {
 	var full []int
 	largest := -1

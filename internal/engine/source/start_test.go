@@ -23,7 +23,8 @@ func TestReadStart(t *testing.T) {
 		{"a.csv", "", "", "", true},
 		{"a.csv", long, "", long[:5+78*14], false},
 		{"a.csv.gz", string(compressions[".gz"](long)), "", long[:5+78*14], false},
-		{"a.csv", "id,v\n" + wide + "\n" + wide + wide + wide, "", "id,v\n" + wide + "\n", false}, // a header alone says little
+		// A header alone is not a useful sample, so the next line is read too.
+		{"a.csv", "id,v\n" + wide + "\n" + wide + wide + wide, "", "id,v\n" + wide + "\n", false},
 		{"a.csv", "a\xe9\n", "latin-1", "aé\n", true},
 		{"a.csv", "\xff\xfea\x00,\x00b\x00\n\x00", "utf-16", "a,b\n", true},
 		{"a.csv", "a\x00,\x00b\x00\n\x00", "UTF-16LE", "a,b\n", true},

@@ -8,12 +8,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxStarts is how many record starts a worker remembers. Beyond that it forgets them all.
+// maxStarts is how many record start offsets a worker caches. When the limit is exceeded, the whole cache is
+// cleared.
 const maxStarts = 8 << 10
 
-// Starts caches proven record starts, by job and file. Proving a record start is cheap if a nearby start is known,
-// so the cache saves neighbouring batches and halves from repeating a long scan. The zero value is ready to use,
-// and safe for concurrent use. A nil Starts caches nothing.
+// Starts caches offsets at which records are known to start, by job and file. Finding a record start after an
+// arbitrary offset can take a long scan, but is cheap if a nearby start is known. So the cache speeds up
+// neighbouring batches, and the halves of a split batch. The zero value is ready to use, and safe for concurrent
+// use. A nil Starts caches nothing.
 type Starts struct {
 	lock  sync.Mutex
 	files map[jobFile][]provenStart // ordered by cut
@@ -25,12 +27,13 @@ type jobFile struct {
 	path string
 }
 
-// provenStart is the first record start at or after a cut.
+// provenStart pairs the offset of a cut with the offset of the first record that starts at or after the cut.
 type provenStart struct{ cut, start int64 }
 
 func byCut(p provenStart, cut int64) int { return cmp.Compare(p.cut, cut) }
 
-// before returns the cached record start of the nearest cut at or before the given cut, or -1 if there is none.
+// before finds the nearest cached cut at or before the given cut, and returns the record start that was stored for
+// it. It returns -1 if there is no such cut.
 func (s *Starts) before(job uint64, f *workpb.Fragment, cut int64) int64 {
 	if s == nil {
 		return -1

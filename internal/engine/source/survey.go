@@ -31,7 +31,8 @@ const (
 	surveyFiles = 32
 	// surveyBytes is how much of each text file is read.
 	surveyBytes = 64 << 10
-	// surveyTries is how often a survey is tried, because other processes may remove the files that it has listed.
+	// surveyTries is the maximum number of tries for a survey. A try can fail because another process removes a
+	// file after it was listed.
 	surveyTries = 3
 )
 
@@ -39,11 +40,13 @@ const (
 type Survey struct {
 	Roots  *roots.Roots
 	Folder string
-	// Adds means that the job's files must fit the folder's existing files. Otherwise the survey opens no file.
+	// Adds is true if the job adds files that must be compatible with the folder's existing files. If it is false,
+	// the survey opens no file.
 	Adds bool
-	// Format chooses among the files of a folder with several formats. It may be unspecified.
+	// Format selects which files to examine if the folder holds several formats. It may be unspecified.
 	Format pb.Format
-	// Replaced selects the files that the job replaces, whose columns don't count. It may be nil.
+	// Replaced reports whether the job replaces the named file. The columns of such files are ignored. It may be
+	// nil.
 	Replaced func(name string) bool
 }
 
@@ -51,18 +54,19 @@ type Survey struct {
 type Held struct {
 	// Sniffed includes the files' columns. CSV columns have the type "NULL", and files of lines have no columns.
 	Sniffed
-	// Files are the sample. There is at least one, and their names are relative to the folder.
+	// Files are the sampled files. There is at least one, and their names are relative to the folder.
 	Files []*workpb.Fragment
-	// PartitionBy are the columns that name subfolders, from the outermost.
+	// PartitionBy lists the columns that name subfolders, outermost first.
 	PartitionBy []string
-	// CSV is the dialect of CSV files, and otherwise nil.
+	// CSV is the dialect of the files if they are CSV, and otherwise nil.
 	CSV *reader.Table
-	// Codec is the compression of a Parquet file; unspecified if Millrace can't write it.
+	// Codec is the compression that the Parquet files use. It is unspecified if Millrace can't write that
+	// compression.
 	Codec pb.ParquetCodec
 }
 
-// Look refuses a folder that another system manages, and describes the folder's files. It returns nil if there are
-// no files that a result must fit.
+// Look describes the existing files in the output folder. It fails if another system manages the folder. It
+// returns nil if there are no files with which the job's result must be compatible.
 func (s Survey) Look(ctx context.Context) (held *Held, err error) {
 	if err := CheckUnmanaged(ctx, s.Roots, s.Folder); err != nil {
 		return nil, err
@@ -110,7 +114,8 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 		}
 	}
 	isOther := func(name string) bool { return !IsArchive(name) }
-	if s.Format == pb.Format_FORMAT_WEBDATASET && len(keys) == 0 && !slices.ContainsFunc(names, isOther) { // samples need no common columns
+	// WebDataset shards need not have the same columns, so the existing shards don't restrict the result.
+	if s.Format == pb.Format_FORMAT_WEBDATASET && len(keys) == 0 && !slices.ContainsFunc(names, isOther) {
 		return nil, nil
 	}
 	held, err := s.describeKept(ctx, called, names)
@@ -124,8 +129,8 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 	return held, nil
 }
 
-// describeKept calls Describe for the files that the job doesn't replace. If the job replaces all files, it
-// describes all of them, but without their columns.
+// describeKept calls Describe for the files that the job doesn't replace. If the job replaces every file, it
+// describes all files, but leaves the columns out of the description.
 func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) (*Held, error) {
 	if kept := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return s.Replaced != nil && s.Replaced(name) }); len(kept) > 0 {
 		return s.Describe(ctx, as, kept)
@@ -137,8 +142,8 @@ func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) 
 	return held, err
 }
 
-// partitionColumnsOf returns the partition column of each folder in a file's path, up to the last folder that
-// names one. The entry is "" for a folder that names no column.
+// partitionColumnsOf returns the partition column that each folder in a file's path names, such as "year" for
+// year=2026. A folder that is not a partition gives "". The list ends with the last partition folder.
 func partitionColumnsOf(name string) (columns []string) {
 	for i, folder := range strings.Split(path.Dir(name), "/") {
 		for column := range format.FolderValues(folder) {
@@ -148,8 +153,8 @@ func partitionColumnsOf(name string) (columns []string) {
 	return columns
 }
 
-// Describe opens some of the named files in the folder. Their format may be unspecified. It returns nil if they
-// are empty.
+// Describe opens a sample of the named files in the folder, and describes them. The argument as is their format,
+// and may be unspecified. It returns nil if the files are empty.
 func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*Held, error) {
 	o, src := Options{Roots: s.Roots, OpenAll: true, AnyText: true}, &pb.Source{Format: as}
 	files, err := s.sample(ctx, names)
@@ -161,7 +166,8 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 		return nil, err
 	}
 	h := &Held{Sniffed: *sniffed, Files: files}
-	if row := formats.Of(h.Format); row.InputOnly && row.Types == formats.Stored { // only a program can add such files
+	// Millrace can't write this format, so only a user's program can add such files to the folder.
+	if row := formats.Of(h.Format); row.InputOnly && row.Types == formats.Stored {
 		h.Format, h.Packed = pb.Format_FORMAT_LINES, Problemf("%s: is %s", files[0].GetPath(), row.Title)
 	}
 	switch {
@@ -176,7 +182,8 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 	return h, err
 }
 
-// sample measures evenly spaced files, including the first and the last. It omits empty and missing files.
+// sample picks evenly spaced files, including the first and the last, and returns fragments with their sizes. It
+// skips empty and missing files.
 func (s Survey) sample(ctx context.Context, names []string) ([]*workpb.Fragment, error) {
 	files := make([]*workpb.Fragment, min(len(names), surveyFiles))
 	err := Options{Threads: bucket.Requests}.each(ctx, len(files), func(i int) error {
@@ -297,8 +304,8 @@ func (h *Held) readJSON(samples []reader.Sample) {
 	}
 }
 
-// ConcernsText reports whether the existing files restrict what a program may write as text of unknown format.
-// They do if their names or their first bytes prove their format.
+// ConcernsText reports whether the existing files restrict what a program may add to the folder when the program's
+// output format is unknown. They do if their own format is certain, from their names or their first bytes.
 func (h *Held) ConcernsText() bool {
 	return FormatCalled(h.Files[0].GetName()) == h.Format || formats.Of(h.Format).Binary()
 }
@@ -315,8 +322,8 @@ func (h *Held) Digest() []byte {
 	return hash.Sum(nil)
 }
 
-// Conflict explains why readers couldn't read these files together with other files of the same format. It returns
-// "" if they could.
+// Conflict explains why the files of h and the files of other couldn't be read together as one table. Both must
+// have the same format. It returns "" if there is no conflict.
 func (h *Held) Conflict(other *Held) string {
 	ours, theirs := format.NamesOf(h.Columns), format.NamesOf(other.Columns)
 	differ := fmt.Sprintf("they have the columns %.300s, and the result has %.300s", strings.Join(ours, ", "), strings.Join(theirs, ", "))

@@ -88,7 +88,8 @@ func remoteEntries(ctx context.Context, in *roots.Roots, folder string, yield fu
 	return nil
 }
 
-// surveyWalk collects the names of some files of an output folder, and refuses other systems' tables in it.
+// surveyWalk collects a sample of the file names in an output folder. It fails if it finds a table that another
+// system manages.
 type surveyWalk struct {
 	Survey
 	ctx             context.Context
@@ -96,8 +97,8 @@ type surveyWalk struct {
 	folders, leaves int      // counts of the folders listed, and of the folders with files
 }
 
-// visit walks a subfolder. It takes the folders in it alternately from the start and the end of the list, so that
-// it sees both old and new files.
+// visit walks a subfolder. It visits the nested folders alternately from the start and the end of their sorted
+// list, so that the sample includes both old and new files.
 func (w *surveyWalk) visit(below string) error {
 	files, folders, err := w.list(below)
 	if w.folders++; len(files) > 0 {
@@ -121,7 +122,7 @@ func (w *surveyWalk) hasEnough(below string) bool {
 func (w *surveyWalk) list(below string) (files, folders []string, _ error) {
 	folder := location.Join(w.Folder, below)
 	for e, err := range Entries(w.ctx, w.Roots, folder) {
-		if errors.Is(err, fs.ErrPermission) && below != "" { // such as lost+found
+		if errors.Is(err, fs.ErrPermission) && below != "" { // skip an unreadable subfolder, such as lost+found
 			break
 		}
 		if err = cmp.Or(err, w.checkEntry(folder, e)); err != nil {

@@ -19,9 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// OpenTable returns an input with one part for each file of a table, and a version that identifies
-// their content. A stream's table has the files that exist now. Reading any other table fails if a
-// file has changed since planning.
+// OpenTable returns an input with one part for each file of a table. It also returns a version string that
+// identifies the files' content. In a stream, the table consists of the files that exist now. In other jobs it
+// consists of the planned files, and reading fails if one of them has changed.
 func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.Input, version string, err error) {
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil {
@@ -32,7 +32,8 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 	for i, f := range fragments {
 		splits[i] = &workpb.Split{Source: f, To: f.GetExtent()}
 		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
-		if f.GetLake() != nil { // another snapshot may have the same files
+		// Also hash the table's metadata, because two different snapshots may have the same files.
+		if f.GetLake() != nil {
 			fmt.Fprintln(hash, r.lake.digest(), digestOf(f.GetLake()))
 		}
 	}
@@ -44,7 +45,7 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 		return t.GetFiles().GetFragments(), nil
 	}
 	fragments, err := relist(ctx, t, o)
-	if errors.Is(err, bucket.ErrUnavailable) { // a stream waits out an outage
+	if errors.Is(err, bucket.ErrUnavailable) { // report an outage as such, so that the stream waits for it to end
 		return nil, TableFailure(t, RequestFailure(err))
 	} else if err != nil {
 		return nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
@@ -52,15 +53,16 @@ func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.
 	return fragments, nil
 }
 
-// relist returns the files that a table has now. A stream calls it for each batch, so it opens no
-// text or Parquet file.
+// relist returns the files that a table has now. A stream calls it for each batch, so to stay cheap it avoids
+// opening text and Parquet files.
 func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	o.NoMembers = "--follow"
 	fragments, err := List(ctx, t.GetSource(), o)
 	if err != nil {
 		return nil, err
 	}
-	if f := t.GetFiles().GetFormat(); formats.Of(f).Decoded() { // its reader needs the record batches
+	// Files of this format must be sniffed, because their reader needs to know where the record batches lie.
+	if f := t.GetFiles().GetFormat(); formats.Of(f).Decoded() {
 		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
 	}
@@ -76,8 +78,8 @@ func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment
 	return fragments, nil
 }
 
-// BadInTable returns the handler for the bad records of a table that is read whole. The first bad record fails the
-// batch. If wider types would make the record good, the job restarts.
+// BadInTable returns the handler for bad records in a table that is read whole. The first bad record fails the
+// batch. If the record would be valid with wider column types, the job restarts with those types.
 func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
 	return func(bad *processor.BadRecord) error {
 		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}
@@ -95,7 +97,8 @@ func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
 	}
 }
 
-// TableFailure names the table in a failure. Other errors stay as they are, since a retry may help.
+// TableFailure adds the table's name to err if err is a processor.Failure. It returns other errors unchanged, so
+// that they can be retried.
 func TableFailure(t *workpb.Table, err error) error {
 	known, ok := errors.AsType[*processor.Failure](err)
 	if !ok || known.InTable {

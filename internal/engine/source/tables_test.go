@@ -115,7 +115,8 @@ func TestTablesThatDoNotFit(t *testing.T) {
 	}
 }
 
-// Duplicate and empty column names are replaced as in DuckDB. Nulls without a type are read like any other value.
+// Duplicate and empty column names are replaced as in DuckDB. A column of Arrow's null type is read like any other
+// column.
 func TestOddColumns(t *testing.T) {
 	number := arrow.PrimitiveTypes.Int64
 	path := write(t, filepath.Join(t.TempDir(), "x.arrow"), arrowFile(t, `[{"n":1,"N":2,"":3,"l":[null]}]`,

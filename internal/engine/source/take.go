@@ -8,14 +8,14 @@ import (
 )
 
 // recordReader reads a given number of records from a text, in bounded memory. Unlike reader.Scanner, it accepts
-// records of any length, because programs accept them too. A record that is too long is returned in pieces, and
-// ends at a line end.
+// records of any length, because users' programs accept them too. A record that exceeds the length limit is
+// returned in pieces, and is taken to end at the next line end.
 type recordReader struct {
 	dialect *reader.Dialect
 	in      io.Reader
 	buffer  []byte
-	text    []byte // read, and not yet taken
-	long    bool   // text continues a record that is too long
+	text    []byte // the bytes that were read but not yet returned
+	long    bool   // the buffered text continues a record that exceeds the limit
 	err     error  // why reading has ended
 }
 
@@ -23,8 +23,8 @@ func newRecordReader(d *reader.Dialect, in io.Reader) *recordReader {
 	return &recordReader{dialect: d, in: in, buffer: make([]byte, 0, headSize)}
 }
 
-// take returns up to n records. For a piece of a long record, the count is 0. The text is valid until the next
-// call. The error is io.EOF after the last record.
+// take returns the text of up to n records, and their number. The number is 0 if the text is only a piece of a
+// long record. The text is valid until the next call. The error is io.EOF after the last record.
 func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 	for ; ; r.fill() {
 		size, records := r.measure(n)
@@ -34,7 +34,7 @@ func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 		case r.err != nil:
 			return nil, 0, r.err
 		case int64(len(r.text))/2 > r.dialect.MaxRecord+1:
-			size, r.long = len(r.text)-1, true // the last byte stays, so that the record has an end
+			size, r.long = len(r.text)-1, true // keep the last byte buffered, so that the record's end is still found
 		default:
 			continue
 		}
@@ -43,13 +43,14 @@ func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 	}
 }
 
-// measure returns the length and the number of up to n whole records at the start of the buffered text.
+// measure finds up to n whole records at the start of the buffered text. It returns their total length and their
+// number.
 func (r *recordReader) measure(n int64) (size, records int) {
 	d := r.dialect
 	if r.long {
 		d = &reader.Dialect{Format: d.Format, CarriageReturn: d.CarriageReturn}
 	} else if size, records = d.Whole(r.text[:min(n, int64(len(r.text)))], false); records > 0 {
-		return size, records // n bytes hold at most n records
+		return size, records // only n bytes were scanned, so there are at most n records
 	}
 	if size = d.End(r.text, r.err == io.EOF); size < 0 {
 		return 0, 0
@@ -68,7 +69,7 @@ func (r *recordReader) fill() {
 	r.text = r.buffer
 }
 
-// skip passes n records and returns their length. The error is io.EOF if there are fewer.
+// skip skips n records and returns their total length. The error is io.EOF if there are fewer than n records.
 func (r *recordReader) skip(n int64) (size int64, err error) {
 	for n > 0 && err == nil {
 		var text []byte

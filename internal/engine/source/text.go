@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// headSize is how much of a file's start is read at once. It holds most small files.
+// headSize is the size of the first read from a file. Most small files fit into it entirely.
 const headSize = 64 << 10
 
 var heads = sync.Pool{New: func() any { return new([headSize]byte) }}
@@ -82,18 +82,18 @@ func (r *Reader) readHead(f *workpb.Fragment, in io.Reader, buffer []byte) (text
 	}
 }
 
-// textReader reads the records that start in a range of a plain file.
+// textReader reads the records that start in a byte range of an uncompressed file.
 type textReader struct {
 	ctx      context.Context
 	reader   *Reader
 	fragment *workpb.Fragment
 	file     File
 
-	at     int64 // the next byte to return
-	to     int64 // the split's end at first, later the end of its last record
-	exact  bool  // to is the last record's end
-	known  int64 // the last record start that is certain
-	quoted bool  // a line end no longer proves a record start
+	at     int64 // the offset of the next byte to return
+	to     int64 // where to stop: first the split's end, then the end of its last record
+	exact  bool  // the field to is already the end of the last record
+	known  int64 // the highest offset that is known to be a record start
+	quoted bool  // a line end may be inside quotes, so it doesn't prove a record start
 
 	buffer *[headSize]byte // from the pool
 	head   []byte          // the file's first bytes, if they were read
@@ -109,14 +109,15 @@ func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, 
 	if err = r.confirmFormat(ctx, f, file); err == nil {
 		err = t.seek(s.GetFrom())
 	}
-	if err = cmp.Or(verify(file, f), err); err != nil { // verify after seek, so that the check covers the head
+	// Check the file after the seek, so that the check also covers the head that the seek has read.
+	if err = cmp.Or(verify(file, f), err); err != nil {
 		t.Close()
 		return nil, err
 	}
 	return format.Text{Reader: t, Closer: t, Start: t.at + skipped(f) + r.options.Shift}, nil
 }
 
-// seek moves to the first record that starts at from or after it.
+// seek moves to the first record that starts at or after the offset from.
 func (t *textReader) seek(from int64) (err error) {
 	r, size := t.reader, t.fragment.GetSizeBytes()
 	if t.known = r.options.Starts.before(r.options.Job, t.fragment, from); t.known < 0 || from == 0 {
@@ -129,7 +130,8 @@ func (t *textReader) seek(from int64) (err error) {
 	}
 	t.at, err = t.recordAt(from)
 	t.known, t.exact = t.at, t.to == size
-	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // passLines is needed only for CSV with quotes
+	// Setting quoted turns passLines off. That shortcut is needed only for CSV that has a quote character.
+	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0
 	return err
 }
 
@@ -147,13 +149,14 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 	return start, nil
 }
 
-// prove finds the first record start at or after a cut. With quoted values this may read far beyond the batch, so
-// a host asks the origin to do it.
+// prove scans the file for the first record start at or after a cut. With quoted values, the scan may read far
+// beyond the batch. So a host of `run --ssh` asks the user's machine to do the scan.
 func (t *textReader) prove(cut int64) (int64, error) {
 	f, d, roots := t.fragment, t.reader.dialect, t.reader.options.Roots
 	mayReadFar := d.Format == reader.CSV && d.Quote != 0 && cut-t.known > originMargin/2
 	if mayReadFar && atOrigin(f, roots) && t.reader.options.opened == nil {
-		// The origin uses offsets in the whole file, so add the bytes that a section skips.
+		// The user's machine works with offsets in the whole file, so add the bytes that the fragment's section
+		// skips.
 		start, err := roots.Origin().FindRecord(t.ctx, originFile(f), d, t.known+skipped(f), cut+skipped(f))
 		if err == nil { // after an error, the local search below reports the cause
 			return start - skipped(f), nil
@@ -186,7 +189,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 		}
 		t.to, t.exact = end, true
 	}
-	if t.at >= t.to && int64(len(t.head)) == t.fragment.GetSizeBytes() { // openText has checked all of it
+	// The whole file was read as its head, and openText has verified it, so no further check is needed.
+	if t.at >= t.to && int64(len(t.head)) == t.fragment.GetSizeBytes() {
 		return 0, io.EOF
 	} else if t.at >= t.to {
 		return 0, cmp.Or(verify(t.file, t.fragment), io.EOF)
@@ -203,8 +207,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 	return n, nil
 }
 
-// passLines advances t.known over the CSV lines that precede the split's first quote. This avoids a long search
-// for quotes at the split's end.
+// passLines advances t.known to the last line start in text, as long as the split has had no quote. Until then,
+// every line start is a record start. This avoids a long search for quotes when the split's end is reached.
 func (t *textReader) passLines(text []byte) {
 	d := t.reader.dialect
 	if i := bytes.IndexByte(text, d.Quote); i >= 0 {

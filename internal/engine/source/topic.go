@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// PartitionFragment returns the fragment of a range of offsets.
+// PartitionFragment returns the fragment for a range of offsets in a Kafka partition.
 func PartitionFragment(p *workpb.Partition) *workpb.Fragment {
 	return &workpb.Fragment{
 		Partition: p, Name: kafka.Name(p.Topic, p.Number), SizeBytes: p.Bytes,
@@ -94,8 +94,8 @@ func (r *Reader) fetch(ctx context.Context, s *workpb.Split, envelope []string) 
 	}
 }
 
-// connect returns a client for a partition. It refuses a topic that is in the plan but not in the job's spec,
-// because the plan comes from another worker.
+// connect returns a Kafka client for a partition. It fails if the partition's topic is not in the job's spec. This
+// is checked because the partition is named by the plan, which comes from another worker.
 func (r *Reader) connect(p *workpb.Partition) (*kgo.Client, error) {
 	if !slices.Contains(r.source.GetKafka().GetTopics(), p.Topic) {
 		return nil, processor.Fatal("the plan does not match the job: it reads the topic %s", p.Topic)
@@ -106,8 +106,8 @@ func (r *Reader) connect(p *workpb.Partition) (*kgo.Client, error) {
 	return kafka.Open(r.options.Network, r.source.GetKafka())
 }
 
-// passGap handles the error of a read. For a gap in the offsets, it returns nil if the job skips gaps, and
-// otherwise a failure. It returns other errors unchanged.
+// passGap handles an error from reading a partition. If the error reports a gap in the offsets, passGap returns
+// nil for a job that skips gaps, and a failure for any other job. It returns other errors unchanged.
 func (r *Reader) passGap(err error) error {
 	switch gap, isGap := errors.AsType[*kafka.Gap](err); {
 	case !isGap:
@@ -120,7 +120,7 @@ func (r *Reader) passGap(err error) error {
 	return nil
 }
 
-// WithNotes returns a reader with another Options.Note.
+// WithNotes returns a copy of the reader that passes its notes to the given function.
 func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
 	own := *r
 	own.options.Note = take
@@ -130,7 +130,7 @@ func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
 // maxGuessedBytes limits how much memory TextOf preallocates from an estimate.
 const maxGuessedBytes = 4 << 20
 
-// TextOf returns the records of messages, in UTF-8. The decoder may be nil.
+// TextOf converts Kafka messages to records, as UTF-8 text. The decoder may be nil.
 func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kafka.Decoder, messages []*kgo.Record, envelope []string) (got processor.Fetched, err error) {
 	encoding, err := encodingOf(src.GetEncoding())
 	if err != nil {
@@ -155,7 +155,7 @@ func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kaf
 		if len(envelope) > 0 {
 			scratch = kafka.AppendEnvelope(scratch[:0], m, envelope)
 		}
-		if got.Text == nil { // most records are about as long as the first
+		if got.Text == nil { // preallocate, assuming that all records are about as long as the first
 			got.Text = make([]byte, 0, min(len(messages)*(len(record.Text)*9/8+1), maxGuessedBytes))
 		}
 		got.Text = append(append(got.Text, record.Text...), d.Newline())

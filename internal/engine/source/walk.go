@@ -24,11 +24,11 @@ type walker struct {
 	withHidden bool
 	brokenLink func(path string) // as in Options
 	files      []string
-	// links has an error for each link that leads out of the data roots. Any user can make such a link, so it must
-	// not fail other users' jobs.
+	// links holds an error for each link that leads out of the data roots. Such links are skipped instead of
+	// failing the listing. Otherwise any user could break other users' jobs by creating one.
 	links []error
-	// skipped has the paths that an entry matches but that are not read: true for hidden files and
-	// folders, and false for pipes, devices and links in a loop.
+	// skipped holds the paths that match the source but are not read. The value is true for hidden files and
+	// folders. It is false for pipes, devices and links in a loop.
 	skipped map[string]bool
 }
 
@@ -42,7 +42,8 @@ func (t *trail) holds(info os.FileInfo) bool {
 	return t != nil && (os.SameFile(t.info, info) || t.up.holds(info))
 }
 
-// hidden reports whether folders and patterns leave a name out. As in Spark, a partition such as _year=2025 is read.
+// hidden reports whether a name is skipped when a folder or a pattern is listed. As in Spark, a partition such as
+// _year=2025 is not skipped.
 func hidden(name string) bool {
 	return strings.HasPrefix(name, ".") || strings.HasPrefix(name, "_") && (!isPartition(name) || isOurs(name))
 }
@@ -53,7 +54,7 @@ func isOurs(name string) bool {
 	return isMark || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
 }
 
-// metaCharacters have a meaning in patterns.
+// metaCharacters are the characters that have a special meaning in patterns.
 const metaCharacters = `*?[{\`
 
 // hasMeta reports whether a path can be read as a pattern.
@@ -83,11 +84,13 @@ func (w *walker) pattern(entry, pattern string) error {
 	return nil
 }
 
-// match adds the files below path that the parts of a pattern match. Without parts, it adds path itself or all
-// files below it. The trail up is nil until a wildcard has matched.
+// match adds the files below path that match parts, the remaining elements of a pattern. If parts is empty, it
+// adds path itself, or all files below it. The argument up is the chain of parent folders, and is nil until a
+// wildcard has matched.
 func (w *walker) match(path string, parts []string, up *trail) error {
 	matched, literal := up != nil, false
-	for len(parts) > 0 && !hasMeta(parts[0]) { // don't access these folders, which may lie above the data roots
+	// Join the literal elements without accessing their folders, because these may lie above the data roots.
+	for len(parts) > 0 && !hasMeta(parts[0]) {
 		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
 	}
 	if up == nil {
@@ -113,7 +116,8 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	return nil
 }
 
-// matchEntries matches the entries of a folder, which is the last folder of the trail.
+// matchEntries matches the entries of a folder against the remaining parts of a pattern. The argument here is the
+// chain of folders that ends with this folder.
 func (w *walker) matchEntries(folder string, parts []string, here *trail) error {
 	entries, err := w.roots.ReadDir(folder)
 	if err != nil {
@@ -145,7 +149,7 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 	return cmp.Or(err, w.ctx.Err())
 }
 
-// byFolder orders paths as a walk meets them.
+// byFolder compares two paths in the order in which a walk of the folders visits them.
 func byFolder(a, b string) int {
 	i := 0
 	for i < min(len(a), len(b)) && a[i] == b[i] {
@@ -156,8 +160,8 @@ func byFolder(a, b string) int {
 	return cmp.Or(strings.Compare(x, y), len(a)-len(b))
 }
 
-// braces expands the alternatives of a pattern if any of them has a slash. Package doublestar handles alternatives
-// without a slash.
+// braces expands a pattern such as {a/b,c} into one pattern per alternative. It does so only if an alternative
+// contains a slash, because package doublestar handles all other alternatives.
 func braces(pattern string) []string {
 	if !crossing(pattern) {
 		return []string{pattern}

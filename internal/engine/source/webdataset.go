@@ -23,20 +23,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In the format webdataset, each tar file is a shard, and is read from its start. Neighbouring members whose names
-// agree up to the first dot are a sample, which is a record with a column for each extension.
+// In the WebDataset format, each tar file is a shard, and is read from its start. Consecutive members whose names
+// are equal up to the first dot form a sample, such as 1.jpg and 1.txt. Each sample becomes one record, with one
+// column per extension.
 
 const (
-	// Planning finds the columns in the first sampledShardBytes of sampledShards shards.
+	// To find the columns, planning opens up to sampledShards shards, and reads sampledShardBytes from the start
+	// of each.
 	sampledShards, sampledShardBytes = 16, 4 << 20
-	// A record batch ends at rowsPerBatch samples, or after sampleBatchBytes.
+	// A record batch ends when it has rowsPerBatch samples, or when its size exceeds sampleBatchBytes.
 	sampleBatchBytes = 4 << 20
-	// maxExtensions limits the columns.
+	// maxExtensions limits the number of distinct extensions, and so the number of columns.
 	maxExtensions = 1000
 )
 
-// extensionType returns the column type for an extension. As in the webdataset package, the part after the last
-// dot decides.
+// extensionType returns the column type for an extension. As in Python's webdataset package, only the part after
+// the last dot matters.
 func extensionType(extension string) string {
 	switch extension[strings.LastIndexByte(extension, '.')+1:] {
 	case "txt", "text", "transcript":
@@ -49,7 +51,8 @@ func extensionType(extension string) string {
 	return "BLOB"
 }
 
-// nextField moves to the next member of a shard that belongs to a sample. After the last, the error is io.EOF.
+// nextField advances to the shard's next member that belongs to a sample. It returns io.EOF after the last such
+// member.
 func (t *tarFile) nextField() (a archived, key, extension string, err error) {
 	for {
 		if a, err = t.next(); err != nil {
@@ -167,12 +170,12 @@ type samples struct {
 	shard    *tarFile
 	builder  *array.RecordBuilder
 	columns  []*workpb.Column
-	maxBytes int64 // of a sample
+	maxBytes int64 // the size limit for one sample
 
-	seen       map[string]bool // the first keys of the shard
+	seen       map[string]bool // the sample keys so far, up to a limit, to detect repeats
 	key        string          // the unfinished sample's key; empty if there is none
 	bytes      int64           // the unfinished sample's size
-	rows       int             // the finished samples in builder
+	rows       int             // the number of finished samples in builder
 	batchBytes int64
 	content    []byte
 }

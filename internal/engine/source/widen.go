@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Widenings collects the wider column types that bad records need.
+// Widenings collects the wider column types that would make bad records valid.
 type Widenings struct {
 	Plan *workpb.Plan
 	// Table is the name of the plan's table; empty for the job's source.
@@ -24,7 +24,7 @@ type Widenings struct {
 	List []*pb.Widening
 }
 
-// Add notes the types that a bad record needs. It returns false if no type makes the record good.
+// Add records the wider column types that would make a bad record valid. It returns false if no types would.
 func (w *Widenings) Add(bad *processor.BadRecord) bool {
 	misfits, _ := errors.AsType[reader.Misfits](bad.Cause)
 	if len(misfits) == 0 || slices.ContainsFunc(misfits, func(m reader.Misfit) bool { return w.typeFor(m) == "" }) {
@@ -44,19 +44,21 @@ func (w *Widenings) Add(bad *processor.BadRecord) bool {
 	return true
 }
 
-// typeFor returns the type that a value's column gets in a restart, or "" if the value is bad.
+// typeFor returns the type that a column needs, when the job restarts, to hold a value that didn't fit. It returns
+// "" if the value stays bad in any case.
 func (w *Widenings) typeFor(m reader.Misfit) string {
 	c := m.Column
 	switch {
-	case m.Format != "": // only the order of day and month changes
+	case m.Format != "": // keep the type: the restart only swaps day and month in the date format
 		return c.Type
 	case !c.Guessed || !utf8.ValidString(m.Value):
 		return ""
 	case m.Wider != "" && strings.Count(m.Wider, "JSON") == strings.Count(c.Type, "JSON"):
 		return m.Wider
-	case !slices.Contains(w.Plan.GetPassedOn(), c.Name): // changing the type to text could change the query's answer
+	// The query does more than pass this column on, so changing its type to text could change the query's answer.
+	case !slices.Contains(w.Plan.GetPassedOn(), c.Name):
 		return ""
-	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // numbers must not become strings
+	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // use JSON rather than text, so that numbers don't become strings
 		return cmp.Or(m.Wider, "JSON")
 	}
 	return "VARCHAR"

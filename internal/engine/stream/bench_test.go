@@ -47,7 +47,8 @@ func (d *dripping) Run(ctx context.Context, _ sources.Text, _ sources.Positions,
 }
 
 // BenchmarkEpoch measures the cost of an epoch of 100 records. It reports the whole process's CPU time as
-// cpu-ns/op, because the interval between epochs is derived from their cost.
+// cpu-ns/op. Wall time would mislead, because a stream pauses between epochs for a time that depends on their
+// cost.
 func BenchmarkEpoch(b *testing.B) {
 	for name, query := range map[string]string{
 		"rows":    "SELECT ts AS t, key, 1 AS n FROM input WHERE key = '1'",

@@ -19,9 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each lease copies its starting checkpoint into the stream's bookmark, while it processes records. It writes its own
-// checkpoint only after that copy is complete. So the bookmark is at most one checkpoint behind, and a later job can
-// catch up from there with the sink's mark.
+// Each lease copies the checkpoint from which it started into the stream's bookmark, while it processes records.
+// The lease writes its own checkpoint only after that copy is complete. So the bookmark is at most one checkpoint
+// behind, and a later job can start there and replay up to the sink's mark.
 
 // A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first
 // checkpoint.
@@ -33,7 +33,8 @@ const (
 // opener opens a checkpoint.
 type opener func(context.Context) (io.ReadCloser, error)
 
-// checkpointIn returns a bookmark's checkpoint, or nil.
+// checkpointIn returns a function that opens the checkpoint stored in a bookmark, or nil if there is no
+// checkpoint.
 func checkpointIn(s store.Store, d *bookmark.Draft) opener {
 	objects := d.Objects(bookmarkPart)
 	if len(objects) <= checkpointObject {
@@ -61,7 +62,7 @@ func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.
 	defer file.Close()
 	from, err := readCheckpoint(file)
 	if err == nil {
-		_, err = io.Copy(io.Discard, from.rest) // damage shows only at the end
+		_, err = io.Copy(io.Discard, from.rest) // read to the end, because the checksum is only verified there
 	}
 	if _, keepsMarks := output.(sink.Marked); err == nil && keepsMarks {
 		err = checkOutput(ctx, d, from.head, output)
@@ -101,8 +102,9 @@ func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
 }
 
-// startOf returns the checkpoint from which a lease starts, or nil. A job's first lease starts from the bookmark. If
-// the job replaces another with the same bookmark, it starts from that job's checkpoint, which may be newer.
+// startOf returns the checkpoint from which a lease starts, or nil if there is none. A job's first lease normally
+// starts from the checkpoint in the bookmark. But if the job replaces another job with the same bookmark, the
+// lease starts from the old job's checkpoint, which may be newer.
 func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.Input) (open opener, _ error) {
 	if len(in.Parts) > 0 {
 		open = in.Parts[0].Open
@@ -121,7 +123,8 @@ func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.I
 	return open, nil
 }
 
-// checkBookmark fails if a later job has continued the stream. A new keeper must not take the sink from that job.
+// checkBookmark fails if a later job has continued the stream from its bookmark. Without this check, a new keeper
+// of the old job would take the sink away from the later job.
 func (k *keeper) checkBookmark(ctx context.Context) (err error) {
 	if k.draft != nil {
 		_, err = bookmark.Continue(ctx, k.store, k.draft)
@@ -147,7 +150,8 @@ func (k *keeper) publish(ctx context.Context, checkpoint io.Reader) error {
 	return bookmark.Amend(ctx, k.store, k.draft, change)
 }
 
-// beginPublishing copies the lease's checkpoint into the bookmark, and returns a function that waits for that.
+// beginPublishing starts copying the lease's starting checkpoint into the bookmark. It returns a function that
+// waits until the copy is complete.
 func (l *lease) beginPublishing(open opener) (wait func() error) {
 	if l.draft == nil || l.a.Position == 0 {
 		return func() error { return nil }
@@ -164,7 +168,8 @@ func (l *lease) beginPublishing(open opener) (wait func() error) {
 	return wait
 }
 
-// saveLast writes a job's last checkpoint, and also copies it into the bookmark, because no later lease will.
+// saveLast writes a job's last checkpoint, and also copies it into the bookmark. Normally the next lease makes
+// this copy, but there is no next lease.
 func (l *lease) saveLast(out io.Writer) error {
 	from, to := io.Pipe()
 	published := make(chan error, 1)

@@ -18,7 +18,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Jobs that share only a bookmark and a sink write each window once, wherever they stop.
+// Successive jobs share nothing but a bookmark and a sink. Together they must write each window exactly once, no
+// matter where each job stops.
 func TestJobsContinueFromTheBookmark(t *testing.T) {
 	longtest.Skip(t)
 	follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}

@@ -17,14 +17,16 @@ import (
 )
 
 const (
-	// maxLanes limits the concurrent calls of functions that share a process.
+	// maxLanes limits the number of concurrent calls to functions that run in a shared process.
 	maxLanes = 1024
-	// lanesPerSlot is how many concurrent calls entitle a stream to one more slot. Finite jobs have the same rule.
+	// lanesPerSlot is the number of concurrent calls per slot: a stream may use one more slot for every
+	// lanesPerSlot calls. Finite jobs have the same rule.
 	lanesPerSlot = 64
 )
 
-// lanes returns how many slices may run at once on one slot. It is 1, unless each function of the stream runs its
-// calls in a shared process. In that case it is the total concurrency, which the slots divide among them.
+// lanes returns how many slices may run at once on one slot. The result is 1, unless every user function in the
+// stream runs its calls in a shared process. In that case the result is the function's configured concurrency,
+// which is a total that all slots share.
 func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	if !spreads(plan) {
 		return 1
@@ -40,8 +42,8 @@ func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	return n
 }
 
-// takeCalls takes records that arrived before a time from the buffer, up to about `most` bytes. If a function has a
-// batch size, it takes more records to fill the last call.
+// takeCalls takes up to about `most` bytes of records from the buffer. It takes only records that arrived before
+// the given time. If a function has a batch size, it takes extra records so that the last call gets a full batch.
 func (k *keeper) takeCalls(most int64, before time.Time) []sources.Piece {
 	size := 0
 	for _, step := range k.plan.GetRows() {
@@ -54,8 +56,8 @@ func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
-// mayProbe reports whether failed calls may be repeated until an outage is over. A probe runs all of the steps, so
-// a single step with `retries: 0` forbids probes.
+// mayProbe reports whether the stream may repeat failed calls to test whether an outage is over. Such a test,
+// called a probe, runs all of the steps. So probes are forbidden if any step has `retries: 0`.
 func mayProbe(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	runsOnce := func(step *workpb.Step) bool {
 		retries := jobspec.AllLimits(spec).OfStep(step).Retries
@@ -64,7 +66,8 @@ func mayProbe(steps []*workpb.Step, spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(steps, callsUsersCode) && !slices.ContainsFunc(steps, runsOnce)
 }
 
-// withCallRules returns a Deps.Make whose programs and functions follow their retries and timeout.
+// withCallRules wraps makeStep, which is a Deps.Make. The wrapper applies the configured retries and timeout to
+// each step that runs a user's program or function.
 func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec) func(*workpb.Step) (processor.Step, error) {
 	return func(planned *workpb.Step) (processor.Step, error) {
 		made, err := makeStep(planned)
@@ -83,18 +86,19 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 	}
 }
 
-// callingStep is a program or a function of a stream.
+// callingStep wraps a stream's step that calls a user's program or function.
 type callingStep struct {
 	processor.Step
-	planned      *workpb.Step
-	rules        processor.CallRules
-	sliceTimeout time.Duration // for a step that doesn't time its own calls; 0 means no limit
+	planned *workpb.Step
+	rules   processor.CallRules
+	// sliceTimeout limits the time for a whole slice, if the step doesn't time its own calls. Zero means no limit.
+	sliceTimeout time.Duration
 }
 
-// number identifies the step in a queue.Steps.
+// number returns the step's index in a queue.Steps set.
 func (c *callingStep) number() int { return int(c.planned.GetJobStage() % queue.MaxSteps) }
 
-// Run runs the step over one slice. It reports the calls' results to the watch in ctx, if there is one.
+// Run runs the step over one slice. If ctx carries a *watch, Run reports to it whether the calls succeeded.
 func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	own, rules := *a, c.rules
 	w, watched := ctx.Value(watchKey{}).(*watch)
@@ -104,7 +108,7 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	var passed atomic.Int64 // the number of records that have passed the step
 	if w.holds {
 		rules.BeforeSkip = func(at processor.Mark, f *processor.Failure) error { return w.beforeSkip(c, at, f) }
-		own.MaySkip, own.MaySkipRuns = true, true // Skip applies the job's limit
+		own.MaySkip, own.MaySkipRuns = true, true // the step may always try to skip; Skip enforces the job's limit
 		own.Read = func(records, bytes int64) { passed.Add(records); a.Read(records, bytes) }
 		own.Skip = func(bad *processor.BadRecord) error { passed.Add(-1); return a.Skip(bad) }
 	}
@@ -115,7 +119,8 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	err := c.runTimed(ctx, &own, in, out)
 	w.ran(c, err == nil && passed.Load() > 0, own.Calls.Report().Loading)
 
-	// The run has failed as a whole: a program has refused its batch, or a function's process can't start.
+	// Check whether the run has failed as a whole, rather than at one call. This happens if a program refuses its
+	// batch, or if a function's process can't start.
 	failure, failed := errors.AsType[*processor.Failure](err)
 	isOwn := failed && ctx.Err() == nil && !errors.As(err, new(*callFailure))
 	if w.holds && isOwn && mayBeOutage(failure) {
@@ -139,8 +144,8 @@ func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in pro
 	return err
 }
 
-// checkFirstRecords fails if all of a job's first records are bad, and no later call has succeeded. A broken
-// function would otherwise set the whole input aside.
+// checkFirstRecords fails if a job's first records are all bad and no call has succeeded since. Without this
+// check, a broken function would cause the whole input to be set aside.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
 	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)

@@ -11,11 +11,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a stream of changes, a group is pending from the time it changes until its result is computed. Results are
-// computed after each epoch. In a dry run, they are computed only once: when the group's window closes, or when
-// the input ends. Checkpoints record the pending groups, so that a retry loses none.
+// A stream of changes writes a group's new result whenever the group changes. A group is pending from the time it
+// changes until that result is computed, which normally happens after each epoch. In a dry run, each result is
+// computed only once: when the group's window closes, or when the input ends. Checkpoints record the pending
+// groups, so that no change is lost after a crash.
 
-// finalizePending makes the results of the pending groups.
+// finalizePending computes the results of the groups that have changed since their last result.
 func (l *lease) finalizePending() error {
 	if !l.kept.pending {
 		return nil
@@ -23,7 +24,8 @@ func (l *lease) finalizePending() error {
 	return l.finalize(l.kept.takePending(l.ctx))
 }
 
-// takePending streams the rows of the pending groups, and marks these groups as written.
+// takePending streams the state rows of the groups that have changed since their last result. These groups then no
+// longer count as pending.
 func (k *kept) takePending(ctx context.Context) processor.Records {
 	if k.pending = false; k.groups != nil {
 		return k.groups.Pending(keyed.Forever)
@@ -31,7 +33,7 @@ func (k *kept) takePending(ctx context.Context) processor.Records {
 	return k.query(ctx, k.from(ofPending))
 }
 
-// commitPending commits the results of the pending groups.
+// commitPending computes and commits the results of the groups that have changed since their last result.
 func (l *lease) commitPending() error {
 	if l.kept == nil || !l.kept.pending {
 		return nil
@@ -43,7 +45,8 @@ func (l *lease) commitPending() error {
 	return l.commit()
 }
 
-// keys returns the columns that identify a group. If the state holds whole records, only their window is known.
+// keys returns the columns that identify a group. If the state holds whole records instead of partial aggregates,
+// it returns only the window column, so each window counts as one group.
 func (k *kept) keys() []*workpb.Column {
 	columns := k.plan.GetKept()
 	if k.plan.GetCombine() == nil {
@@ -52,7 +55,8 @@ func (k *kept) keys() []*workpb.Column {
 	return columns[:k.plan.GetKeys()]
 }
 
-// beginPending empties the table `touched`, unless groups are pending already.
+// beginPending empties the table `touched`, which lists the keys of changed groups. It does nothing if there are
+// still pending groups.
 func (k *kept) beginPending(ctx context.Context) error {
 	begun := k.pending
 	if k.pending = true; begun || len(k.keys()) == 0 {
@@ -65,7 +69,8 @@ func (k *kept) beginPending(ctx context.Context) error {
 	return k.db.Exec(ctx, "CREATE OR REPLACE TABLE touched ("+duckdb.ColumnList(k.keys())+")")
 }
 
-// touch marks the groups of new rows as pending. keyed.Groups does that itself, when the rows are added.
+// touch marks the groups that the new rows belong to as pending. It isn't needed for a state in keyed.Groups,
+// which marks the groups when rows are added.
 func (k *kept) touch(ctx context.Context, rows processor.Records) error {
 	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 || k.groups != nil {
 		return err
@@ -73,7 +78,7 @@ func (k *kept) touch(ctx context.Context, rows processor.Records) error {
 	return k.insert(ctx, "touched", k.keys(), rows)
 }
 
-// touchAll makes all groups pending.
+// touchAll marks all groups as pending, so that their results are written again.
 func (k *kept) touchAll(ctx context.Context) error {
 	if err := k.beginPending(ctx); err != nil || len(k.keys()) == 0 {
 		return err
@@ -85,7 +90,8 @@ func (k *kept) touchAll(ctx context.Context) error {
 	return k.db.Exec(ctx, "INSERT INTO touched SELECT "+duckdb.NameList(k.keys())+" FROM kept")
 }
 
-// These joins with the table `touched` select the rows of pending groups, and the rows of all other groups.
+// These are two ways to join the state with the table `touched`. The first selects the rows of pending groups, and
+// the second selects the rows of all other groups.
 const (
 	ofPending = "SEMI"
 	ofWritten = "ANTI"
@@ -103,7 +109,7 @@ func (k *kept) from(join string) string {
 	return "FROM kept " + join + " JOIN touched ON " + strings.Join(same, " AND ")
 }
 
-// pendingRows counts the rows of pending groups. The state may be nil.
+// pendingRows counts the state rows that belong to pending groups. The receiver may be nil.
 func (k *kept) pendingRows(ctx context.Context) (int64, error) {
 	if k == nil || !k.pending {
 		return 0, nil

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A dry run writes each group once, whatever the epochs and the faults.
+// A dry run writes each group once, however the input is divided into epochs and whatever faults occur.
 func TestOneRowPerGroupInADryRun(t *testing.T) {
 	longtest.Skip(t)
 	queries := []string{

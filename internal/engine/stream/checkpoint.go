@@ -19,47 +19,53 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// progress is how far a stream has come. Checkpoints and marks store its fields by name, as JSON.
+// progress records how far a stream has processed its input. Checkpoints and marks store it as JSON, so its field
+// names must not change.
 type progress struct {
-	// Name is unique to a checkpoint.
+	// Name identifies a checkpoint uniquely.
 	Name string
-	// Job is the ID of the job that began the state. Plan is a digest of the steps that build the state.
+	// Job is the ID of the job that started building the stream's state. Plan is a digest of the steps that build
+	// the state.
 	Job, Plan string
 	// Spec identifies the source, stages and sink of the job that last owned the sink.
 	Spec string `json:",omitempty"`
 	// Window identifies the length and origin of the windows.
 	Window string `json:",omitempty"`
-	// Inherited identifies the last mark of a replaced job that this progress includes.
+	// Inherited is set if this job replaces another job. It identifies the last mark of the old job that this
+	// progress takes into account.
 	Inherited string `json:",omitempty"`
 	// Epoch counts the epochs so far.
 	Epoch uint64
 	// Positions has the position of the next record in each fragment.
 	Positions sources.Positions
-	// Early lists the records beyond Positions whose results are already written.
+	// Early lists the records beyond Positions whose results have already been written. Only an unordered stream
+	// writes results ahead of its positions.
 	Early []early `json:",omitempty"`
 	// Missing maps each deleted file to the Unix time at which it disappeared. Marks omit it.
 	Missing map[string]int64 `json:",omitempty"`
-	// Known describes the files that have positions.
+	// Known describes the files that appear in Positions.
 	sources.Known
 	// Commits counts the sink's commits. Bookmark is the ID of the bookmark that the last commit belongs to.
 	Commits  uint64
 	Bookmark string `json:",omitempty"`
-	// HasState means that the stream has state, which a replay must rebuild between a checkpoint and a later mark.
+	// HasState is true if the stream has state. Such a stream must rebuild its state after a crash, by replaying
+	// the input between the checkpoint and the sink's mark.
 	HasState bool `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
-	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
+	// Tables describes the table snapshots that are stored in a checkpoint. Marks omit it.
 	Tables map[string]*snapshot `json:",omitempty"`
 	// Types are the column types of the state. Only the first line of a checkpoint has them.
 	Types []string `json:",omitempty"`
-	// Grown has the input's columns, if a schema has changed them since the plan was made. Only the first line of a
-	// checkpoint has them.
+	// Grown lists the input's columns if a new schema has changed them since the plan was made. Only the first
+	// line of a checkpoint has this field.
 	Grown []*workpb.Column `json:",omitempty"`
-	// PendingRows is how many of a checkpoint's first rows belong to pending groups.
+	// PendingRows is the number of state rows that belong to groups whose last change is not written yet. These
+	// rows come first in a checkpoint.
 	PendingRows int64 `json:",omitempty"`
 	// Ended is the boundary of the closed windows: all windows that start before this time are closed.
 	Ended clock.Micros
-	// Since is the time before which windows are left out.
+	// Since is the earliest window start that the stream computes. Earlier windows are left out.
 	Since clock.Micros
 	// Over means that the input has ended, and all results are written.
 	Over bool `json:",omitempty"`
@@ -67,17 +73,18 @@ type progress struct {
 	// until then.
 	Passed bool  `json:",omitempty"`
 	Failed int64 `json:",omitempty"`
-	// SoleWriter means that the replaced job writes no more results.
+	// SoleWriter is true once the job that this job replaces has stopped writing results.
 	SoleWriter bool `json:",omitempty"`
-	// Sink holds a webhook's alerts.
+	// Sink holds the sink's own state. Only a webhook has such state: its alerts.
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// adopt makes the keeper continue after the sink's last mark. The results up to the mark are already written, so the
-// state must catch up without writing them again.
+// adopt makes the keeper continue after the sink's last mark, which is given in data. The results up to the mark
+// are already written, so the keeper must bring its state up to the mark without writing them again.
 func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
-		if k.old != nil { // the replaced job's sink keeps no marks
+		// The sink has no mark, so continue from the progress in the replaced job's checkpoint.
+		if k.old != nil {
 			return k.inherit(ctx, &mark{progress: *k.old})
 		}
 		return nil
@@ -101,15 +108,15 @@ func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	return nil
 }
 
-// checkpoint is a line of JSON with the progress, followed by the snapshots of the tables, and by the
-// state (see kept.freeze).
+// checkpoint is a checkpoint that is being read. The stored form is a line of JSON with the progress, then the
+// snapshots of the tables, and then the state (see kept.freeze).
 type checkpoint struct {
 	head *progress
 	rest *bufio.Reader
 }
 
-// readCheckpoint decodes only the progress, and leaves the rest unread, because a keeper that is reused from the
-// previous lease already has the state.
+// readCheckpoint decodes only a checkpoint's progress, and leaves the rest unread. The rest isn't needed if the
+// keeper of the previous lease is reused, because that keeper already has the state.
 func readCheckpoint(from io.Reader) (*checkpoint, error) {
 	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
 	line, err := c.rest.ReadBytes('\n')
@@ -130,8 +137,9 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	k.missing = from.head.Missing
 	fits, sameTypes := from.head.fits(k.plan, k.specDigest()), slices.Equal(from.head.Types, keptTypes(k.plan))
 	from.head.Types, from.head.Grown = nil, nil
-	restarts := k.plan.Since != nil && k.prepares() // a stream that only continues ignores --since
-	if k.first && (!fits || restarts) {             // the earlier job's state is of no use
+	// --since applies only when this job replaces a running job. A job that just continues a bookmark ignores it.
+	restarts := k.plan.Since != nil && k.prepares()
+	if k.first && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
 	}
@@ -172,8 +180,8 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	return nil
 }
 
-// forgetAfter is how long the position of a deleted file is kept. The file may come back, as
-// after a failed mount, and would be read twice without its position.
+// forgetAfter is how long the stream remembers its position in a deleted file. The file may come back, for example
+// after a failed mount. Without the position, it would then be read twice.
 const forgetAfter = 24 * time.Hour
 
 // forgetDeleted drops the positions of files that have been gone for forgetAfter.
@@ -195,19 +203,20 @@ func (k *keeper) forgetDeleted(now time.Time) {
 	k.missing = missing
 }
 
-// After a crash, a new keeper repeats all work since the last checkpoint. To limit that, a lease ends after shortLease
-// if its steps have worked for at least muchWork, and a checkpoint is cheap.
+// After a crash, a new keeper repeats all work since the last checkpoint. To limit the repeated work, a lease may
+// end as early as shortLease. It does so if its steps have worked for at least muchWork, and if writing a
+// checkpoint is cheap.
 const (
 	shortLease = 2 * time.Second
 	muchWork   = time.Second
-	// smallState limits the rows of the state in a cheap checkpoint, and smallTables limits the bytes of its
-	// tables.
+	// smallState and smallTables define a cheap checkpoint. Its state has at most smallState rows, and its table
+	// snapshots have at most smallTables bytes.
 	smallState  = 50_000
 	smallTables = 1 << 20
 )
 
-// savesCheaply reports whether a checkpoint is cheap: the state is small, and the checkpoint would not write a
-// file of results.
+// savesCheaply reports whether writing a checkpoint is cheap. That is the case if the state is small, and if the
+// checkpoint would not force the sink to write a result file.
 func (k *keeper) savesCheaply() bool {
 	if k.kept == nil || k.gathers() {
 		return false
@@ -219,14 +228,15 @@ func (k *keeper) savesCheaply() bool {
 	return k.kept.size() <= smallState && tables <= smallTables
 }
 
-// worthSaving reports whether the lease ends early, to keep a replay short.
+// worthSaving reports whether the lease should end early with a checkpoint, so that a replay after a crash stays
+// short.
 func (l *lease) worthSaving(now time.Time) bool {
 	return now.Sub(l.started) >= shortLease && l.work >= muchWork && l.savesCheaply()
 }
 
-// forgetEnds drops the recorded window closes that no replay can need. A replay may still start from the previous
-// checkpoint. If leases are short, it may start from an even earlier checkpoint, because a job that replaces this
-// job takes time to prepare.
+// forgetEnds trims k.ends, the history of when windows were closed, to the entries that a replay may still need. A
+// replay may start from the previous checkpoint. If leases are short, it may start from an even earlier
+// checkpoint, because a replacement job takes time to prepare.
 func (k *keeper) forgetEnds(now time.Time) {
 	if now.Sub(k.savedAt) >= k.every {
 		k.ends = endsAfter(k.ends, k.saved)

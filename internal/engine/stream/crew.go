@@ -18,7 +18,7 @@ import (
 // entry is an element of the queue: a slice, or an order to close windows.
 type entry = queue.Entry[*task]
 
-// task is the keeper's part of an entry in the queue.
+// task is the data that the keeper attaches to an entry in the queue.
 type task struct {
 	slice *slice // nil if the entry closes windows
 	bytes int64
@@ -28,7 +28,7 @@ type task struct {
 	err     error   // the error that came with that answer
 	written bool    // the results were committed out of order; see writeEarly
 
-	recorded *end // in a replay, the recorded window close that this entry repeats
+	recorded *end // in a replay, the window close from the first run that this entry repeats
 }
 
 // part returns a task for some of the slice's records.
@@ -38,24 +38,24 @@ func (t *task) part(pieces []sources.Piece) queue.Part[*task] {
 	return queue.Part[*task]{Value: &task{slice: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
 }
 
-// crew connects a keeper's queue with its executors. It outlives leases, so a checkpoint doesn't have to wait for
-// running slices. Only the keeper's goroutine touches the queue; other goroutines post events.
+// crew connects a keeper's queue with its executors. It lives longer than a single lease, so a checkpoint doesn't
+// have to wait for running slices. Only the keeper's goroutine touches the queue; other goroutines post events.
 type crew struct {
-	ctx     context.Context // ends with the keeper
+	ctx     context.Context // cancelled when the keeper is closed
 	stop    context.CancelFunc
 	running sync.WaitGroup
 
 	queue     *queue.Queue[*task]
 	executors map[queue.ExecutorID]executor
 	learn     func(bytes int64, took time.Duration) // called with the first answer of each slice
-	failed    bool                                  // a slice has failed, so later ones are of no use
-	holds     bool                                  // failed records wait for a retry; see callMode
-	dialect   *reader.Dialect                       // of the slices
+	failed    bool                                  // a slice has failed, so later slices need not run
+	holds     bool                                  // failed records are held for a later retry; see callMode
+	dialect   *reader.Dialect                       // the dialect of the slices' text
 	reason    string                                // the error of the most recently held record
 
 	lock   sync.Mutex
 	events []func()
-	news   chan struct{} // an event was posted
+	news   chan struct{} // signals that an event was posted
 }
 
 func newCrew(learn func(bytes int64, took time.Duration)) *crew {
@@ -102,7 +102,8 @@ func (c *crew) remove(id queue.ExecutorID) {
 	delete(c.executors, id)
 }
 
-// dispatch starts the slices that need a run, and reports whether there is room for another.
+// dispatch sends the slices that are waiting to run to executors. It reports whether the executors have room for
+// another slice.
 func (c *crew) dispatch(now time.Time) (room bool) {
 	for _, order := range c.queue.Assign(now) {
 		x, s := c.executors[order.To], new(*order.Slice.Value.slice)
@@ -137,12 +138,13 @@ func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err e
 	}
 	entry.Value.answer, entry.Value.err = got, err
 	c.failed = c.failed || err != nil
-	if got.failed == nil { // ignore failed runs, whose time includes the pauses before retries
+	// Learn the speed only from successful runs, because a failed run's time includes the pauses before retries.
+	if got.failed == nil {
 		c.learn(entry.Value.bytes, got.took)
 	}
 }
 
-// slices yields the slices that are cut and not yet applied, oldest first.
+// slices yields the slices in the queue, whose answers have not been applied yet, oldest first.
 func (c *crew) slices(yield func(*slice) bool) {
 	for entry := range c.queue.All() {
 		if !entry.Close && !yield(entry.Value.slice) {
@@ -163,8 +165,8 @@ func (c *crew) close() {
 	}
 }
 
-// ownExecutor runs slices on the keeper's slot. A slice may outlast the lease in which it began, so it
-// uses nothing that ends with a lease.
+// ownExecutor runs slices on the keeper's own slot. A slice may still be running when its lease ends, so the
+// executor uses no resource that ends with the lease.
 type ownExecutor struct {
 	steps   *stateless
 	tempDir string // holds the slices' temporary folders

@@ -11,11 +11,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Fate says how long an executor holds a slice back, and whether it is then lost.
+// Fate decides what an executor does with a slice: how long it delays the answer, and whether the executor is then
+// lost.
 type Fate func() (delay time.Duration, lost bool)
 
-// WithCrew adds a last step to a stream's rows, and one executor for each fate. They join once a checkpoint
-// exists. A lost executor joins again.
+// WithCrew appends the step last to a stream's stateless steps, and gives the stream one simulated executor per
+// Fate. The executors join once a checkpoint exists. A lost executor joins again.
 func WithCrew(of processor.Step, last processor.Step, fates ...Fate) processor.Step {
 	s, _ := of.(*step)
 	s.plan = proto.CloneOf(s.plan)
@@ -30,7 +31,7 @@ func WithCrew(of processor.Step, last processor.Step, fates ...Fate) processor.S
 	return &crewed{step: s, fates: fates}
 }
 
-// Speculate sets the option in a stream's job.
+// Speculate turns speculative execution on or off in a stream's job.
 func Speculate(of processor.Step, on bool) {
 	s, _ := of.(*step)
 	s.job.Spec.Speculate = &on

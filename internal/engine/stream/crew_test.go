@@ -55,7 +55,7 @@ func (s *slowCopy) Run(ctx context.Context, _ *processor.Attempt, in processor.I
 
 func (*slowCopy) Close() error { return nil }
 
-// crewedRun is a query with a slow step.
+// crewedRun is a test run of a streaming query that has a slow step.
 type crewedRun struct {
 	query     string
 	from      *log
@@ -109,14 +109,17 @@ func (c *crewedRun) checkOrder(t *testing.T) {
 	}
 }
 
-// Executors are slow or get lost, and keepers and commits fail. Rows must keep their order. Windows must include
-// every record that is not reported as late, and a punctual record must never be reported as late.
+// Executors are slow or get lost, and keepers and commits fail. Rows must keep their order. Each record must
+// either be counted in its window or be reported as late. A record that arrives on time must never be reported as
+// late.
 func TestUnreliableExecutors(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range uint64(6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				<-time.After(time.Until(time.Unix(1_600_000_000, 0))) // records from the future close no window
+				// Advance the virtual clock past the records' times, because records from the future close no
+				// window.
+				<-time.After(time.Until(time.Unix(1_600_000_000, 0)))
 				var lock sync.Mutex
 				r := rand.New(rand.NewPCG(seed, 3))
 				fate := func() (time.Duration, bool) {
@@ -148,7 +151,8 @@ func TestUnreliableExecutors(t *testing.T) {
 	}
 }
 
-// Checkpoints don't wait for a frozen executor. Its slices run twice only with speculation.
+// Checkpoints don't wait for a frozen executor. That executor's slices are run a second time only if speculative
+// execution is on.
 func TestAFrozenExecutorsSlices(t *testing.T) {
 	const records, frozen = 150, 20 * time.Second
 	for _, speculate := range []bool{false, true} {
@@ -180,7 +184,7 @@ func TestFirstResultsBehindABacklog(t *testing.T) {
 	})
 }
 
-// Only a stream with state replays, so only its leases are short.
+// Only a stream with state has to replay after a crash, so only such a stream shortens its leases.
 func TestShortLeasesKeepReplaysShort(t *testing.T) {
 	for query, want := range map[string]time.Duration{countWindows: 2 * time.Second, copyKeys: 4 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
@@ -194,7 +198,8 @@ func TestShortLeasesKeepReplaysShort(t *testing.T) {
 	}
 }
 
-// Results overtake slow slices, and then keepers and commits fail.
+// In an unordered stream, results are written before those of earlier, slow slices. Each result must be written
+// once, even if keepers and commits then fail.
 func TestUnorderedResultsAreWrittenOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow := func() (time.Duration, bool) { return 300 * time.Millisecond, false }

@@ -10,17 +10,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// spreads reports whether a stream is cut into small slices for many executors. Plain SQL is cheaper in
-// large epochs on the keeper's slot.
+// spreads reports whether a stream's input is cut into small slices and spread over many executors. This is not
+// done for plain SQL, which is cheaper to run in large epochs on the keeper's own slot.
 func spreads(plan *workpb.StreamStep) bool {
 	return slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
 		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
 	})
 }
 
-// firstSliceBytes returns the size of the first slice. Usually that is one record, because a call may be slow. A
-// program that reads a whole batch, such as sort, gets a few lines together, because its result depends on where the
-// batch ends.
+// firstSliceBytes returns the size of a stream's first slice. Usually that slice is a single record, because a
+// call may be slow. A program that reads a whole batch, such as sort, gets a few lines together, because its
+// result depends on where the batch ends.
 func firstSliceBytes(plan *workpb.StreamStep) int64 {
 	readsBatches := func(s *workpb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
 	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
@@ -40,7 +40,8 @@ func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	return k.pace.Most(), k.pace.Interval()
 }
 
-// nextCut returns when the next slice is due, and its largest size. The time is zero if no record waits.
+// nextCut returns when the next slice should be cut, and the slice's maximum size. The time is zero if no record
+// is waiting.
 func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	if size == 0 {
@@ -57,8 +58,8 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 	return due, most
 }
 
-// feed cuts the slices that are due, while executors have room. It returns the time at which the next slice is due.
-// That time is zero if the keeper must wait for records or answers.
+// feed cuts the slices that are due, as long as executors have room for them. It returns the time at which the
+// next slice is due, or the zero time if the keeper must wait for records or answers.
 func (l *lease) feed(now time.Time) time.Time {
 	enlarged := l.enlargedSlice()
 	for l.dispatch(now) && !l.halted() {
@@ -76,15 +77,15 @@ func (l *lease) feed(now time.Time) time.Time {
 // dispatch tells the queue whether more slices will follow, and calls crew.dispatch. It is not used during a
 // replay.
 func (l *lease) dispatch(now time.Time) (room bool) {
-	_, _, ended, failure := l.buffer.Waiting() // the caller's loop handles the failure
+	_, _, ended, failure := l.buffer.Waiting() // ignore a failure here: the caller's loop handles it
 	due, _ := l.nextCut(now)
 	l.crew.queue.More = due.Equal(now) || ended && !due.IsZero()
 	l.endHopelessWait(ended && failure == nil, now)
 	return l.crew.dispatch(now)
 }
 
-// enlargedSlice returns the slice size that divides all waiting bytes among the slots. It returns 0 if the stream's
-// slices may not be enlarged.
+// enlargedSlice returns the slice size at which the waiting bytes would be divided evenly among the slots. It
+// returns 0 if the stream's slices may not be enlarged.
 func (k *keeper) enlargedSlice() int64 {
 	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
 		return 0
@@ -93,7 +94,7 @@ func (k *keeper) enlargedSlice() int64 {
 	return k.slices.Enlarged(size / int64(max(k.crew.queue.Slots(), k.crew.queue.Lanes)))
 }
 
-// cut adds pieces to the queue as one slice, and reports whether there were any.
+// cut adds pieces of input to the queue as one slice. It returns false if there are no pieces.
 func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	if len(pieces) == 0 {
 		return false
@@ -107,8 +108,8 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	return true
 }
 
-// passEmpty advances the positions over input that has no records. No slice is cut for such input, so its fragments
-// would otherwise never become idle.
+// passEmpty advances the positions over input that has no records. No slice is cut for such input, so without this
+// step its fragments would never count as idle.
 func (k *keeper) passEmpty() {
 	if k.crew.queue.Len() == 0 {
 		k.pass(k.buffer.TakeEmpty())
@@ -116,7 +117,7 @@ func (k *keeper) passEmpty() {
 	}
 }
 
-// learn notes how long the steps took for a slice.
+// learn updates the keeper's speed estimates with the time that the steps took for a slice of the given size.
 func (k *keeper) learn(bytes int64, took time.Duration) {
 	k.slices.Learn(bytes, took)
 	k.scaler.answered(bytes, took)
@@ -135,7 +136,7 @@ func (u *usualSlice) learn(bytes int64, took time.Duration) {
 	u.seconds += weight * (took.Seconds() - u.seconds)
 }
 
-// expect estimates the time from sending a slice until its answer arrives. It errs on the long side, because a
+// expect estimates the time from sending a slice until its answer arrives. It prefers to overestimate, because a
 // slice that seems to be a straggler is run a second time.
 func (u *usualSlice) expect(bytes int64) time.Duration {
 	const unknown, transport = time.Second, 20 * time.Millisecond
@@ -145,8 +146,8 @@ func (u *usualSlice) expect(bytes int64) time.Duration {
 	return transport + time.Duration(u.seconds*max(float64(bytes)/u.bytes, 1)*float64(time.Second))
 }
 
-// blamesRecords reports whether a step's crash counts as the fault of a record. It does if this lease is a retry, or
-// if no retry is possible.
+// blamesRecords reports whether a crash of a step should be blamed on a record. That is the case if this lease is
+// already a retry, or if no retry is possible.
 func (l *lease) blamesRecords() bool {
 	spec := l.job.GetSpec()
 	retries := jobspec.AllLimits(spec).OfBatches(l.job.GetStage()).Retries

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
-// hasGroups reports whether the state has groups, and not only the keys of a DISTINCT.
+// hasGroups reports whether the stream's state includes GROUP BY groups, rather than only the keys of a DISTINCT.
 func (k *keeper) hasGroups() bool { return len(k.plan.GetMerge()) > 0 }
 
-// admit adds the rows of an epoch to the state. With a DISTINCT, it keeps only the first row of each key. If the query
-// has no groups after the DISTINCT, that row becomes a result, except during a replay.
+// admit adds the rows of an epoch to the state. If the query has a DISTINCT, only the first row of each key is
+// kept. If no GROUP BY follows the DISTINCT, that row also becomes a result, except during a replay.
 func (l *lease) admit(rows []arrow.RecordBatch) error {
 	if l.kept.seen == nil {
 		return l.kept.add(l.ctx, rows)
@@ -45,9 +45,9 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 
 // firstRows returns the rows whose keys are new, and remembers these keys.
 func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
-	k.kept.seen.Drop(int64(k.Ended)) // new rows of closed windows will be dropped as late
-	// With ORDER BY, a key is remembered for the allowed lateness. Without ORDER BY, the window is a part of the
-	// key.
+	k.kept.seen.Drop(int64(k.Ended)) // forget the keys of closed windows, whose new rows are late anyway
+	// If the DISTINCT has an ORDER BY, a key is remembered for as long as the allowed lateness. Otherwise the
+	// window is part of the key.
 	distance := k.clock.Late.Microseconds()
 	for _, batch := range batches {
 		keys, starts := k.keyColumns(batch)
@@ -73,14 +73,16 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 		}
 		first.Records = append(first.Records, picked)
 	}
-	if !k.kept.fits() && k.kept.groups == nil { // keyed.Groups frees memory at its next change
+	// Don't fail if the state also has keyed.Groups, because these free their memory at their next change.
+	if !k.kept.fits() && k.kept.groups == nil {
 		return first, processor.Fatal("the %d keys of DISTINCT don't fit into memory: forget them sooner, "+
 			"as in ORDER BY ts with --late 10m, or raise --max-memory", k.kept.seen.Size().Rows)
 	}
 	return first, nil
 }
 
-// keyColumns returns the keys of a DISTINCT and the starts of their windows; nil if the batch lacks them.
+// keyColumns returns two columns of a batch: each row's DISTINCT key, and the start of each row's window. They are
+// nil if the batch lacks them.
 func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts *array.Int64) {
 	at := int(batch.NumCols()) - 2
 	if k.plan.GetWindow() != nil {
@@ -93,7 +95,7 @@ func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts
 	return keys, starts
 }
 
-// withRow adds a row number to a sorted list of half-open ranges. The row must come after all of them.
+// withRow adds a row number to a sorted list of half-open ranges. The row must come after all ranges in the list.
 func withRow(runs [][2]int64, row int64) [][2]int64 {
 	if len(runs) == 0 || runs[len(runs)-1][1] < row {
 		runs = append(runs, [2]int64{row, row})
@@ -147,7 +149,7 @@ func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error 
 		return err
 	}
 	if n := rows[0].NumRows(); len(rows) == 1 && n == 1 {
-		reason, _, _ := strings.Cut(failure.Error(), "\n") // without the query's text
+		reason, _, _ := strings.Cut(failure.Error(), "\n") // keep only the first line, to drop the query's text
 		return l.a.Skip(format.NewBadRecord("", -1, withoutKeys(rows[0]), reason))
 	} else if len(rows) == 1 {
 		rows = []arrow.RecordBatch{rows[0].NewSlice(0, n/2), rows[0].NewSlice(n/2, n)}

@@ -17,7 +17,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// However the input is cut and whatever fails, each key passes the DISTINCT once, even if groups follow it.
+// Each key passes the DISTINCT exactly once, however the input is cut and whatever fails. This also holds if a
+// GROUP BY follows the DISTINCT.
 func TestDistinct(t *testing.T) {
 	longtest.Skip(t)
 	stream.AlwaysLarge(t)
@@ -63,7 +64,8 @@ func TestDistinct(t *testing.T) {
 	}
 }
 
-// With ORDER BY, a key is remembered across the bounds of windows and across replays, and passes again after a gap.
+// A DISTINCT with ORDER BY remembers a key across window boundaries and across replays. The key passes again only
+// after a long enough gap.
 func TestDistinctWithinLate(t *testing.T) {
 	longtest.Skip(t)
 	const distinct = "SELECT DISTINCT ON (key) * FROM input ORDER BY ts;"
@@ -77,7 +79,7 @@ func TestDistinctWithinLate(t *testing.T) {
 			first := record{at, fmt.Sprint("k", i%20)}
 			from.fragments["f"] = append(from.fragments["f"], first)
 			want[row{T: time.Unix(int64(at), 0).UTC().Format(time.DateTime), Key: first.key, N: 1}]++
-			if i >= 9 { // 5 s after its first row, and 4 s out of order
+			if i >= 9 { // add a duplicate, 5 s after the key's first row and 4 s out of order
 				from.fragments["f"] = append(from.fragments["f"], record{at - 4, fmt.Sprint("k", (i-9)%20)})
 			}
 		}
@@ -93,7 +95,8 @@ func TestDistinctWithinLate(t *testing.T) {
 	}
 }
 
-// A changed query rebuilds its totals from all windows of the DISTINCT, also from the closed ones.
+// When an update changes the query, the totals after a DISTINCT are rebuilt from all of the DISTINCT's windows,
+// including the closed windows.
 func TestTotalsAfterDistinctSurviveAnUpdate(t *testing.T) {
 	longtest.Skip(t)
 	const query = "SELECT DISTINCT * FROM input ORDER BY ts; SELECT key, count(%s) AS n FROM input GROUP BY key"

@@ -31,7 +31,9 @@ func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
 	}
-	if e.holds && e.plan.GetWindow() != nil { // one piece at a time: the run must stop at the first failed record, and e.timed would reorder the pieces
+	// Process one piece at a time. The run must stop at the first failed record, and e.timed would reorder the
+	// pieces.
+	if e.holds && e.plan.GetWindow() != nil {
 		for i := range e.pieces {
 			if err := e.process(e.pieces[i : i+1]); err != nil {
 				return err
@@ -59,8 +61,8 @@ func (e *execution) processByHeader(pieces []sources.Piece) error {
 	return e.process(pieces[from:])
 }
 
-// runPart runs the steps over pieces. It keeps the output and the counts only if the steps succeed, or stop cleanly at
-// a failed record.
+// runPart runs the steps over some of the slice's pieces. It keeps the output and the counts only if the steps
+// succeed, or if they stop cleanly at a failed record.
 func (e *execution) runPart(pieces []sources.Piece) error {
 	w := &watch{callMode: e.callMode, locate: func(c *callingStep, at processor.Mark) (after, size int64) {
 		if c.planned != e.plan.GetRows()[0] {
@@ -79,7 +81,8 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 		part.forgetAfter(pieces, size)
 	}
 	switch stoppedAtOnce := w.failed != nil && size == 0; {
-	case stoppedAtOnce: // later steps got no input, so their error is ignored
+	// The very first record failed, so the later steps got no input. Ignore any error from them.
+	case stoppedAtOnce:
 		part.made.Release()
 	case err != nil:
 		part.made.Release()
@@ -96,8 +99,8 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 	return nil
 }
 
-// process runs the steps over pieces. If a record makes them fail, it finds the record by bisection. It sets that
-// record aside, or ends the slice there if the cause may be an outage.
+// process runs the steps over pieces. If a record makes the steps fail, process finds the record by bisection and
+// sets it aside. If the cause may be an outage, process instead ends the slice at that record.
 func (e *execution) process(pieces []sources.Piece) error {
 	if e.failed != nil && !e.last {
 		return nil
@@ -132,14 +135,16 @@ func (e *execution) process(pieces []sources.Piece) error {
 	}
 	e.records, e.bytes, e.finished = e.records+1, e.bytes+sizeOf(first), e.finished+sizeOf(first)
 	e.broken.Add(1)
-	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
+	// Keep only the first line of the error, to drop the query's text.
+	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n")
 	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
 }
 
-// allAlike is how many records may fail before the first success. More failures mean that the steps are broken.
+// allAlike is how many records may fail before any record has succeeded. If more fail, the steps themselves are
+// assumed to be broken.
 const allAlike = 20
 
-// add moves the output and the counts of a part's execution into e.
+// add moves the output and the counts of part, an execution over some of the pieces, into e.
 func (e *execution) add(part *execution) {
 	e.made.Take(&part.made)
 	e.bad = append(e.bad, part.bad...)
@@ -152,8 +157,8 @@ func (e *execution) add(part *execution) {
 	}
 }
 
-// breaks reports whether a record may have caused an error. If again is true, a crash also counts as such an
-// error; see blamesRecords.
+// breaks reports whether err may have been caused by a record. If again is true, a crash of a step also counts;
+// see blamesRecords.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
 	if !is {
@@ -182,7 +187,7 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 	for at < len(p.Text)/2 {
 		at = next(at)
 	}
-	if at == len(p.Text) { // the last record is the larger half
+	if at == len(p.Text) { // the last record spans the middle, so cut before that record
 		at = 0
 		for to := 0; to < len(p.Text); to = next(to) {
 			at = to
@@ -216,11 +221,12 @@ func (e *execution) run(pieces []sources.Piece) (err error) {
 	return err
 }
 
-// timed computes the rows of each fragment, and drops the late rows. Each fragment has its own watermark, so the
-// steps run once per fragment. A single run is enough if its rows can be assigned to their fragments exactly.
+// timed runs the steps of a windowed stream, and drops the late rows. Each fragment has its own watermark, so the
+// steps normally run once per fragment. A single run is enough if each output row can be traced to its fragment.
 func (e *execution) timed(pieces []sources.Piece) error {
 	fragments, attempt := byFragment(pieces), *e.a
-	// The last step adds the time. If it is the only step, each record makes at most one row.
+	// The last step adds the time column. If that is the only step, each record yields at most one row, so a
+	// single run may be enough.
 	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
 		if divided, err := e.timedTogether(fragments); divided || err != nil {
 			return err
@@ -241,8 +247,9 @@ func (e *execution) timed(pieces []sources.Piece) error {
 	return nil
 }
 
-// timedTogether runs the steps once, and assigns the rows to the fragments by their record counts. If any record
-// made no row, it adds no rows and returns false.
+// timedTogether runs the steps once for all fragments, and uses each fragment's record count to assign the output
+// rows to it. This works only if every record yields a row. Otherwise timedTogether adds no rows and returns
+// false.
 func (e *execution) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
@@ -295,7 +302,7 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 	return first, nil
 }
 
-// input describes pieces to the first step.
+// input wraps pieces as the input of the first step.
 func (e *execution) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
@@ -314,13 +321,14 @@ func (e *execution) input(pieces []sources.Piece) processor.Input {
 	return in
 }
 
-// foldersOf returns the folders whose names give columns to a piece of a file.
+// foldersOf returns the folder path from which a piece of a file gets its partition columns, such as year=2026.
 func (e *execution) foldersOf(p sources.Piece) string {
 	return source.Folders(e.job.GetSpec().GetSource(), &workpb.Fragment{Name: p.Name})
 }
 
-// checkFolders fails if a new folder's value doesn't fit its column. All records of the folder would be bad, so it
-// is better to stop the stream: an update of the job can then process them.
+// checkFolders fails if the value in a new partition folder's name doesn't fit the column's type. Every record in
+// that folder would be set aside as bad. It is better to stop the stream, so that an updated job can process the
+// records.
 func (e *execution) checkFolders() error {
 	for _, c := range e.plan.GetFolders() {
 		column := reader.Column{Name: c.GetName(), Type: c.GetType(), Guessed: c.GetGuessed()}
@@ -346,8 +354,9 @@ func (st *stateless) through(ctx context.Context, a *processor.Attempt, links []
 	return chain.Run(ctx, &quiet, links, in, to)
 }
 
-// addTimely moves the rows of open windows into the answer, and notes the highest time. It counts the other rows as
-// late. The last two columns are the time and the window's start.
+// addTimely moves the rows that belong to open windows into the answer, and counts the other rows as late. It also
+// records the highest event time. The last two columns of each batch must be the event time and the window's
+// start.
 func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
 	var left []arrow.RecordBatch
 	for _, batch := range batches {
@@ -367,7 +376,7 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 				e.late++
 				err = errors.Join(err, e.setLate(of, batch.NewSlice(i, i+1), start))
 			}
-			if hops(e.plan) { // a late row's later hopping windows may still be open
+			if hops(e.plan) { // keep the late row, because its later hopping windows may still be open
 				continue
 			}
 			if i > from {
@@ -388,8 +397,9 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 	return err
 }
 
-// countTimeless counts the rows whose time is NULL. Their window never closes, so their results are never written.
-// It counts none if the query's WHERE drops all of them, and runs the partial steps to find that out.
+// countTimeless counts the rows whose event time is NULL. The window of such rows never closes, so their results
+// are never written. If the query's WHERE drops all of these rows, the count is 0. To find that out, countTimeless
+// runs the partial aggregation steps.
 func (e *execution) countTimeless() error {
 	if e.plan.GetChanges() {
 		return nil
@@ -445,7 +455,7 @@ func (e *execution) setLate(of *sources.Piece, row arrow.RecordBatch, start cloc
 	return e.a.Skip(format.NewBadRecord(of.Name, of.From, text, why))
 }
 
-// keep adds an epoch's rows to the state, and makes the results of the groups that are due.
+// keep adds an epoch's rows to the state, and computes the results that are due.
 func (l *lease) keep(rows []arrow.RecordBatch) error {
 	if err := l.admit(rows); err != nil {
 		return err
@@ -459,8 +469,8 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	return l.finalizePending()
 }
 
-// end closes the windows that the watermark has passed. If slices are still running, the close waits behind them in
-// the queue, so that a slow executor can't make a record late.
+// end closes the windows that the watermark has passed. If slices are still running, the order to close is queued
+// behind them, so that a slow executor can't make a record late.
 func (l *lease) end() error {
 	mark, idle := l.clock.Watermark()
 	if mark <= l.Ended || mark == clock.Never {
@@ -473,10 +483,12 @@ func (l *lease) end() error {
 	if l.crew.queue.Len() == 0 {
 		return l.closeBefore(start, idle)
 	}
-	// Later slices treat rows before a queued close as late. So a close is queued only if it will certainly close all
-	// windows up to its bound.
+	// Once a close is queued, later slices treat all rows before its bound as late. So queue a close only if it is
+	// certain to close all windows up to that bound.
 	sure := !idle
-	if sure && l.webhook != nil && l.Ended == clock.Never { // see endEmpty
+	// A webhook closes no empty windows before its first window with rows (see endEmpty), so check that there are
+	// rows.
+	if sure && l.webhook != nil && l.Ended == clock.Never {
 		_, sure, err = l.kept.start(l.ctx, "min", start)
 	}
 	if sure {
@@ -485,7 +497,8 @@ func (l *lease) end() error {
 	return err
 }
 
-// closeBefore closes the windows that start before a time, in the way that the sink needs.
+// closeBefore closes the windows that start before the given time. For a webhook, it commits each window
+// separately, unless the stream writes changes.
 func (l *lease) closeBefore(start int64, idle bool) error {
 	if l.webhook == nil || l.plan.GetChanges() {
 		return l.endBefore(start, idle)
@@ -515,7 +528,8 @@ func (l *lease) endEach(start int64, idle bool) error {
 	}
 }
 
-// endEmpty closes the empty windows before a window's start.
+// endEmpty closes the empty windows that precede the window starting at the given time, and commits the last of
+// them.
 func (l *lease) endEmpty(before int64) error {
 	last, err := l.kept.previous(l.ctx, before)
 	if err != nil || l.Ended == clock.Never || clock.Micros(last) < l.Ended {
@@ -533,8 +547,8 @@ func (l *lease) commitWindow(start int64) error {
 	return l.commit()
 }
 
-// endBefore closes the windows that start before a time, and makes their results. If the input is idle, it stops
-// at the last window that has records.
+// endBefore closes the windows that start before the given time, and computes their results. If the input is idle,
+// it closes no window after the last window that has records.
 func (l *lease) endBefore(start int64, idle bool) error {
 	last, found, err := l.kept.start(l.ctx, "max", start)
 	if err != nil || idle && !found {
@@ -559,7 +573,7 @@ func (l *lease) endBefore(start int64, idle bool) error {
 	return l.kept.drop(l.ctx, start)
 }
 
-// finalize turns the state of some groups into results.
+// finalize computes the final results from the state rows of some groups.
 func (l *lease) finalize(groups processor.Records) error {
 	return l.afterState(l.plan.GetMerge(), l.merge, groups, &l.results)
 }

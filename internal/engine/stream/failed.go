@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// failedRecord is the record of a slice whose calls have all failed.
+// failedRecord identifies a record within a slice for which every call has failed.
 type failedRecord struct {
 	after, bytes int64 // the record's offset in the slice and its length, in bytes
 	step         int   // the number of the step that failed; see queue.Steps
@@ -27,11 +27,12 @@ func (f *failedRecord) fits(s *slice) bool {
 	return f.bytes > 0 && f.bytes <= sizeOf(rest)
 }
 
-// callFailure is the failure of a program or function. An outage may have caused it.
+// callFailure is the failure of a user's program or function. The cause may be an outage rather than a bad record.
 type callFailure struct {
 	*processor.Failure
 	step int
-	// calls is set if the step's whole run has failed. The step doesn't retry such a run, so retryRun does.
+	// calls is set if the step's whole run has failed, rather than a single call. The step doesn't retry such a
+	// run itself, so retryRun does.
 	calls *processor.Calls
 }
 
@@ -44,7 +45,7 @@ func (f *callFailure) record(after, bytes int64) *failedRecord {
 
 // callMode says what the steps do with a failed call.
 type callMode struct {
-	holds   bool // a failed record is held for later tries, and set aside only after the last
+	holds   bool // a failed record is retried later, and set aside only after its last try
 	last    bool // this is the last try
 	hurries bool // failed calls are not retried within the run
 }
@@ -53,7 +54,8 @@ func modeOf[T any](q *queue.Queue[T], e *queue.Entry[T], holds bool) callMode {
 	return callMode{holds: holds, last: e.Try == queue.Last, hurries: q.Hurries(e)}
 }
 
-// watch follows the calls of one run of a chain. The steps find it in their context.
+// watch tracks the calls to users' programs and functions during one run of a chain of steps. The steps get the
+// watch from their context.
 type watch struct {
 	callMode
 	// locate returns the offset and the size of a failed record in the chain's input. The size is 0 if it can't find
@@ -70,8 +72,8 @@ type watchKey struct{}
 
 func (w *watch) in(ctx context.Context) context.Context { return context.WithValue(ctx, watchKey{}, w) }
 
-// beforeSkip handles a record whose calls have all failed. If the record can be located, the run stops there and
-// keeps its results, so that no successful call is repeated.
+// beforeSkip handles a record for which every call has failed. If the record can be located in the input, the run
+// stops at that record and keeps the results so far. That way no successful call has to be repeated.
 func (w *watch) beforeSkip(c *callingStep, at processor.Mark, failure *processor.Failure) error {
 	w.lock.Lock()
 	defer w.lock.Unlock()
@@ -88,7 +90,7 @@ func (w *watch) beforeSkip(c *callingStep, at processor.Mark, failure *processor
 	return processor.ErrStopped
 }
 
-// ran notes a step's run.
+// ran records that a step has run, whether it succeeded, and how long its process took to start.
 func (w *watch) ran(c *callingStep, succeeded bool, loading time.Duration) {
 	w.lock.Lock()
 	defer w.lock.Unlock()
@@ -97,7 +99,8 @@ func (w *watch) ran(c *callingStep, succeeded bool, loading time.Duration) {
 	}
 }
 
-// mayBeOutage reports whether a run of a step may succeed later with the same records.
+// mayBeOutage reports whether a failure may be temporary, so that the step could succeed later with the same
+// records.
 func mayBeOutage(f *processor.Failure) bool {
 	return f.Class == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || f.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
 }
@@ -121,8 +124,8 @@ func retryRun(ctx context.Context, err error, run func() error) error {
 	return err
 }
 
-// locate finds a record of the first step in pieces, and returns its offset and size in bytes. Both are 0 if the
-// record can't be found with certainty.
+// locate finds the record that the first step has marked, and returns its offset within pieces and its size, in
+// bytes. Both are 0 if the record can't be identified with certainty.
 func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, size int64) {
 	has := hasPlace(at.File, at.Offset)
 	i := slices.IndexFunc(pieces, has)
@@ -146,8 +149,9 @@ func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, si
 	return 0, 0
 }
 
-// forgetAfter drops the bad records that lie beyond the first n bytes of pieces. The reader runs ahead of the
-// calls, so it has reported these records too early. The next run reports them again.
+// forgetAfter drops the reports of bad records that lie beyond the first n bytes of pieces. The parser runs ahead
+// of the calls, so it may have reported records past the point where the run stopped. The next run reports them
+// again.
 func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
 	_, rest := splitPieces(pieces, n)
 	found := len(e.bad)
@@ -159,7 +163,7 @@ func hasPlace(file string, offset int64) func(sources.Piece) bool {
 	return func(p sources.Piece) bool { return p.Name == file && p.From <= offset && offset < p.To }
 }
 
-// sizeOf returns the bytes of some pieces.
+// sizeOf returns the total size of the pieces in bytes.
 func sizeOf(pieces []sources.Piece) (n int64) {
 	for _, p := range pieces {
 		n += int64(len(p.Text))
@@ -167,7 +171,7 @@ func sizeOf(pieces []sources.Piece) (n int64) {
 	return n
 }
 
-// splitPieces cuts pieces after n bytes, which must be the end of a record. Each side is nil or has text.
+// splitPieces cuts pieces in two after n bytes, which must be the end of a record. A side without any text is nil.
 func splitPieces(pieces []sources.Piece, n int64) (head, tail []sources.Piece) {
 	if n == 0 {
 		return nil, pieces

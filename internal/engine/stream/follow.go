@@ -12,9 +12,9 @@ import (
 const (
 	// grace is the extra time that a lease gets to finish its first epoch.
 	grace = time.Second
-	// longestHold limits how long answers wait for later answers, in order to share a commit.
+	// longestHold limits how long an answer waits for later answers so that they can share one commit.
 	longestHold = 100 * time.Millisecond
-	// haltGrace is how long running slices may take to finish when the job is to stop.
+	// haltGrace is how long running slices may take to finish after the job was told to stop.
 	haltGrace = time.Second
 )
 
@@ -60,17 +60,19 @@ func (l *lease) follow() (ended bool, err error) {
 	return true, nil
 }
 
-// stops reports whether a halted job should write its last checkpoint now. The next run repeats unfinished slices.
+// stops reports whether a job that was told to stop should write its last checkpoint now. Any unfinished slices
+// are repeated by the next run.
 func (l *lease) stops(now time.Time) bool {
 	if !l.halted() {
 		return false
 	}
 	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
-	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt) // an outage is on, or haltGrace is over
+	// Waiting for slices is pointless during an outage, or once haltGrace is over.
+	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt)
 	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
 }
 
-// halted reports whether the job is to stop.
+// halted reports whether the job has been told to stop.
 func (k *keeper) halted() bool {
 	select {
 	case <-k.halt:
@@ -89,7 +91,8 @@ func (k *keeper) oldest(buffered time.Time) time.Time {
 	return buffered
 }
 
-// checkpointDue reports whether the lease is over, even if records wait or slices run.
+// checkpointDue reports whether the lease should end with a checkpoint now, even if records are waiting or slices
+// are running.
 func (l *lease) checkpointDue(now time.Time) bool {
 	switch {
 	case now.Before(l.until):
@@ -97,14 +100,16 @@ func (l *lease) checkpointDue(now time.Time) bool {
 	case l.crew.queue.Len() == 0:
 		due, _ := l.nextCut(now)
 		return l.went || !due.Equal(now)
-	case l.tables.stale && l.gathers() && l.notice.status == "": // the next lease must begin without results; see tablesReady
+	// A table has changed, and the next lease can reload it only if it starts with no gathered results. So let the
+	// running slices finish first; see tablesReady.
+	case l.tables.stale && l.gathers() && l.notice.status == "":
 		return false
 	}
 	return l.went || now.Sub(l.until) >= grace
 }
 
-// wait blocks until a record or an answer arrives, until the earliest non-zero time in times, or until the lease's
-// next periodic check. The argument now is the time of the caller's last check.
+// wait blocks until one of these happens: a record or an answer arrives, the earliest non-zero time in times is
+// reached, or the lease's next periodic check is due. The argument now is the time of the caller's last check.
 func (l *lease) wait(now time.Time, times ...time.Time) error {
 	next := now.Add(min(max(l.pace.Ceiling/2, 10*time.Millisecond), statusEvery))
 	if l.until.After(now) {
@@ -164,8 +169,8 @@ func (l *lease) advance() error {
 
 // epoch is a series of consecutive answers that are applied and committed together.
 type epoch struct {
-	made      sink.Results // output not yet added to the state or the results
-	came, cut time.Time    // when the first slice's records arrived, and when that slice was cut
+	made      sink.Results // the steps' output, not yet added to the state or the results
+	came, cut time.Time    // when the first slice's records arrived, and when that slice was cut from them
 
 	records, bytes, late, timeless int64
 }
@@ -179,7 +184,8 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return last, nil
 		}
 		t, got := last.Value, last.Value.answer
-		if l.wroteEarly(t.slice) { // an earlier run has written the slice's results, so drop this run's
+		// An earlier run has already written this slice's results, so drop the new results.
+		if l.wroteEarly(t.slice) {
 			got.made.Release()
 			got.bad = nil
 		}
@@ -225,7 +231,7 @@ func (l *lease) account(got *answer) error {
 	return nil
 }
 
-// failure returns the error of the entry that ended an epoch, which may be nil.
+// failure returns the error, if any, of the queue entry that ended an epoch. The entry may be nil.
 func (l *lease) failure(last *entry) error {
 	if last == nil || last.Close {
 		return nil
@@ -247,7 +253,7 @@ func (l *lease) count(e *epoch) {
 	}
 }
 
-// nextEpoch applies the answered front of the queue, and commits its results.
+// nextEpoch applies the answered slices at the front of the queue, and commits their results.
 func (l *lease) nextEpoch() error {
 	e := &epoch{}
 	defer e.made.Release()
@@ -261,7 +267,8 @@ func (l *lease) nextEpoch() error {
 	} else if err := l.keep(e.made.Records); err != nil {
 		return err
 	}
-	if last != nil && last.Value.err != nil { // don't close windows: the failed slice has left the queue
+	// A slice has failed and has left the queue, so its records are missing. Commit, but don't close any window.
+	if last != nil && last.Value.err != nil {
 		return cmp.Or(l.conclude(e), l.failure(last))
 	}
 	if last != nil {
@@ -277,7 +284,7 @@ func (l *lease) nextEpoch() error {
 	return l.conclude(e)
 }
 
-// conclude commits an epoch's results, and measures it.
+// conclude commits an epoch's results, and records the epoch's timing.
 func (l *lease) conclude(e *epoch) error {
 	defer l.scaler.applied(l.applied, time.Now())
 	if err := l.commit(); err != nil || e.cut.IsZero() {

@@ -18,9 +18,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream without state gains columns when its schemas do. The source stops before the first message that needs
-// other columns. The keeper finishes the earlier messages, writes a checkpoint with the new columns, and ends. The
-// next keeper and its executors plan the steps for the checkpoint's columns. The coordinator keeps the first plan.
+// A stream without state gains columns when the schemas of its messages gain fields. The source stops before the
+// first message that needs different columns. The keeper finishes the earlier messages, writes a checkpoint that
+// lists the new columns, and ends. The next keeper and its executors plan their steps again for these columns. The
+// coordinator keeps the original plan.
 
 // grows reports whether the stream accepts new columns. A stream that writes CSV files doesn't, because all files
 // of a folder need the same header.
@@ -28,7 +29,8 @@ func (k *keeper) grows() bool {
 	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
 }
 
-// planFor returns the stream's plan and job context for new input columns. For nil, it returns the original ones.
+// planFor returns the stream's plan and job context for new input columns. If columns is nil, it returns the
+// original plan and job context.
 func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, *workpb.JobContext, error) {
 	if len(columns) == 0 {
 		return s.plan, s.job, nil
@@ -42,8 +44,8 @@ func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.S
 	return plan, job, nil
 }
 
-// newKeeper returns a keeper for the columns of a checkpoint, which may be nil. A job's first lease uses the job's own
-// plan, because its checkpoint comes from another job.
+// newKeeper returns a keeper whose plan matches the input columns recorded in a checkpoint. The checkpoint may be
+// nil. A job's first lease always uses the job's own plan, because its checkpoint comes from another job.
 func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkpoint) (*keeper, error) {
 	var columns []*workpb.Column
 	if from != nil && a.Position > 0 {
@@ -58,7 +60,8 @@ func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkp
 	return k, nil
 }
 
-// growth returns the new columns if a source has stopped because it needs them. It returns any other error unchanged.
+// growth examines the error with which a source has stopped. If the source needs new columns, growth returns these
+// columns. It returns any other error unchanged.
 func growth(err error) ([]*workpb.Column, error) {
 	if needs, is := errors.AsType[*sources.NeedsColumns](err); is {
 		return needs.Columns, nil
@@ -66,9 +69,9 @@ func growth(err error) ([]*workpb.Column, error) {
 	return nil, err
 }
 
-// mayGrow reports whether the keeper has finished the records that precede a new schema. The argument is the number of
-// bytes in the buffer. Records that wait in an outage are left to the next keeper, because they need later records as
-// probes.
+// mayGrow reports whether the keeper has finished the records that precede a new schema, and so can switch to new
+// columns. The argument is the number of bytes in the buffer. Records that are held during an outage are left to
+// the next keeper, because only later records can show whether the outage is over.
 func (l *lease) mayGrow(waiting int64) bool {
 	q := l.crew.queue
 	return q.Len() == 0 && waiting == 0 || q.Outage().Records > 0 && q.Ready() == 0
@@ -76,7 +79,7 @@ func (l *lease) mayGrow(waiting int64) bool {
 
 // grow makes this lease the keeper's last, and tells the user which columns change.
 func (l *lease) grow(columns []*workpb.Column) {
-	const most = 1000 // bytes
+	const most = 1000 // in bytes
 	var changed []string
 	for _, c := range columns {
 		if format.Find(l.job.GetPlan().GetColumns(), c.GetName()).GetType() != c.GetType() {
@@ -95,7 +98,8 @@ func (l *lease) announce(n *pb.Note) {
 	l.show(n)
 }
 
-// fit replaces an executor's steps if the keeper's columns have changed. No slice may be running.
+// fit rebuilds an executor's steps if the keeper's input columns have changed. It must not be called while a slice
+// is running.
 func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) {
 	if slices.EqualFunc(v.grown, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
 		return nil

@@ -13,37 +13,37 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
-// A stream of changes looks groups up in each epoch, which makes DuckDB scan the whole table. So a large state
-// moves from the table into keyed.Groups. If the state outgrows its memory, it moves back, because the table can
-// spill to disk.
+// A stream of changes looks up the changed groups in every epoch. With the state in a DuckDB table, each lookup
+// scans the whole table. So a large state is moved into keyed.Groups, an in-memory index. If the state outgrows
+// its memory allowance, it moves back into the table, which can spill to disk.
 
 // largeRows is the number of rows at which a state becomes slow to scan and to write.
 var largeRows int64 = 100_000
 
-// looksUp reports whether each epoch looks up the partials of some keys.
+// looksUp reports whether each epoch has to look up the partial aggregates of individual groups.
 func (k *keeper) looksUp() bool {
 	hasKeys := k.plan.GetCombine() != nil && k.plan.GetKeys() > 0
 	return hasKeys && k.plan.GetChanges()
 }
 
-// keyedBytes is the size of the keyed state of all streams in this process.
+// keyedBytes is the total memory that all streams in this process use for keyed.Groups and keyed.Seen.
 var keyedBytes atomic.Int64
 
-// allowance is the memory for a stream's keyed state, in bytes.
+// allowance is the memory budget for a stream's in-memory state (keyed.Groups and keyed.Seen), in bytes.
 type allowance struct {
 	own    int64 // the stream may always use this much; 0 means no limit
-	shared int64 // it may use more while all streams together stay within this limit
+	shared int64 // the stream may exceed own while all streams together stay within this limit
 	used   int64
 }
 
-// use sets the size of the state, and reports whether it is allowed.
+// use records the state's new size, and reports whether that size is within the allowance.
 func (a *allowance) use(bytes int64) bool {
 	all := keyedBytes.Add(bytes - a.used)
 	a.used = bytes
 	return a.own == 0 || bytes <= a.own || all <= a.shared
 }
 
-// fits reports whether the keyed state is within its allowance.
+// fits reports whether the in-memory part of the state is within its memory allowance.
 func (k *kept) fits() bool {
 	var bytes int64
 	if k.groups != nil {
@@ -55,9 +55,9 @@ func (k *kept) fits() bool {
 	return k.memory.use(bytes)
 }
 
-// place moves the state to the table or to keyed.Groups, whichever makes epochs cheaper. A state that is much
-// larger than an epoch's added rows goes into keyed.Groups. It moves back into the table once consecutive large
-// epochs have added twice as many rows as the state has.
+// place moves the state between the DuckDB table and keyed.Groups, to wherever epochs are cheaper. The state moves
+// into keyed.Groups if it is much larger than the number of rows that an epoch adds. It moves back once a series
+// of large epochs has added twice as many rows as the state holds.
 func (k *kept) place(ctx context.Context, added int64) error {
 	if k.rows >= largeRows+8*added {
 		k.bulk = 0
@@ -70,7 +70,8 @@ func (k *kept) place(ctx context.Context, added int64) error {
 	return k.unindex(ctx)
 }
 
-// index moves the table's rows into groups. If they don't fit, it never tries again.
+// index moves the state from the DuckDB table into keyed.Groups. If the rows don't fit into memory, later calls
+// don't try again.
 func (k *kept) index(ctx context.Context) error {
 	if !k.mayIndex || k.pending {
 		return nil
@@ -102,7 +103,7 @@ func (k *kept) dropGroups() {
 	k.fits()
 }
 
-// unindex moves the groups back into the table.
+// unindex moves the state from keyed.Groups back into the DuckDB table.
 func (k *kept) unindex(ctx context.Context) error {
 	groups, pending := k.groups, k.pending
 	k.dropGroups()
@@ -117,13 +118,14 @@ func (k *kept) unindex(ctx context.Context) error {
 	return k.insert(ctx, "kept", k.plan.GetKept(), groups.Written())
 }
 
-// withStarts extends a query for state rows by the window start column, which keyed.Groups needs.
+// withStarts wraps a query that returns state rows, and appends a column with each row's window start.
+// keyed.Groups needs that column.
 func (k *kept) withStarts(query string) string {
 	return fmt.Sprintf("SELECT *, coalesce(%s, %d) FROM (%s)", k.startColumn(), int64(keyed.Forever), query)
 }
 
-// over runs a query over rows, which it reads as the table `batch`, cast to the state's types. It appends each row's
-// window start to the answer.
+// over runs a query over the given rows. The query sees them as the table `batch`, cast to the state's column
+// types. Each row of the result gets an extra column with its window start.
 func (k *kept) over(ctx context.Context, query string, rows processor.Records) processor.Records {
 	casts := ""
 	for _, c := range k.plan.GetKept() {
@@ -141,11 +143,12 @@ func (k *kept) over(ctx context.Context, query string, rows processor.Records) p
 	}
 }
 
-// combinesPerRow is how many rows may be combined for each row that is added. With this budget, groups of one row
-// are combined at each change. Groups that stay large, such as the values of count(DISTINCT), are rarely combined.
+// combinesPerRow is the budget for compacting groups: each row that is added allows this many stored rows to be
+// combined. With this budget, a group that combines into one row is combined at every change. A group that stays
+// large, such as the values of count(DISTINCT), is rarely combined.
 const combinesPerRow = 4
 
-// addGroups adds rows to the groups.
+// addGroups adds rows to a state that is in keyed.Groups.
 func (k *kept) addGroups(ctx context.Context, batches []arrow.RecordBatch, pending bool) error {
 	for batch, err := range k.over(ctx, "FROM batch", records(batches)) {
 		if err != nil {

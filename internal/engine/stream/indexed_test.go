@@ -20,14 +20,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// AlwaysLarge treats states of any size as large, for a test that doesn't run in parallel.
+// AlwaysLarge makes states of any size count as large during a test. The test must not run in parallel with
+// others.
 func AlwaysLarge(t testing.TB) {
 	before := largeRows
 	largeRows = math.MinInt64
 	t.Cleanup(func() { largeRows = before })
 }
 
-// sums is the state of a running sum n, by a window w and a key k.
+// sums is a test state that holds a running sum n, grouped by a window w and a key k.
 type sums struct {
 	*kept
 	t testing.TB
@@ -60,7 +61,7 @@ func (s sums) collect(rows processor.Records) (all sink.Results) {
 	return all
 }
 
-// change adds the answer of a query.
+// change runs a query, and adds the resulting rows to the state.
 func (s sums) change(query string, args ...any) {
 	rows := s.collect(s.query(s.t.Context(), fmt.Sprintf(query, args...)))
 	defer rows.Release()
@@ -79,7 +80,8 @@ func (s sums) take() (totals [][]string) {
 	return totals
 }
 
-// restored returns the state from a checkpoint. The old state changes before the checkpoint is written.
+// restored saves the state to a checkpoint, and returns a new state that is loaded from it. It changes the old
+// state between freezing and writing it, to check that the checkpoint is unaffected.
 func (s sums) restored(indexed bool) sums {
 	ctx := s.t.Context()
 	pending, err := s.pendingRows(ctx)
@@ -97,7 +99,8 @@ func (s sums) restored(indexed bool) sums {
 	return next
 }
 
-// A state has the same groups as a plain table, even if it is indexed, restored or short of memory.
+// The state must hold the same groups as a plain DuckDB table would, even if it is moved into keyed.Groups, is
+// restored from a checkpoint, or runs short of memory.
 func TestIndexedGroupsEqualTheTable(t *testing.T) {
 	AlwaysLarge(t)
 	keys := [][2]string{
@@ -177,7 +180,8 @@ func TestLargeEpochsLeaveTheIndex(t *testing.T) {
 	}
 }
 
-// BenchmarkLargeState measures the state's share of an epoch, with and without the index.
+// BenchmarkLargeState measures the time that an epoch spends on updating a large state, with and without
+// keyed.Groups.
 func BenchmarkLargeState(b *testing.B) {
 	for _, c := range []struct{ keys, changed int }{{200_000, 100}, {200_000, 50_000}, {5_000_000, 100}, {5_000_000, 50_000}} {
 		for _, indexed := range []bool{false, true} {

@@ -29,12 +29,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// keeper holds a stream's input, state and sink, from one lease to the next.
+// keeper is the part of a stream that reads the input, holds the state and writes to the sink. It is reused from
+// one lease to the next.
 type keeper struct {
 	progress
 	*stateless
-	planned  *workpb.StreamStep // the coordinator's plan, before any growth
-	outgrown bool               // the next lease needs a keeper with other steps; see grow
+	planned  *workpb.StreamStep // the coordinator's original plan, before any columns were added
+	outgrown bool               // columns were added, so the next lease needs a new keeper; see grow
 
 	crew   *crew
 	own    *ownExecutor
@@ -45,7 +46,7 @@ type keeper struct {
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
-	halt   <-chan struct{}    // closed when the job is to stop
+	halt   <-chan struct{}    // closed when the job is told to stop
 	stop   context.CancelFunc // ends the reading
 	done   chan struct{}      // closed when the reading has ended
 
@@ -54,13 +55,13 @@ type keeper struct {
 	tables  *tables
 	sink    sink.Sink
 	note    func(*pb.Note)   // adds a note to the current lease
-	webhook *webhook.Webhook // the sink, if it is one
+	webhook *webhook.Webhook // the sink if it is a webhook, and otherwise nil
 	clock   *clock.Clock
 	pace    pace.Pace
-	delay   time.Duration // the minimum age of records
+	delay   time.Duration // how old a record must be before it is processed
 
 	statusAt time.Time     // when the status was last set
-	came     int64         // the records applied since statusAt
+	came     int64         // the number of records applied since statusAt
 	rate     float64       // records per second
 	age      time.Duration // the age of the last epoch's oldest record
 	waiting  sink.Results  // results that wait for the next checkpoint, if the sink gathers them
@@ -77,21 +78,21 @@ type keeper struct {
 	store store.Store
 
 	marks   markEncoder
-	moved   sources.Positions // the positions of the fragments that were read since windows last closed
+	moved   sources.Positions // the positions of the fragments that have advanced since windows last closed
 	missing map[string]int64  // see progress.Missing
 
-	ends         []end         // the window closes after the epoch `since`
-	since, saved uint64        // the epochs of two checkpoints; see forgetEnds
-	savedAt      time.Time     // the time of the checkpoint `saved`
+	ends         []end         // the history of window closes after the epoch k.since, for replays
+	since, saved uint64        // the epochs of an older and a newer checkpoint; see forgetEnds
+	savedAt      time.Time     // when the checkpoint at epoch k.saved was written
 	every        time.Duration // the usual length of a lease
 	queued       end           // the last window close that a replay has queued
 	ahead        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
 	dryRun       bool          // see Deps.DryRun
-	first        bool          // the keeper began in the job's first lease
+	first        bool          // the keeper was created in the job's first lease
 	old          *progress     // the replaced job's progress, if its state can't be reused
 }
 
-// delayedBytes is the size of the buffer for a job with a delay.
+// delayedBytes is the size of the input buffer for a job that uses --delay.
 const delayedBytes = 64 << 20
 
 func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
@@ -180,17 +181,18 @@ type lease struct {
 	a       *processor.Attempt
 	until   time.Time
 	started time.Time
-	applied time.Time     // when the last epoch began, or else the lease
+	applied time.Time     // when the last epoch began; at first, when the lease began
 	went    bool          // the lease has applied at least one slice
 	work    time.Duration // the time that the steps took for the applied slices
-	dropped int64         // late records
+	dropped int64         // the number of records dropped as late
 	aside   atomic.Int64  // records that were set aside
-	results sink.Results  // not yet committed
+	results sink.Results  // the results that are not committed yet
 	saving  bool          // the lease's checkpoint is being written
 	stopAt  time.Time     // when a halted job stops waiting for its slices; see stops
 }
 
-// newLease returns a lease whose attempt also counts the records that are lost.
+// newLease returns a new lease. It wraps the attempt's Skip and Note functions, so that bad records and unknown
+// fields are counted for the stream's loss reports.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
@@ -226,15 +228,20 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	return l
 }
 
-// saveLetterSoon shortens the lease after a record was set aside, because only a checkpoint saves its dead letter.
+// saveLetterSoon shortens the lease after a record was set aside, because the record's dead letter is saved only
+// with the next checkpoint.
 func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
 	end := now.Add(asideWithin)
 	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
 	case l.gathers():
-		if !toldAtOnce { // a repeated error is not worth an extra file
+		// Ending the lease would write an extra result file. That isn't worth it for an error that was reported
+		// before.
+		if !toldAtOnce {
 			return
 		}
-	case hasLimit && l.kept == nil: // the next bad record may fail the lease, and no replay would find the current record again
+	// End the lease at once. The next bad record may exceed the limit and fail the lease. A stream without state
+	// doesn't replay, so this dead letter would then be lost.
+	case hasLimit && l.kept == nil:
 		end = now
 	}
 	if end.Before(l.until) {
@@ -247,7 +254,9 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
 	defer func() { l.tell(time.Now()) }()
 	published := l.beginPublishing(from)
-	if l.a.Position == 1 || l.tables.unpublished { // a replay from an earlier checkpoint would give other results, so wait for the bookmark
+	// Wait until the bookmark has this checkpoint, because a replay from an earlier checkpoint would give
+	// different results.
+	if l.a.Position == 1 || l.tables.unpublished {
 		err, l.tables.unpublished = published(), false
 	}
 	if err == nil {
@@ -269,7 +278,7 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	return ended, err
 }
 
-// process catches up with the sink, and then follows the input.
+// process first replays the input up to the sink's mark, and then processes new input.
 func (l *lease) process() (ended bool, err error) {
 	if err = l.reportPostponed(); err == nil {
 		err = l.catchUp()
@@ -284,11 +293,13 @@ func (l *lease) process() (ended bool, err error) {
 	return l.follow()
 }
 
-// savesFirst reports whether new records must wait for a checkpoint. They must after the tables have changed. They
-// also must in the first lease of a job with a bookmark, which has to record the job's start and types.
+// savesFirst reports whether a checkpoint must be written before new records are processed. This is the case after
+// the table snapshots have changed. It is also the case in the first lease of a job with a bookmark, which must
+// record the job's starting point and column types.
 func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil && l.a.Position == 0 }
 
-// gathers reports whether results wait for the next checkpoint, because each commit makes a file.
+// gathers reports whether results are collected until the next checkpoint instead of being committed in each
+// epoch. This is done for sinks that create a file at every commit.
 func (k *keeper) gathers() bool {
 	_, is := k.sink.(sink.Gatherer)
 	return is
@@ -310,7 +321,7 @@ func (l *lease) reportLost() (err error) {
 	return err
 }
 
-// pass records that pieces are processed, by advancing the positions.
+// pass marks the pieces as processed, by advancing the stream's positions past them.
 func (k *keeper) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
 		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
@@ -318,9 +329,10 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	k.forgetEarly()
 }
 
-// tick tells the watermark's clock which fragments are quiet, and when the source last answered.
+// tick updates the clock that computes the watermark. It passes on which fragments have had nothing to read, and
+// when the source last answered.
 func (k *keeper) tick() {
-	heard := k.buffer.Heard() // read this first, so that the result of quiet is at least as new
+	heard := k.buffer.Heard() // read this first, so that the result of k.quiet isn't older
 	k.clock.Rotated = k.buffer.Rotated()
 	k.clock.Update(k.quiet(), heard)
 }
@@ -337,7 +349,8 @@ func (k *keeper) quiet() map[string]time.Time {
 	return quiet
 }
 
-// idle retries alerts and closes windows by the wall clock, while no records come.
+// idle does the work that is due while no records arrive. It retries a webhook's alerts, and closes windows by the
+// wall clock.
 func (l *lease) idle() error {
 	if l.webhook != nil {
 		if err := l.webhook.Retry(l.ctx); err != nil {
@@ -378,10 +391,11 @@ func (l *lease) finish() error {
 	return l.commit()
 }
 
-// fileBytes is the size at which gathered results become a file.
+// fileBytes is the size at which collected results are written to a file, without waiting for the checkpoint.
 const fileBytes = 128 << 20
 
-// commit writes the results to the sink, or gathers them. A webhook also gets empty windows.
+// commit writes the lease's results to the sink, or collects them for a later file; see gathers. A webhook gets a
+// commit even for an empty window.
 func (l *lease) commit() (err error) {
 	defer l.results.Release()
 	count, size := l.results.Count(), l.results.Size()
@@ -390,7 +404,7 @@ func (l *lease) commit() (err error) {
 		if l.waiting.Take(&l.results); l.waiting.Size() >= fileBytes {
 			err = l.flush(l.ctx)
 		}
-		size = 0 // the sink counts the bytes of its files
+		size = 0 // don't count bytes here, because this sink counts the bytes of its files
 	case !l.results.Empty() || !l.results.Ended.IsZero():
 		err = l.write(l.ctx, &l.results)
 	}

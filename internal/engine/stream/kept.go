@@ -17,26 +17,27 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// kept is a stream's state: a table with the partials or rows of the groups that are not final. The
-// table is only appended to or replaced, since DuckDB's memory grows with updated and deleted rows.
+// kept is a stream's state. It is a DuckDB table that holds the partial aggregates, or the rows, of the groups
+// that are not final yet. The table is only appended to or replaced, because updates and deletes make DuckDB's
+// memory grow.
 type kept struct {
 	db      *duckdb.DB
 	plan    *workpb.StreamStep
-	rows    int64 // in the table or in groups
+	rows    int64 // the number of state rows, in the table or in k.groups
 	settled int64 // the number of rows when the table was last replaced
 	// pending means that a stream of changes has groups whose last change is not written yet. The table
 	// `touched` has their keys.
 	pending bool
 
-	groups   *keyed.Groups // if not nil, it holds the rows and the pending keys, and the tables are unused
-	mayIndex bool          // the rows may move into groups
-	credit   int64         // how many rows of groups may be combined
-	bulk     int64         // rows that consecutive large epochs have added to groups
-	seen     *keyed.Seen   // the keys of DISTINCT; nil without it
-	memory   allowance     // for groups and seen
+	groups   *keyed.Groups // if not nil, holds the rows and the pending keys instead of the tables
+	mayIndex bool          // the rows may be moved into k.groups
+	credit   int64         // how many rows may still be combined; see combinesPerRow
+	bulk     int64         // the rows added by a series of large epochs; see place
+	seen     *keyed.Seen   // the keys that a DISTINCT has seen; nil if the query has no DISTINCT
+	memory   allowance     // the memory budget for k.groups and k.seen
 }
 
-// newKept opens a DuckDB instance for the table.
+// newKept creates an empty state, in a new DuckDB instance.
 func newKept(ctx context.Context, plan *workpb.StreamStep, o duckdb.Options) (*kept, error) {
 	if o.TempDir != "" { // use a private spill folder, because SQL may access every file in it
 		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
@@ -64,12 +65,13 @@ func (k *kept) close() error {
 	return k.db.Close()
 }
 
-// add adds rows. In a stream of changes, their groups become pending.
+// add adds rows to the state. In a stream of changes, it also marks their groups as pending, so that new results
+// are written for them.
 func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
 	return k.addRows(ctx, batches, k.plan.GetChanges())
 }
 
-// addWritten adds rows without making their groups pending.
+// addWritten adds rows whose results are already written. Unlike add, it doesn't mark their groups as pending.
 func (k *kept) addWritten(ctx context.Context, batches []arrow.RecordBatch) error {
 	return k.addRows(ctx, batches, false)
 }
@@ -101,7 +103,8 @@ func (k *kept) insert(ctx context.Context, table string, columns []*workpb.Colum
 	})
 }
 
-// attached makes rows available as duckdb.StreamFunction, and calls read. It does nothing if there is no batch.
+// attached lets SQL read the rows through duckdb.StreamFunction while it calls read. It does nothing if rows
+// yields no batch.
 func (k *kept) attached(ctx context.Context, rows processor.Records, read func() error) error {
 	stream, err := duckdb.NewStream(ctx, rows)
 	if err != nil {
@@ -117,7 +120,7 @@ func (k *kept) attached(ctx context.Context, rows processor.Records, read func()
 	return read()
 }
 
-// records returns batches as a stream. The caller still owns them.
+// records wraps batches as a processor.Records iterator. The caller still owns the batches.
 func records(batches []arrow.RecordBatch) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for _, batch := range batches {
@@ -128,7 +131,8 @@ func records(batches []arrow.RecordBatch) processor.Records {
 	}
 }
 
-// settle combines the rows of each group, once at least half of all rows were added since the last time.
+// settle compacts the state by combining the rows of each group. It does so only when the number of rows has at
+// least doubled since the last compaction.
 func (k *kept) settle(ctx context.Context) error {
 	const few = 10_000
 	combine := k.plan.GetCombine().GetSql().GetQuery()
@@ -146,7 +150,8 @@ func (k *kept) settle(ctx context.Context) error {
 	return k.replace(ctx, combine)
 }
 
-// replace swaps the table for the answer of a query that reads it as `batch`.
+// replace replaces the state table with the result of a query. The query reads the old table under the name
+// `batch`.
 func (k *kept) replace(ctx context.Context, query string) error {
 	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TABLE next AS "+query+
 		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
@@ -174,8 +179,8 @@ func (k *kept) startColumn() string {
 	return cmp.Or(k.plan.GetWindow().GetStart(), "CAST(NULL AS BIGINT)")
 }
 
-// start returns the earliest or the latest start of the stored windows that begin before a time. The argument extreme
-// is "min" or "max", and times are in microseconds.
+// start returns the earliest or the latest window start in the state, considering only the windows that start
+// before the given time. The argument extreme is "min" or "max". Times are in microseconds.
 func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
 	if k.groups != nil {
 		start, found = k.startOfGroups(extreme, before)
@@ -187,8 +192,8 @@ func (k *kept) start(ctx context.Context, extreme string, before int64) (start i
 	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.startColumn(), before))
 }
 
-// windows streams the rows of the windows that start before a time. If any groups are pending, it streams only those
-// groups.
+// windows streams the state rows of the windows that start before the given time. If any groups are pending, it
+// streams only the rows of pending groups.
 func (k *kept) windows(ctx context.Context, before int64) processor.Records {
 	if k.groups != nil {
 		return k.groups.Pending(before - 1)
@@ -218,8 +223,8 @@ func (k *kept) all(ctx context.Context) processor.Records {
 	return k.query(ctx, "FROM kept")
 }
 
-// query streams the result of a query, so that spilled rows are never all in memory. The first batch is empty and
-// carries the schema.
+// query streams the result of a query, so that a state that has spilled to disk is never loaded whole. The first
+// batch is empty and carries the schema.
 func (k *kept) query(ctx context.Context, query string) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		result, err := k.db.Query(ctx, query)
@@ -236,7 +241,7 @@ func (k *kept) query(ctx context.Context, query string) processor.Records {
 	}
 }
 
-// window returns the start of the window that a time is in, both in microseconds.
+// window returns the start of the window that contains the given time. Both times are in microseconds.
 func (k *kept) window(ctx context.Context, at int64) (int64, error) {
 	start, found, err := k.number(ctx, k.plan.GetWindow().GetOf(), fmt.Sprint(at))
 	if err == nil && !found {

@@ -15,8 +15,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Reading the table's last row fails. So the checkpoint gets rows only if they are written while the table is
-// still being read.
+// A checkpoint must stream the state instead of loading it whole. The test makes the read of the table's last row
+// fail, and checks that earlier rows were already written by then.
 func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
 	if err != nil {
@@ -60,7 +60,8 @@ func TestAForgedCheckpointIsAnError(t *testing.T) {
 	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), writeRows(&out, []processor.Records{k.kept.all(t.Context())})); err != nil {
 		t.Fatal(err)
 	}
-	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1) // a string's offset
+	// Corrupt the offset of a string.
+	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1)
 	if err := k.load(t.Context(), &checkpoint{head: &progress{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
 		t.Error("the checkpoint was loaded")
 	}

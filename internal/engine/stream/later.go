@@ -17,9 +17,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// laterCalls runs the programs and functions that follow groups or a DISTINCT, over the rows of one epoch. It has its
-// own queue, which handles outages as the keeper's queue does. The keeper waits meanwhile, so only this epoch's rows
-// can serve as probes.
+// laterCalls runs the user's programs and functions that come after a GROUP BY or a DISTINCT, over the rows of one
+// epoch. It has its own queue, which handles outages in the same way as the keeper's queue. The keeper waits
+// meanwhile, so only this epoch's rows are available to test whether an outage is over.
 type laterCalls struct {
 	*lease
 	links []chain.Link
@@ -30,13 +30,13 @@ type laterCalls struct {
 	reason string // see crew.reason
 }
 
-// rowRange is the rows [from, to), and the output of their run.
+// rowRange is a range [from, to) of an epoch's rows, together with the output of the steps for these rows.
 type rowRange struct {
 	from, to int64
 	answer
 }
 
-// afterState runs the steps that follow the state over some rows.
+// afterState runs the steps that come after the stream's GROUP BY or DISTINCT over the given rows.
 func (l *lease) afterState(steps []*workpb.Step, links []chain.Link, batches processor.Records, to *sink.Results) error {
 	if l.dryRun || !mayProbe(steps, l.job.GetSpec()) {
 		return l.through(l.ctx, l.a, links, batches, to)
@@ -72,7 +72,7 @@ func (l *lease) afterState(steps []*workpb.Step, links []chain.Link, batches pro
 	return c.finishAll(to)
 }
 
-// finishAll runs until each row has passed or is set aside.
+// finishAll runs the steps until every row has either succeeded or been set aside.
 func (c *laterCalls) finishAll(to *sink.Results) error {
 	halt := c.halt
 	for {
@@ -111,9 +111,9 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 	}
 }
 
-// noteUnsaved warns a user who stops the stream while rows wait for a call. The state already includes the waiting
-// rows, so no checkpoint is possible. The next run starts from the previous checkpoint, and repeats results unless
-// the sink stores marks.
+// noteUnsaved warns a user who stops the stream while rows are waiting for a call to succeed. The state already
+// includes those rows, so no checkpoint can be written. The next run starts from the previous checkpoint, and
+// writes some results again unless the sink stores marks.
 func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
 	if _, keepsMarks := c.sink.(sink.Marked); c.draft != nil && !keepsMarks {
 		c.show(note.StreamUnsaved.New())
@@ -121,7 +121,7 @@ func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
 	}
 }
 
-// execute makes one run, and reports it to the queue.
+// execute runs the steps once for an assignment from the queue, and reports the outcome to the queue.
 func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
 	e, r := order.Slice, order.Slice.Value
 	if err := c.process(r, r.from, r.to, modeOf(c.queue, e, true)); err != nil {
@@ -197,7 +197,8 @@ func (c *laterCalls) rowsIn(from, to int64) *sink.Results {
 	return rows
 }
 
-// run runs the steps over some rows of a range. It keeps their results and bad records only if they pass.
+// run runs the steps over some rows of a range. It keeps the results and the reported bad records only if the run
+// succeeds.
 func (c *laterCalls) run(r *rowRange, w *watch, rows []arrow.RecordBatch) error {
 	e := c.newExecution(w.in(c.ctx), c.a, &slice{maySkip: c.a.MaySkip})
 	defer e.made.Release()

@@ -21,7 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// While a step after groups waits, the stream reports the losses of its epoch, and warns what Ctrl-C would cost.
+// While a step after a GROUP BY waits for an outage to end, the stream still reports the records that the epoch
+// has lost. It also warns the user about the consequences of Ctrl-C.
 func TestAStepAfterGroupsTellsWhileItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		steps, halt := []*workpb.Step{pythonStep(false)}, make(chan struct{})

@@ -18,15 +18,15 @@ import (
 )
 
 const (
-	// sumEvery is the minimum time between two summaries of one kind of loss.
+	// sumEvery is the minimum time between two summary notes about one kind of lost data, such as late records.
 	sumEvery = time.Minute
 	// maxCauses limits how many distinct causes of one kind of loss are reported immediately. Further causes
 	// appear only in summaries.
 	maxCauses = 20
 )
 
-// tally decides when to report one kind of loss. A loss is reported at once if its cause is new, or if nothing was
-// reported for a minute. Otherwise it is counted for the next summary.
+// tally decides when to report one kind of lost data, such as late records. A loss is reported at once if its
+// cause is new, or if nothing was reported for a minute. Otherwise it is counted for the next summary.
 type tally struct {
 	causes map[string]bool
 	since  time.Time // the start of the period that the next summary covers
@@ -63,17 +63,17 @@ func (t *tally) sum(now time.Time) (count int64) {
 
 // losses makes the notes about the records and fields that a stream leaves out. It does no I/O, and reads no clock.
 type losses struct {
-	lock                                 sync.Mutex // the steps of a chain run concurrently
+	lock                                 sync.Mutex // needed because the steps of a chain run concurrently
 	aside, late, timeless, fields, input tally
-	types                                map[string]string // by column: a type that would also hold the column's unknown fields
-	notes                                []*pb.Note        // not yet taken
+	types                                map[string]string // for each column, a type that would also hold its unknown fields
+	notes                                []*pb.Note        // the notes that the method take has not returned yet
 }
 
 func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
 	s.notes = append(s.notes, timedNote(kind, now, pairs...))
 }
 
-// timedNote makes a note that begins with its time.
+// timedNote returns a note whose text begins with the given time.
 func timedNote(kind *note.Kind, now time.Time, pairs ...string) *pb.Note {
 	return kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...)
 }
@@ -85,14 +85,16 @@ func (s *losses) tell(n *pb.Note) {
 	s.notes = append(s.notes, n)
 }
 
-// setAside counts a bad record, and returns true if it has made a note about it at once.
+// setAside counts a bad record. It returns true if it has created a note for the record immediately, rather than
+// leaving it for a summary.
 func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	report := format.ReportOf(bad)
 	reason, _, _ := strings.Cut(report.GetReason(), "\n")
 	cause := protocol.Fingerprint(&pb.Failure{Message: reason})
-	if _, advice, found := strings.Cut(reason, "--types "); found { // the fingerprint omits the column, so use the advice as the cause
+	// Use the advice as the cause, because it names the column and the fingerprint doesn't.
+	if _, advice, found := strings.Cut(reason, "--types "); found {
 		cause = advice
 	}
 	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
@@ -111,7 +113,7 @@ func (s *losses) dropLate(records int64, now time.Time) {
 	}
 }
 
-// holdTimeless counts records without a time, whose window never closes.
+// holdTimeless counts records that have no event time. The window of such records never closes.
 func (s *losses) holdTimeless(records int64, now time.Time) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -120,7 +122,7 @@ func (s *losses) holdTimeless(records int64, now time.Time) {
 	}
 }
 
-// missInput counts a message of the source, such as that a file was truncated.
+// missInput counts a warning from the source about lost input, such as a truncated file.
 func (s *losses) missInput(message string, now time.Time) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -129,8 +131,9 @@ func (s *losses) missInput(message string, now time.Time) {
 	}
 }
 
-// ignoreField counts a reader's note about an unknown field. If the field must be reported at once, it returns the
-// note, and otherwise nil. The note suggests a type that also holds the column's other unknown fields.
+// ignoreField counts a reader's note about an unknown field. If the field should be reported at once, it returns
+// the note to show, and otherwise nil. That note suggests a column type that covers all unknown fields seen in the
+// column.
 func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()

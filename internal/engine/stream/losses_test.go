@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// One loss per second for 100 s is reported at once, and then summarized twice. A loss with a new cause doesn't
-// wait for a summary.
+// The test adds one loss per second for 100 s. The first loss is reported at once, and the rest appear in two
+// summaries. A loss with a new cause is also reported at once.
 func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	var s losses
 	var got []string

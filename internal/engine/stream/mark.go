@@ -14,26 +14,26 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// end records where windows closed. A keeper that resumes from an earlier checkpoint closes
-// them at the same positions, so the same records are late.
+// end records the input positions at which windows were closed. A keeper that resumes from an earlier checkpoint
+// closes the windows at the same positions, so that the same records count as late.
 type end struct {
 	Epoch uint64
-	// Positions has the fragments that moved since the previous end.
+	// Positions holds the positions of the fragments that have advanced since the previous window close.
 	Positions sources.Positions
 	Ended     clock.Micros
-	// NewTables means that no window closed, but the snapshots of the tables changed.
+	// NewTables is true if this entry records a change of the table snapshots instead of a window close.
 	NewTables bool `json:",omitempty"`
 }
 
 // mark is the progress that a sink commits together with the results.
 type mark struct {
 	progress
-	// By is the job that wrote the results.
+	// By is the ID of the job that wrote the results.
 	By string
-	// Ends lists all window closes after the epoch whose number is in After.
+	// Ends lists all window closes since the epoch with the number After.
 	Ends  []end
 	After uint64
-	// Pending means that the results lack the last change of some groups.
+	// Pending is true if some groups have changes that the committed results don't include yet.
 	Pending bool `json:",omitempty"`
 }
 
@@ -61,18 +61,20 @@ func verifyChecksum(data []byte) (head, base []byte, _ error) {
 	return s.Head, base, nil
 }
 
-// smallMark is the size up to which a mark is written whole with each commit, in bytes.
+// smallMark is the maximum size in bytes of a mark that is written whole with each commit. Larger marks are split;
+// see markEncoder.
 const smallMark = 16 << 10
 
-// markEncoder splits a large mark into a base and a head. The base is an earlier mark, and the head has the changes
-// since then. Sinks don't rewrite the base, so idle files cost nothing per commit.
+// markEncoder splits a large mark into a base and a head. The base is an earlier mark, and the head has the
+// changes since then. Sinks don't rewrite an unchanged base, so input files that haven't changed add nothing to a
+// commit.
 type markEncoder struct {
 	base      []byte
-	sum       uint32                       // of the base
-	epoch     uint64                       // of the base
-	positions sources.Positions            // of the base
-	files     map[string]sources.KnownFile // of the base
-	written   int                          // bytes of all heads since the base
+	sum       uint32                       // the checksum of the base
+	epoch     uint64                       // the epoch in the base
+	positions sources.Positions            // the positions in the base
+	files     map[string]sources.KnownFile // the known files in the base
+	written   int                          // the total size of the heads written since the base
 }
 
 // encode returns the bytes of a mark. It starts a new base once the heads written since the last base add up to
@@ -140,7 +142,7 @@ func changedSince[V comparable](base, now map[string]V) map[string]V {
 	return changed
 }
 
-// withChanges reverses changedSince. It may modify base.
+// withChanges applies the result of changedSince to base, and returns the updated map. It may modify base.
 func withChanges[V any](base, changed map[string]V) map[string]V {
 	if base == nil {
 		return changed

@@ -25,7 +25,7 @@ func bareKeeper() *keeper {
 func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 	k := bareKeeper()
 	var before []byte
-	// With 6,000 moved files the changes don't fit into a head.
+	// When the positions of 6,000 files change, the changes don't fit into a mark's head.
 	for _, moved := range []int{8000, 1, 2, 6000, 1} {
 		k.Epoch++
 		for i := range moved {
@@ -47,9 +47,9 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 	}
 }
 
-// A changed byte in a mark would lose or repeat records.
+// A corrupt mark must not be accepted, because the stream would then lose or repeat records.
 func TestAChangedByteNeverChangesAMark(t *testing.T) {
-	for _, files := range []int{1, 400} { // the second mark has a base
+	for _, files := range []int{1, 400} { // with 400 files, the mark is large enough to have a base
 		k := bareKeeper()
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234

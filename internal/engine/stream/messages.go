@@ -14,7 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// envelopeColumns returns the names of the format.EnvelopeColumns that the first step reads.
+// envelopeColumns returns the names of the message metadata columns, such as the Kafka offset, that the first step
+// reads; see format.EnvelopeColumns.
 func envelopeColumns(plan *workpb.StreamStep) []string {
 	if steps := slices.Concat(plan.GetRows(), plan.GetPartial()); len(steps) > 0 {
 		return format.EnvelopeOf(steps[0].GetSql().GetColumns())
@@ -22,7 +23,7 @@ func envelopeColumns(plan *workpb.StreamStep) []string {
 	return nil
 }
 
-// messagePart describes a piece of messages to the first step.
+// messagePart wraps a piece that consists of Kafka messages as an input part for the first step.
 func messagePart(p sources.Piece, of *pb.Source) processor.Part {
 	var err error
 	if of.GetEncoding() != "" {
@@ -49,7 +50,7 @@ func halveMessages(p sources.Piece) (first, second []sources.Piece) {
 	return []sources.Piece{head}, []sources.Piece{tail}
 }
 
-// decodeMessages converts each message to UTF-8, which changes its length.
+// decodeMessages converts each message in a piece to UTF-8. This may change the messages' lengths.
 func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
 	var text bytes.Buffer
 	rest, ends := p.Text, slices.Clone(p.Ends)

@@ -59,7 +59,7 @@ func followLines(t *testing.T, query string, from *sources.Kafka, to sink.Sink) 
 
 func reliableWriter() *writer { return &writer{table: &table{random: rand.New(rand.NewPCG(1, 1))}} }
 
-// The third of four messages breaks each query.
+// There are four messages, and the third makes each query fail.
 func TestMessagesOfSeveralLines(t *testing.T) {
 	const number = "split_part(line, chr(10), 2)::INT"
 	for query, want := range map[string]string{
@@ -101,7 +101,8 @@ func (d deadly) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
 }
 
-// A keeper's first slice may have one byte, so each keeper commits one whole message.
+// A keeper's first slice is as small as possible, but never splits a message. So each keeper commits exactly one
+// whole message before it is killed.
 func TestAKillAfterEachMessage(t *testing.T) {
 	withTopic(t, func(t *testing.T, topic *pb.Kafka, client *kgo.Client) {
 		var messages []*kgo.Record

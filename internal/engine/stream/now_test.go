@@ -16,7 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A record comes each second. now() advances, except in steps whose result goes into the state.
+// One record arrives each second. The SQL function now() advances with the clock, except in steps whose result
+// goes into the state.
 func TestProcessingTime(t *testing.T) {
 	longtest.Skip(t)
 	const stamp, group = "SELECT key, second(now()) AS n FROM input", "SELECT key, max(n) AS n FROM input GROUP BY key"

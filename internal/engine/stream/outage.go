@@ -8,30 +8,36 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// Package queue decides when a failed record is bad. This file divides slices at failed records, tells the user that
-// the stream waits, and ends a wait that can't succeed.
+// When a call fails, the cause may be a bad record or an outage. Package queue decides which. This file divides
+// slices at failed records, tells the user that the stream is waiting, and ends a wait that can't succeed.
 
 const (
 	// tellAfter is how long records wait before the stream reports the wait. Most bad records are set aside sooner.
 	tellAfter = 2 * time.Second
-	// longestWait limits the wait for an outage to end when no later record is available as a probe.
+	// longestWait limits the wait for an outage to end when there is no later record with which to test the
+	// service.
 	longestWait = 10 * time.Minute
 	// unprovenWait replaces longestWait if the input has ended and the step has never succeeded. Such a step is
 	// probably broken.
 	unprovenWait = time.Minute
 )
 
-// holdRecord divides a slice whose run has ended at a failed record. The answer covers the records before it.
+// holdRecord splits a slice whose run stopped at a failed record, so that the record can be held for a retry. The
+// answer covers only the records before the failed record.
 func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	t, failed := e.Value, *got.failed
 	got.failed = nil
-	if e.Try == queue.Last { // the slice is a single record, held again because another record has recovered meanwhile
+	// On its last try, a slice is a single record. The record is held again here because another record has
+	// recovered meanwhile.
+	if e.Try == queue.Last {
 		failed.after, failed.bytes = 0, t.bytes
 	}
 	before, rest := splitPieces(t.slice.pieces, failed.after)
 	record, rest := splitPieces(rest, failed.bytes)
 	parts := []queue.Part[*task]{t.part(record)}
-	if len(rest) > 0 && e.Try == queue.Probe { // the next probe takes the second half, to get past a run of bad records
+	// Halve the remaining records, so that the next probe can use the second half and get past a series of bad
+	// records.
+	if len(rest) > 0 && e.Try == queue.Probe {
 		first, second := halves(rest, c.dialect)
 		if sizeOf(first) > 0 && sizeOf(second) > 0 {
 			parts, rest = append(parts, t.part(first)), second
@@ -48,14 +54,15 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	e.Value.answer = got
 }
 
-// endHopelessWait gives the held records their last try if no later record can show whether they are bad.
+// endHopelessWait stops waiting for an outage to end if no later record can show whether the held records are bad.
+// The held records then get their last try.
 func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	o := l.crew.queue.Outage()
 	waited, several := now.Sub(o.Since), o.InARow >= queue.Several
 	hopeless := false
 	switch {
 	case o.Records == 0:
-	case l.ahead != nil: // a replay ends at the sink's mark
+	case l.ahead != nil: // a replay stops at the sink's mark, so no later records will come
 		hopeless = o.Exhausted && blocksInVain(o, now)
 	case o.Full:
 		hopeless = o.Exhausted && !several && waited >= longestWait
@@ -69,20 +76,20 @@ func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	}
 }
 
-// blocksInVain reports whether held records are probably bad, so that waiting is pointless. It applies to a replay
-// and to a step after groups, which have no later records to probe with. Both use a new queue, so Proven means
-// that the step has just succeeded.
+// blocksInVain reports whether held records are probably bad, so that waiting for an outage to end is pointless.
+// It is used in a replay and for steps after a GROUP BY, where no later records are available as a test. Both
+// cases use a new queue, so o.Proven means that the step has succeeded only moments ago.
 func blocksInVain(o queue.Outage, now time.Time) bool {
 	return o.InARow < queue.Several && (o.Proven || now.Sub(o.Since) >= longestWait)
 }
 
-// waitNotice describes the wait for a successful call.
+// waitNotice is what the user has been told about the stream's wait for an outage to end.
 type waitNotice struct {
 	since  time.Time // zero unless the user was told that the stream waits
 	status string
 }
 
-// tellWait tells the user when the stream begins to wait, and when it goes on.
+// tellWait tells the user when the stream begins to wait for an outage to end, and when it resumes.
 func (l *lease) tellWait(o queue.Outage, reason string, now time.Time) {
 	n := &l.notice
 	switch waits := o.Records > 0 && now.Sub(o.Since) >= tellAfter; {

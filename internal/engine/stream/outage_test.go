@@ -29,8 +29,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// night runs a stream of numbers in virtual time. Its step calls a service that is down at times, and that
-// always refuses the poison records.
+// night is a test fixture that runs a stream of numbers in virtual time. The stream's step calls a service that is
+// sometimes down. The service also always refuses certain "poison" records.
 type night struct {
 	rig
 	records  int
@@ -41,8 +41,9 @@ type night struct {
 	poison   []int
 	callTime time.Duration // the default is 20 ms
 	length   time.Duration // the time until Ctrl-C
-	// kind is function, threads, program (which reads batches), filtered (a function behind a step that drops nine
-	// in ten records) or connected (a function that needs the service to start).
+	// kind selects the step: "function", "threads", "program", "filtered" or "connected". A program reads whole
+	// batches. A filtered function comes after a step that drops nine in ten records. A connected function can't
+	// start while the service is down.
 	kind string
 
 	began     time.Time
@@ -97,7 +98,8 @@ func (n *night) isDown() bool {
 	return slices.ContainsFunc(n.down, func(d [2]time.Duration) bool { return d[0] <= at && at < d[1] })
 }
 
-// call fails at once if the service is down when it begins. A running call survives.
+// call simulates a call to the service. It fails at once if the service is down. A call that has already begun is
+// not affected by an outage.
 func (n *night) call(ctx context.Context, line string) error {
 	record, _ := strconv.Atoi(strings.TrimSpace(line))
 	isDown := n.isDown()
@@ -118,7 +120,8 @@ func (n *night) call(ctx context.Context, line string) error {
 	return nil
 }
 
-// eachLine is a step that copies the lines that f accepts, and fails as a whole.
+// eachLine returns a step that copies the lines that f accepts. If f fails for any line, the step's whole run
+// fails.
 func eachLine(f func(context.Context, string) (bool, error)) processor.StepFunc {
 	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		for _, part := range in.Parts {
@@ -162,8 +165,8 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 	}), nil
 }
 
-// pass runs the stream until its input ends, or until Ctrl-C. Executors come when the keeper wants them, or at
-// once if the rig has any.
+// pass runs the stream until its input ends, or until the simulated Ctrl-C. Executors are started when the keeper
+// asks for more slots, except that n.executors of them are started at once.
 func (n *night) pass(t *testing.T, slots uint32) (err error) {
 	n.answered, n.resultAt, n.asideAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
 	steps := map[string][]*workpb.Step{
@@ -314,8 +317,8 @@ func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
 	}
 }
 
-// The second bad record would fail the job. A retry would start at the sink's mark, which is already past the
-// first bad record.
+// The job allows only one bad record, so the second would fail it. A retry would start at the sink's mark, past
+// the first bad record. So the first record's dead letter must be saved before that can happen.
 func TestADeadLetterIsSavedBeforeTheNextCanExceedTheLimit(t *testing.T) {
 	n := &night{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
 	n.spec = &pb.JobSpec{Retries: new(uint32(0)), Limits: &pb.Limits{MaxBad: &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: 1}}}}
@@ -337,7 +340,7 @@ func TestCtrlCWaitsForNothing(t *testing.T) {
 	}
 }
 
-// Five records a second and calls of 2 s need ten slots.
+// With five records per second and 2 s per call, the stream needs ten slots.
 func TestSlowCallsGetTheirSlotsAtOnce(t *testing.T) {
 	n := &night{records: 300, arrives: every(time.Second / 5), callTime: 2 * time.Second, length: 65 * time.Second}
 	n.spec = &pb.JobSpec{Limits: &pb.Limits{Concurrency: 24}}

@@ -43,10 +43,11 @@ func (r record) line() string {
 	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
 }
 
-// log is a source that acts like a topic: it can be read again from any position, in pieces that differ each time.
+// log is a test source that acts like a Kafka topic. It can be read again from any position, and divides the
+// records into different pieces each time.
 type log struct {
 	fragments map[string][]record
-	sample    []byte // replaces the first records as the sample
+	sample    []byte // if set, Sample returns this instead of the first records
 	seed      uint64
 	runs      atomic.Uint64
 }
@@ -167,7 +168,8 @@ type bytesOf struct {
 
 func (b *bytesOf) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
 
-// player runs a query over a log, from checkpoint to checkpoint. Some checkpoints are lost with their worker.
+// player runs a streaming query over a test log, one lease at a time. It loses some checkpoints, as if their
+// worker had died.
 type player struct {
 	t          testing.TB
 	random     *rand.Rand
@@ -212,7 +214,8 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	if source == nil {
 		source = &pb.Source{Files: []string{"input"}, Format: pb.Format_FORMAT_JSON}
 	}
-	if windowed, _ := regexp.MatchString(`time_bucket|session_|DISTINCT.*ORDER BY`, query); !windowed { // other queries refuse these options
+	// Clear the window options, because a query without windows refuses them.
+	if windowed, _ := regexp.MatchString(`time_bucket|session_|DISTINCT.*ORDER BY`, query); !windowed {
 		follow = proto.CloneOf(follow)
 		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
 	}
@@ -259,7 +262,7 @@ func (p *player) lease() {
 	case err != nil && !errors.Is(err, errBroken):
 		p.t.Fatal(err)
 	case err != nil:
-	case !ended && p.random.Float64() < p.fails: // its worker died before it could report
+	case !ended && p.random.Float64() < p.fails: // lose the checkpoint, as if the worker died before reporting it
 		p.leave()
 		p.step = p.again()
 	default:
@@ -277,8 +280,8 @@ func (p *player) leave() {
 	}
 }
 
-// random makes a log with a few fragments. The times in each fragment increase at their own pace, and are out of
-// order by at most jitter seconds.
+// random makes a test log with a few fragments. Event times increase at a different rate in each fragment, and are
+// out of order by at most jitter seconds.
 func random(r *rand.Rand, jitter int) *log {
 	l := &log{fragments: map[string][]record{}, seed: r.Uint64()}
 	for f := range 1 + r.IntN(4) {
@@ -292,12 +295,12 @@ func random(r *rand.Rand, jitter int) *log {
 	return l
 }
 
-// counts is the model: how many records there are of each key in each window of ten seconds.
+// counts returns the expected result: the number of records for each key in each ten-second window.
 func (l *log) counts() map[row]int {
 	all := map[row]int{}
 	for _, records := range l.fragments {
 		for _, r := range records {
-			start := r.at - (r.at-946857600)%10 // windows are counted from 2000-01-03
+			start := r.at - (r.at-946857600)%10 // windows are aligned to 2000-01-03
 			all[row{T: time.Unix(int64(start), 0).UTC().Format("2006-01-02 15:04:05"), Key: r.key}]++
 		}
 	}

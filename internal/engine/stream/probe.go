@@ -19,8 +19,9 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// makeRows runs the steps over the pieces of one fragment. If the plan has a time probe, it also runs the probe,
-// so that even records that the steps drop move the watermark.
+// makeRows runs the steps over the pieces of one fragment. If the plan has a time probe, a query that only reads
+// the records' event times, makeRows runs that too. The probe lets records advance the watermark even if the steps
+// filter them out.
 func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *sink.Results) error {
 	in := e.input(pieces)
 	if len(e.probe) == 0 {
@@ -49,7 +50,7 @@ func (e *execution) stoppedAtACall() bool {
 	return watched && w.failed != nil
 }
 
-// inputOf describes a step's output to the next steps, which may read it more than once.
+// inputOf wraps a step's output as the input of the next steps. They may read it more than once.
 func (e *execution) inputOf(made *sink.Results, text pb.Format, name string) processor.Input {
 	in := processor.Input{Format: text, MaxRecordBytes: e.text.MaxRecordBytes}
 	part := processor.Part{Name: name, Given: name, Offset: -1}
@@ -74,7 +75,8 @@ func (e *execution) silent() *processor.Attempt {
 	return &silent
 }
 
-// runProbe notes the highest time in an input.
+// runProbe runs the time probe, a query that reads only the event times of an input. It records the highest time
+// for the fragment.
 func (e *execution) runProbe(fragment string, in processor.Input) error {
 	var times sink.Results
 	defer times.Release()
@@ -85,7 +87,7 @@ func (e *execution) runProbe(fragment string, in processor.Input) error {
 	return err
 }
 
-// see raises a fragment's highest time to the highest time in a column. It ignores times that are too far in the
+// see updates a fragment's highest event time from the times in a column. It ignores times that are too far in the
 // future.
 func (e *execution) see(fragment string, column arrow.Array) {
 	high, known := e.high[fragment]
@@ -103,8 +105,8 @@ func (e *execution) see(fragment string, column arrow.Array) {
 	e.high[fragment] = high
 }
 
-// runUntilTime runs the steps up to the step that gives the records their time. If a program or function among
-// these steps drops all records, the watermark can't move, and the user gets a note.
+// runUntilTime runs the steps up to the step that assigns event times. If a user's program or function among them
+// drops all records, the watermark can't advance, and the user gets a note.
 func (e *execution) runUntilTime(a *processor.Attempt, steps []chain.Link, in processor.Input, to *sink.Results) error {
 	if err := chain.Run(e.ctx, a, steps, in, to); err != nil || e.stoppedAtACall() {
 		return err

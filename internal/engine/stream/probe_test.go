@@ -16,8 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// However a window is written, and wherever the filter is, each window is written once and whole. The input
-// neither ends nor is idle, so only a record that the filter drops can close the last window.
+// Each window's result must be written once and be complete, however the query expresses the window and wherever
+// its filter is. The input neither ends nor becomes idle, so the last window can be closed only by a record that
+// the filter drops.
 func TestWindowsCloseBehindAFilter(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	write := strings.NewReplacer("BUCKET", "time_bucket(INTERVAL '10 s', ts)", "HOPS", "time_buckets(INTERVAL '10 s', INTERVAL '10 s', ts)",

@@ -21,11 +21,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An executor begins a connection with a hello. The keeper sends requests, and each gets a reply. The first
-// request has no records, and makes the executor start its programs. At the end of its lease, the executor
-// says that it leaves, and the keeper closes the connection when it has all replies.
+// An executor begins a connection by sending a hello. The keeper then sends requests, and the executor replies to
+// each. The first request has no records, and makes the executor start its programs. At the end of its lease, the
+// executor announces that it is leaving. The keeper closes the connection once it has all outstanding replies.
 //
-// A change of these messages needs a new protocol.PlanVersion, which all workers of a job share.
+// Any change to these messages needs a new protocol.PlanVersion. All workers of a job have the same version.
 
 // message is a hello, a request or a reply.
 type message interface{ fields(*peer.Codec) }
@@ -53,8 +53,8 @@ func receive(conn *peer.Conn, m message) error {
 
 // hello introduces an executor.
 type hello struct {
-	plan   string            // the digest of its steps
-	tables map[string]string // the identities of its table snapshots, by tableKey
+	plan   string            // the digest of the executor's steps
+	tables map[string]string // identifies each table snapshot that the executor has, by tableKey
 }
 
 func (h *hello) fields(c *peer.Codec) {
@@ -62,8 +62,8 @@ func (h *hello) fields(c *peer.Codec) {
 	peer.Map(c, &h.tables, peer.Bytes)
 }
 
-// request is a slice as it is sent to an executor, with only the table snapshots that the executor lacks. It
-// doesn't name the keeper, because each connection belongs to one keeper.
+// request is a slice in the form in which it is sent to an executor. It includes only the table snapshots that the
+// executor lacks. It doesn't name the keeper, because each connection belongs to one keeper.
 type request slice
 
 func (r *request) fields(c *peer.Codec) {
@@ -100,8 +100,8 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 	})
 }
 
-// identity returns a digest of the snapshot's content. Version can't identify the content, because it also changes
-// when a read fails.
+// identity returns a digest of the snapshot's content. The field Version can't serve this purpose, because it also
+// changes after a failed read that leaves the content as it was.
 func (s *snapshot) identity() string {
 	s.hashing.Do(func() {
 		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
@@ -117,12 +117,12 @@ func snapshotFields(c *peer.Codec, p **snapshot) {
 	peer.Bytes(c, &s.content)
 }
 
-// reply answers a request, or says that the executor leaves.
+// reply answers a request, or announces that the executor is leaving.
 type reply struct {
 	leaves bool
-	number uint64 // of the slice
+	number uint64 // the number of the slice that is answered
 	answer
-	failure *processor.Failure // of the steps; may be nil
+	failure *processor.Failure // set if the steps have failed
 }
 
 func (r *reply) fields(c *peer.Codec) {
@@ -158,7 +158,7 @@ func (r *reply) fields(c *peer.Codec) {
 	}
 }
 
-// failsAnywhere reports whether a failure comes from the steps or the records, and not from the worker.
+// failsAnywhere reports whether a failure would occur on any worker, because the steps or the records cause it.
 func failsAnywhere(f *processor.Failure) bool {
 	_, is := breaks(f, true)
 	return is

@@ -57,7 +57,8 @@ func TestMessagesKeepAllFields(t *testing.T) {
 	if !array.RecordEqual(got.made.Records[0], replied.made.Records[0]) || got.failure.Error() != "no" {
 		t.Errorf("got %v and %v", got.made.Records, got.failure)
 	}
-	if proto.Equal(gotRequest.grown[0], asked.grown[0]) { // DeepEqual would compare their caches too
+	// Use proto.Equal, because reflect.DeepEqual would also compare the messages' internal caches.
+	if proto.Equal(gotRequest.grown[0], asked.grown[0]) {
 		gotRequest.grown = asked.grown
 	}
 	got.made.Records, got.failure = replied.made.Records, replied.failure

@@ -12,7 +12,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// admit accepts executors until the keeper ends.
+// admit accepts connections from executors until the keeper is closed.
 func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error)) {
 	if accept == nil || !spreads(k.plan) {
 		return
@@ -61,7 +61,7 @@ type remoteExecutor struct {
 	tables  map[string]string // the snapshots that the executor has; see hello
 
 	lock sync.Mutex
-	open map[uint64]chan *reply // by the slice's number; closed if no reply comes
+	open map[uint64]chan *reply // the channel for each unanswered slice, by number; closed if no reply comes
 }
 
 // greet reads an executor's hello.
@@ -122,7 +122,7 @@ func (x *remoteExecutor) request(s *slice) {
 	send(x.conn, &r)
 }
 
-// listen passes replies on, until the executor has left or the connection fails.
+// listen reads replies and hands them to the waiting callers, until the executor has left or the connection fails.
 func (x *remoteExecutor) listen() error {
 	defer x.abandon()
 	for {
@@ -136,7 +136,8 @@ func (x *remoteExecutor) listen() error {
 	}
 }
 
-// deliver passes a reply on, and reports whether it is the last.
+// deliver hands a reply to the caller that waits for it. It reports whether the executor has left, so that no more
+// replies will come.
 func (x *remoteExecutor) deliver(r *reply) (left bool) {
 	x.lock.Lock()
 	defer x.lock.Unlock()
@@ -149,7 +150,7 @@ func (x *remoteExecutor) deliver(r *reply) (left bool) {
 	return x.stays.Err() != nil && len(x.open) == 0
 }
 
-// abandon gives up the slices without a reply.
+// abandon gives up on the slices that have no reply yet.
 func (x *remoteExecutor) abandon() {
 	x.lock.Lock()
 	defer x.lock.Unlock()

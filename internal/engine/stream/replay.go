@@ -56,11 +56,13 @@ func (l *lease) catchUp() error {
 	return nil
 }
 
-// rebuilds reports whether the keeper rebuilds another job's state, which only a job's first lease can do.
+// rebuilds reports whether the keeper is rebuilding the state of an earlier job. This happens only in a job's
+// first lease.
 func (k *keeper) rebuilds() bool { return k.prepares() || k.old != nil }
 
-// feedReplay queues slices and recorded window closes, while executors have room. If the source has not delivered
-// enough records yet, it returns the positions that are still to be reached.
+// feedReplay queues the slices of a replay and the window closes that the first run recorded, as long as executors
+// have room. If the source has not delivered enough records yet, it returns the positions that the source must
+// still reach.
 func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
 	l.crew.queue.More = l.replayHasMore(ends)
 	l.endHopelessWait(false, now)
@@ -76,7 +78,7 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 			}
 			continue
 		}
-		if next.NewTables && !l.crew.queue.Drained() { // tables change only while no slice reads them
+		if next.NewTables && !l.crew.queue.Drained() { // wait for the queue to drain: tables may change only while no slice reads them
 			return nil
 		}
 		l.crew.queue.Close(&task{recorded: &next}, next.Ended)
@@ -85,7 +87,7 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 	return nil
 }
 
-// replayHasMore reports whether feedReplay can cut another slice before the queue is empty.
+// replayHasMore reports whether feedReplay can cut another slice without waiting for the queue to drain.
 func (l *lease) replayHasMore(ends []end) bool {
 	if size, _, _, _ := l.buffer.Waiting(); size == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch { //nolint:errcheck // catchUp handles it
 		return false
@@ -98,7 +100,7 @@ func (l *lease) replayHasMore(ends []end) bool {
 	return false
 }
 
-// uncut returns the positions that no slice has reached yet.
+// uncut returns those of the target positions in until that the slices cut so far have not reached.
 func (k *keeper) uncut(until sources.Positions) sources.Positions {
 	missing := maps.Clone(until)
 	maps.DeleteFunc(missing, func(fragment string, at int64) bool { return k.Positions[fragment] >= at })
@@ -112,7 +114,7 @@ func (k *keeper) uncut(until sources.Positions) sources.Positions {
 	return missing
 }
 
-// replayEpoch applies the answered front of the queue to the state.
+// replayEpoch applies the answered slices at the front of the queue to the state, without writing results.
 func (l *lease) replayEpoch() error {
 	e := &epoch{}
 	defer e.made.Release()
@@ -151,8 +153,9 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 	return nil
 }
 
-// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed. This is
-// always allowed in a job that replaces another job or builds a different state.
+// skips reports whether a replay may leave out a fragment that is gone, such as a log file that was rotated and
+// compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
+// job did.
 func (k *keeper) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
 	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP

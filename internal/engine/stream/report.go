@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// The limits of a StreamStatus.
+// These constants limit the size of a StreamStatus.
 const (
 	reportedPartitions = 20
 	reportedWindows    = 10
@@ -23,17 +23,17 @@ const (
 
 // recent holds the keeper's latest activity, for its status reports.
 type recent struct {
-	epochs    epochSums          // since the last report
+	epochs    epochSums          // totals for the epochs since the last report
 	lastStart time.Time          // when the last epoch began
 	windows   []*pb.ClosedWindow // oldest first
 	notes     []*pb.Note         // oldest first
 }
 
-// epochSums describes consecutive epochs.
+// epochSums holds totals over consecutive epochs.
 type epochSums struct {
 	count, records int64
 	took, apart    time.Duration
-	age            time.Duration // the sum of the ages of each epoch's oldest record, at the time of its commit
+	age            time.Duration // the sum, over the epochs, of the oldest record's age at commit time
 }
 
 func (r *recent) addEpoch(records int64, began, done time.Time, age time.Duration) {
@@ -51,8 +51,8 @@ func (r *recent) addClose(start clock.Micros, rows int64) {
 	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
 }
 
-// tell shows the loss notes that are due, and reports whether there were any. A dry run shows them only in its
-// summary.
+// tell shows any notes about lost records or fields that are due, and reports whether there were any. A dry run
+// shows them only in its summary.
 func (l *lease) tell(now time.Time) bool {
 	notes := l.losses.take(now)
 	if l.dryRun {
@@ -85,7 +85,8 @@ func (l *lease) report(oldest, now time.Time) {
 		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows), Notes: slices.Clone(l.recent.notes),
 	}
 	lag := max(now.Sub(cmp.Or(oldest, now))-l.delay, 0)
-	if silent := now.Sub(l.buffer.Heard()); oldest.IsZero() && silent > sources.Outage { // records may wait in the source
+	// The source is unreachable and may have records waiting, so report the time of its silence as the lag.
+	if silent := now.Sub(l.buffer.Heard()); oldest.IsZero() && silent > sources.Outage {
 		lag = silent
 	}
 	if e := l.recent.epochs; e.count > 0 {
@@ -94,7 +95,8 @@ func (l *lease) report(oldest, now time.Time) {
 		lag = max(lag, e.age/n)
 	}
 	s.Lag, l.recent.epochs = durationpb.New(lag), epochSums{}
-	if l.a.Position > 0 && l.a.Number == 1 { // the lease directly follows a checkpoint
+	// The first attempt of a lease directly follows a checkpoint, so its start is the checkpoint's time.
+	if l.a.Position > 0 && l.a.Number == 1 {
 		s.Checkpoint = timestamppb.New(l.started)
 	}
 	if l.plan.GetWindow() != nil {
@@ -104,7 +106,8 @@ func (l *lease) report(oldest, now time.Time) {
 	l.a.Stream(s)
 }
 
-// partitions returns the fragment that holds the watermark back, followed by the fragments with the largest backlog.
+// partitions returns the status of the fragments to report. The fragment that holds the watermark back comes
+// first, followed by the fragments with the largest backlog.
 func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	holder, _ := k.clock.Holds()
 	heard, all := k.buffer.Heard(), k.buffer.Backlogs(holder, reportedPartitions)

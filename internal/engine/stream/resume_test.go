@@ -27,7 +27,7 @@ const (
 	perKey    = "SELECT key, count(*) AS n FROM input GROUP BY key"
 )
 
-// runs is a series of jobs. Each replaces the one before and runs to the end of its input.
+// runs is a series of stream jobs. Each job replaces the previous job, and runs to the end of its input.
 type runs struct {
 	t           *testing.T
 	follow      *pb.Follow
@@ -36,14 +36,14 @@ type runs struct {
 	checkpoint  []byte
 	jobs        int
 	late, aside int64
-	reason      string // of the last record that was set aside
+	reason      string // why the last bad record was set aside
 
 	report func(*pb.StreamStatus)
 }
 
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
 func (r *runs) next(query string, from sources.Source) string {
-	// The delay puts pieces that arrive at the same virtual time into one epoch.
+	// Set a delay, so that pieces that arrive at the same virtual time go into one epoch.
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
 		job.Writer = "job0"
@@ -73,7 +73,8 @@ func (r *runs) next(query string, from sources.Source) string {
 	return strings.Join(results, " ")
 }
 
-// script is a source for virtual time. Each entry is one epoch: the new text of each fragment.
+// script is a scripted source for tests in virtual time. Each entry of the script is one epoch, and maps fragments
+// to their new text.
 type script struct {
 	log
 	epochs []map[string]string
@@ -147,8 +148,8 @@ func TestANumberInAFieldThatWasNull(t *testing.T) {
 	}
 }
 
-// A stage makes as many rows as it reads records, but all from one fragment. The other
-// fragment's watermark must not move.
+// The query yields as many rows as it reads records, but all rows come from the records of one fragment. The rows
+// must not advance the other fragment's watermark.
 func TestRowsBelongToTheirFragments(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, ahead := &runs{t: t, follow: &pb.Follow{Idle: durationpb.New(time.Hour)}}, record{3600, "bb"}.line()

@@ -14,7 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream that continues with wider --types keeps its groups: their columns are cast when the checkpoint is loaded.
+// A stream keeps its state when it is continued with wider --types. The state's columns are cast to the new types
+// when the checkpoint is loaded.
 
 // keptTypes returns the types of the state's columns.
 func keptTypes(plan *workpb.StreamStep) (types []string) {
@@ -24,14 +25,15 @@ func keptTypes(plan *workpb.StreamStep) (types []string) {
 	return types
 }
 
-// fits reports whether a plan can continue with a checkpoint's state. The argument spec is the digest of the
-// plan's job.
+// fits reports whether a plan can continue with the state in a checkpoint. The argument spec is the specDigest of
+// the job that has this plan.
 func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
 	return (p.Plan == stateDigest(plan) || p.Spec == spec) && slices.EqualFunc(p.Types, keptTypes(plan), widens)
 }
 
-// widens reports whether saved values may be cast from one type to another: the cast must either keep their meaning,
-// or fail. Text may become any type, because text is the guess for a column that was empty.
+// widens reports whether saved values may be cast from one type to another. The cast must either preserve a
+// value's meaning or fail. Text may be cast to any type, because a column that was empty in the sample is guessed
+// to be text.
 func widens(from, to string) bool {
 	old, now := reader.ParseNested(from), reader.ParseNested(to)
 	if old.Kind != "" && old.Kind == now.Kind {

@@ -78,16 +78,16 @@ func (k *kept) size() int64 {
 	return k.rows + k.seen.Size().Rows
 }
 
-// holdsResultsUp reports whether the state is so large that the checkpoint should be written in the background, while
-// the stream continues.
+// holdsResultsUp reports whether the state is so large that writing a checkpoint would delay the results. The
+// checkpoint is then written in the background, while the stream continues.
 func (l *lease) holdsResultsUp() bool {
 	live := l.ahead == nil && !l.prepares() && !l.dryRun
 	mustWait := l.gathers() || l.savesFirst()
 	return live && !mustWait && l.kept.size() >= largeRows
 }
 
-// saveWhileFollowing writes a checkpoint, and processes later records meanwhile. After a crash, a new keeper replays
-// these records, like all records between a checkpoint and the sink's mark.
+// saveWhileFollowing writes a checkpoint in the background, and processes new records meanwhile. After a crash, a
+// new keeper replays these records, as it does for all records between a checkpoint and the sink's mark.
 func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	write, err := l.beginSave(l.ctx, to)
 	if err != nil {
@@ -112,7 +112,7 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 		}
 		size, _, ended, failure := l.buffer.Waiting()
 		switch empty := l.crew.queue.Len() == 0 && size == 0; {
-		case failure != nil, l.halted(), empty && ended: // the next lease handles it
+		case failure != nil, l.halted(), empty && ended: // stop following; the next lease handles the failure, the halt or the end
 			return nil
 		case empty:
 			if err := l.idle(); err != nil {
@@ -126,8 +126,9 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	}
 }
 
-// postponed holds the counts and bad records of the input that a lease processed after its checkpoint. The keeper's
-// next lease reports them. After a crash, the new keeper's replay finds them again.
+// postponed holds the counts and bad records for input that a lease processed while its checkpoint was being
+// written. That input is not part of the checkpoint, so the keeper's next lease reports them. After a crash, the
+// new keeper finds them again in its replay.
 type postponed struct {
 	lock           sync.Mutex
 	records, bytes int64

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// slowStore stalls for 2 s after a checkpoint's head.
+// slowStore is a checkpoint's destination that stalls for 2 s after the first line is written.
 type slowStore struct {
 	bytesOf
 	writes int

@@ -11,15 +11,15 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// sampleEvery is how often a keeper reconsiders its slots.
+// sampleEvery is how often a keeper reconsiders the number of slots that it needs.
 const sampleEvery = 100 * time.Millisecond
 
-// scaler gathers the measurements from which package pace chooses the slots.
+// scaler gathers the measurements from which package pace chooses the number of slots.
 type scaler struct {
 	pace.Slots
-	work    pace.Work // since the last sample
+	work    pace.Work // the work done since the last sample
 	sampled time.Time
-	arrived int64 // the bytes that had arrived at the last sample
+	arrived int64 // the total bytes that had arrived at the time of the last sample
 }
 
 // mostSlots returns how many slots the stream can use.
@@ -33,8 +33,8 @@ func (k *keeper) mostSlots() int {
 	return cmp.Or(int(jobspec.AllLimits(k.job.GetSpec()).OfBatches(k.job.GetStage()).GetConcurrency()), math.MaxInt32)
 }
 
-// behind reports whether results are overdue because records queue up. The records' age alone doesn't show that,
-// because they may be old when they arrive.
+// behind reports whether results are overdue because records are queueing up. The records' age alone doesn't show
+// that, because records may already be old when they arrive.
 func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
 	if waiting == 0 || now.Sub(oldest)-k.delay <= k.pace.Ceiling {
 		return false
@@ -50,7 +50,7 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 		return false
 	}
 	slots := k.crew.queue.Slots()
-	atOnce := max(k.crew.queue.Lanes/slots, 1) // slices on each slot
+	atOnce := max(k.crew.queue.Lanes/slots, 1) // the number of slices that run at once on each slot
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
 	if !spreads(k.plan) { // plain SQL runs on the keeper's slot
@@ -60,28 +60,29 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	before := c.Wanted()
 	sample := pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog + k.crew.queue.Unstarted(), Behind: behind}
 	waits := k.crew.queue.Outage().InARow >= queue.Several
-	if !waits { // more slots don't end an outage
+	if !waits { // ignore the cost during an outage, because more slots wouldn't help
 		sample.Cost, sample.Settled = k.slices.Cost(behind)/float64(atOnce), k.slices.Settled()
 	}
 	c.Learn(sample)
-	if noAnswers := behind && c.work.Slices == 0; k.unordered() && noAnswers && !waits { // records wait behind slow calls, which give no measurement
+	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
+	if noAnswers := behind && c.work.Slices == 0; k.unordered() && noAnswers && !waits {
 		c.Raise(2 * slots)
 	}
 	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
 	return c.Wanted() != before
 }
 
-// answered counts the steps' work on a slice.
+// answered records the size of an answered slice and the time that the steps took for it.
 func (c *scaler) answered(bytes int64, took time.Duration) {
 	c.work.Add(pace.Work{Slices: 1, Bytes: bytes, Steps: took})
 }
 
-// applied counts the time of an epoch, whose commit has just ended.
+// applied records how long an epoch took. It is called right after the epoch's commit.
 func (c *scaler) applied(began, commitBegan time.Time) {
 	c.work.Add(pace.Work{Keeper: commitBegan.Sub(began), Sink: time.Since(commitBegan)})
 }
 
-// limit returns the part that limits the stream's speed.
+// limit returns which part of the stream is currently its bottleneck.
 func (k *keeper) limit() pb.StreamLimit {
 	if k.notice.status != "" {
 		return pb.StreamLimit_STREAM_LIMIT_STEPS

@@ -23,7 +23,7 @@ import (
 // stamps is a source whose records contain their own creation time.
 type stamps struct {
 	sources.Source
-	before, after int // records a second
+	before, after int // records per second, before and after s.change
 	change        time.Time
 }
 
@@ -41,7 +41,8 @@ func (s *stamps) Run(ctx context.Context, _ sources.Text, _ sources.Positions, t
 	return err
 }
 
-// service is a step that takes 20 ms for a line, and longer if it has more callers than its capacity.
+// service is a step that takes 20 ms per line. It takes longer if the number of concurrent callers exceeds its
+// capacity.
 type service struct {
 	capacity int64
 	callers  atomic.Int64
@@ -70,7 +71,8 @@ func (s *service) Run(ctx context.Context, a *processor.Attempt, in processor.In
 
 func (*service) Close() error { return nil }
 
-// ageSink notes the highest age of the stamps from some time on. A commit takes 5 ms.
+// ageSink is a sink that tracks the highest age of the records that it receives after a given time. Each commit
+// takes 5 ms.
 type ageSink struct {
 	sink.Sink
 	from   time.Time
@@ -104,8 +106,8 @@ func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
 	return x.executor.execute(ctx, s)
 }
 
-// scaled runs a keeper for 20 s in a cluster of 16 slots. Each slot takes 200 ms to arrive. It returns the
-// successive numbers of slots wanted, and the last limit.
+// scaled runs a keeper for 20 s in a cluster of 16 slots. A requested slot arrives after 200 ms. It returns the
+// sequence of slot counts that the keeper asked for, and the bottleneck that it reported last.
 func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
 	s := &step{
 		plan: &workpb.StreamStep{Rows: []*workpb.Step{{}}},
@@ -161,7 +163,7 @@ func TestAnOverloadedServiceGetsNoMoreCallers(t *testing.T) {
 	longtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
 		wanted, limit := scaled(t, &stamps{after: 400}, &service{capacity: 4}, &ageSink{})
-		const forRate = 12 // if the service were fast enough
+		const forRate = 12 // the slots that this rate would need if the service kept up
 		if slices.Max(wanted) > 2*forRate || wanted[len(wanted)-1] > 6 || limit != pb.StreamLimit_STREAM_LIMIT_STEPS {
 			t.Errorf("the slots were %v and the limit %v, want at most 6 at last, and the steps", wanted, limit)
 		}

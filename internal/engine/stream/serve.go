@@ -20,23 +20,24 @@ import (
 )
 
 const (
-	// executeFor is the longest lease of an executor. Leases are up to a quarter shorter, so that they don't
-	// all end together.
+	// executeFor is the maximum length of an executor's lease. Each lease is shortened by up to a quarter, so that
+	// the leases don't all end at once.
 	executeFor = 20 * time.Second
 	// redialPause is the pause before reconnecting after a connection breaks.
 	redialPause = 100 * time.Millisecond
-	// orphanGrace is how long a slice keeps running after its keeper is gone. Cancelling the slice would end its
-	// programs.
+	// orphanGrace is how long a slice keeps running after its keeper is gone. The slice isn't cancelled at once,
+	// because that would end the programs that the executor has started.
 	orphanGrace = 2 * time.Second
 )
 
-// server is the executor's side of a connection: the steps and tables of one slot. It is kept between leases.
+// server is the executor's side of a connection to the keeper. It holds the steps and tables of one slot, and is
+// reused from one lease to the next.
 type server struct {
 	stateless
 	of     *step
 	tables *tables
 	gpus   needs.Devices // the GPUs that its programs use
-	expiry *time.Timer   // closes the server if no lease takes it in time
+	expiry *time.Timer   // closes the server if no new lease reuses it in time
 }
 
 // execute runs an executor's lease: it answers the slices of whichever keeper it reaches.
@@ -83,8 +84,8 @@ func (s *step) newServer(gpus needs.Devices) (*server, error) {
 	return v, nil
 }
 
-// serve answers slices until the connection ends. When the context `stays` ends, it asks the keeper to close the
-// connection. It fails only if this worker can't run the steps.
+// serve answers slices until the connection ends. When the context `stays` is cancelled, serve asks the keeper to
+// close the connection. It returns an error only if this worker can't run the steps.
 func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *peer.Conn) error {
 	var listening sync.WaitGroup
 	defer listening.Wait()
@@ -108,13 +109,14 @@ func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *p
 	return v.answerAll(ctx, a, conn, requests)
 }
 
-// answerAll replies to requests until they end. A failure of this worker ends the connection.
+// answerAll replies to requests until there are no more. If this worker itself fails, answerAll ends the
+// connection.
 func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *request) error {
 	var running errgroup.Group
 	running.SetLimit(lanes(v.plan, v.job))
 	isFirst := true
 	for r := range requests {
-		if len(r.snapshots) > 0 { // tables change only while no slice reads them
+		if len(r.snapshots) > 0 { // tables may change only while no slice reads them
 			running.Wait() //nolint:errcheck // the last Wait returns it
 			maps.Copy(v.tables.snapshots, r.snapshots)
 		}
@@ -166,8 +168,8 @@ func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*r
 	return r, err
 }
 
-// start starts the long-lived processes in advance, because a slice that had to wait for them would delay all
-// results.
+// start launches the steps' long-lived processes before any slice arrives. A slice that had to wait for a process
+// to start would delay all results.
 func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 	own := *a
 	own.StartOnly = true
@@ -182,7 +184,8 @@ func (v *server) start(ctx context.Context, a *processor.Attempt) error {
 	return nil
 }
 
-// idleServers holds the servers that wait for their next lease, for up to letGo.
+// idleServers holds the executors' servers between leases. A server is closed if no lease takes it within the
+// duration letGo.
 type idleServers struct {
 	lock    sync.Mutex
 	idle    []*server
@@ -217,7 +220,7 @@ func (p *idleServers) put(v *server) {
 	})
 }
 
-// close closes all servers at once. No lease may be running.
+// close closes all servers at once. It must not be called while a lease is running.
 func (p *idleServers) close() {
 	p.lock.Lock()
 	for _, v := range p.idle {

@@ -27,7 +27,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// rig runs a stream of the numbers below rigRecords in virtual time. Its function takes a second to copy a number.
+// rig is a test fixture that runs a stream in virtual time. The input is the numbers below rigRecords, and the
+// stream's function takes one second to copy each number.
 type rig struct {
 	sources.Source
 	sink.Sink
@@ -36,7 +37,7 @@ type rig struct {
 	spec      *pb.JobSpec
 	executors int
 	fails     func(record, call int) bool // may be nil
-	wrap      func(net.Conn) net.Conn     // an executor's connection; may be nil
+	wrap      func(net.Conn) net.Conn     // wraps an executor's connection; may be nil
 	draining  chan struct{}
 
 	calls                 [rigRecords]atomic.Int64
@@ -76,7 +77,7 @@ func (r *rig) Commit(_ context.Context, results *sink.Results, _ []byte) error {
 	return nil
 }
 
-// makeStep makes a Go function, whatever is planned.
+// makeStep returns the rig's Go function as the step, whichever step the plan asks for.
 func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
 	functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
@@ -170,7 +171,7 @@ func (r *rig) follow(t *testing.T) (err error) {
 		began := time.Now()
 		a, ended := r.attempt(false), false
 		a.Last = func() { ended = true }
-		for in := (processor.Input{}); err == nil && !ended; { // a bad record shortens the lease
+		for in := (processor.Input{}); err == nil && !ended; { // several leases may be needed, because a bad record shortens a lease
 			out := &sink.Results{}
 			err = s.Run(ctx, a, in, out)
 			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
@@ -202,7 +203,7 @@ func TestLeasesOfExecutorsRepeatNothing(t *testing.T) {
 	}
 }
 
-// mute is a connection whose writes vanish from some time on.
+// mute is a connection that silently drops all writes after a given time.
 type mute struct {
 	net.Conn
 	from time.Time
@@ -333,7 +334,7 @@ func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, contents := range []string{"red red blue", "blue red"} { // of two keepers
+		for _, contents := range []string{"red red blue", "blue red"} { // each string lists the table contents that one keeper sends in turn
 			near, far := net.Pipe()
 			go v.serve(t.Context(), t.Context(), &processor.Attempt{}, peer.New(t.Context(), far)) //nolint:errcheck // execute fails too
 			x, err := greet(peer.New(t.Context(), near), s.plan)

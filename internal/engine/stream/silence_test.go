@@ -29,7 +29,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// frozen is a connection on which nothing arrives between two times.
+// frozen is a connection that delivers no data during a given period.
 type frozen struct {
 	net.Conn
 	from, to time.Time
@@ -43,12 +43,13 @@ func (f frozen) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// A record comes every half second. For 9 s, during which a window ends, the job can't reach a broker.
+// One record arrives every half second. The job loses contact with a broker for 9 s, and a window ends during that
+// time.
 func TestNoWindowClosesWhileTheBrokerIsSilent(t *testing.T) {
 	longtest.Skip(t)
 	for name, c := range map[string]struct {
 		brokers   int
-		partition func(second int) int32 // of the record; none if negative
+		partition func(second int) int32 // the partition of that second's record; negative for no record
 	}{
 		"a busy partition": {1, func(int) int32 { return 0 }},
 		"idle partitions": {1, func(second int) int32 {
@@ -112,7 +113,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	})
 
 	from, to := &sources.Kafka{Of: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, JSON: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
-	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // few epochs
+	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // a high latency keeps the number of epochs low
 	step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		Every:  40 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
@@ -132,11 +133,12 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	}
 }
 
-// stalling is a replay of two partitions, in which some pause for two minutes in the middle of a window.
+// stalling is a source that replays old records from two partitions. The partitions named in its field stalls
+// pause for two minutes after their first record, in the middle of a window.
 type stalling struct {
 	log
 	stalls string
-	came   time.Time // of each message; zero for the current time
+	came   time.Time // the arrival time to give each message; zero means the current time
 }
 
 func (s *stalling) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {

@@ -101,7 +101,7 @@ func (s *simulation) run() {
 	s.running.Wait()
 }
 
-// produce writes the numbers, a few at a time.
+// produce writes numbered messages to the input topic, a few at a time.
 func (s *simulation) produce() {
 	client, err := kgo.NewClient(kgo.SeedBrokers(s.broker.ListenAddrs()...), kgo.Dialer(kafka.Dial), kgo.DefaultProduceTopic("numbers"), kgo.RecordPartitioner(kgo.RoundRobinPartitioner()))
 	if err != nil {
@@ -133,7 +133,7 @@ func (s *simulation) produce() {
 	}
 }
 
-// breakConnections makes the broker close connections now and then, before it has handled the request.
+// breakConnections makes the broker occasionally close a connection instead of handling a request.
 func (s *simulation) breakConnections() {
 	random := rand.New(rand.NewPCG(2, 8))
 	s.broker.Control(func(kmsg.Request) (kmsg.Response, error, bool) {

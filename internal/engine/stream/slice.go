@@ -26,28 +26,28 @@ import (
 type slice struct {
 	name   queue.Name
 	pieces []sources.Piece
-	// Rows of windows that start before the time in bound are late. Rows of windows that start before the time in
-	// since are dropped silently.
+	// A row is late if its window starts before the time bound. A row is dropped silently if its window starts
+	// before the time since.
 	bound, since clock.Micros
-	snapshots    map[string]*snapshot // of the tables, if the stream has state
+	snapshots    map[string]*snapshot // the snapshots of the tables, if the stream has state
 	grown        []*workpb.Column     // the input's new columns (see stateless); set only in an executor's first slice
 
 	maySkip bool // the job may set bad records aside
 	again   bool // a crash is blamed on a record; see blamesRecords
-	proven  bool // a record has passed the steps, on any executor
+	proven  bool // at least one record has passed through the steps, on some executor
 
-	callMode // set in each run's copy of the slice, like name
+	callMode // like name, set separately for each run, in that run's copy of the slice
 }
 
 // answer is the output of the stateless steps for one slice.
 type answer struct {
-	made     sink.Results            // rows or partials; the results, if the stream has no state
-	high     map[string]clock.Micros // the highest time in each fragment
+	made     sink.Results            // rows or partial aggregates for the state, or results if there is no state
+	high     map[string]clock.Micros // the highest event time in each fragment
 	bad      []*processor.BadRecord
 	counters map[string]int64 // the user's own counters
 	notes    []*pb.Note
-	passed   bool          // a record has passed the steps
-	took     time.Duration // in the steps, without the start of a function's process
+	passed   bool          // at least one record has passed through the steps
+	took     time.Duration // the time spent in the steps, not counting the start of processes
 
 	succeeded queue.Steps   // the steps that had a successful call
 	failed    *failedRecord // the record at which the run stopped, or which failed its last try; usually nil
@@ -58,9 +58,10 @@ type answer struct {
 
 // executor runs the stateless steps.
 type executor interface {
-	// execute returns a slice's answer. It returns errLost if the slice must run elsewhere. Any other error
-	// fails the keeper's lease, and may come with an answer that has the bad records so far. A remote
-	// executor gets several calls at once. The context ends with the keeper.
+	// execute runs the steps over a slice and returns the answer. It returns errLost if the slice must be run by
+	// another executor. Any other error fails the keeper's lease. Such an error may come with an answer that lists
+	// the bad records found so far. On a remote executor, execute may be called concurrently. The context is
+	// cancelled when the keeper is closed.
 	execute(ctx context.Context, s *slice) (*answer, error)
 }
 
@@ -71,17 +72,17 @@ var errLost = errors.New("the executor is gone")
 type stateless struct {
 	plan    *workpb.StreamStep
 	job     *workpb.JobContext
-	text    processor.Input // describes the input to the steps, without parts
+	text    processor.Input // describes the input to the steps; its Parts are left empty
 	dialect *reader.Dialect
-	grown   []*workpb.Column // the input's columns, if they are no longer those of the first plan
+	grown   []*workpb.Column // the input's columns, if they have changed since the original plan
 
 	rows, partial []chain.Link
-	probe         []chain.Link // empty unless the plan has one
-	worked        atomic.Bool  // a record has passed the steps
+	probe         []chain.Link // the steps of the time probe; empty unless the plan has one
+	worked        atomic.Bool  // at least one record has passed through the steps
 	broken        atomic.Int64 // how many records have failed
 }
 
-// open makes the steps. After an error, the caller closes them.
+// open creates the steps. After an error, the caller must close any steps that were created.
 func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (err error) {
 	st.text = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).Input(nil)
 	st.text.Follows = true
@@ -102,8 +103,9 @@ func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (
 
 func (st *stateless) close() error { return chain.Close(slices.Concat(st.rows, st.probe, st.partial)) }
 
-// runSlice runs the steps over a slice. Counts and bad records go into the answer, because a slice may run several
-// times and only one answer is used. After an error, the answer has no results.
+// runSlice runs the steps over a slice. Counts and bad records are stored in the answer instead of being reported
+// directly, because a slice may run several times and only one answer is used. After an error, the answer has no
+// results.
 func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slice) (*answer, error) {
 	e, began := st.newExecution(ctx, a, s), time.Now()
 	err := chain.Caught(e.consume)
@@ -114,7 +116,8 @@ func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slic
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	got := *e.answer
-	e.counters = map[string]int64{} // a warm program may count at any time
+	// Detach the answer's counters, because a long-lived program may still add counts after the run has ended.
+	e.counters = map[string]int64{}
 	return &got, err
 }
 
@@ -124,12 +127,12 @@ type execution struct {
 	*slice
 	*answer
 	ctx  context.Context
-	a    *processor.Attempt // reports to the answer
-	lock sync.Mutex         // guards these reports, because a chain's steps run concurrently
+	a    *processor.Attempt // an Attempt whose reports are stored in the answer
+	lock sync.Mutex         // guards the answer, because a chain's steps report concurrently
 
 	finished  int64         // the bytes of the slice that are processed
 	loading   time.Duration // the time spent on starting processes
-	searching bool          // a call has failed, and the slice is halved to find its record
+	searching bool          // a call has failed, and the slice is being bisected to find the record
 }
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
@@ -159,8 +162,8 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 	return e
 }
 
-// hopeless reports whether the search for bad records is of no use: the steps fail for every record,
-// or this slice alone has more bad records than the job allows.
+// hopeless reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
+// for every record, or if this slice alone has more bad records than the job allows.
 func (e *execution) hopeless() bool {
 	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok && uint64(len(e.bad)) > most.Records {
 		return true

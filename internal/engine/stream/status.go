@@ -17,11 +17,12 @@ const statusEvery = time.Second
 // rateWindow is roughly the time over which the rate is averaged.
 const rateWindow = 5 * time.Second
 
-// ceilings are the latency targets whose cost the status shows, in addition to the job's own target.
+// ceilings are sample latency targets. The status shows how many cores each would need, next to the figure for the
+// job's own target.
 var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// observe updates the wanted number of slots. It reports the stream's state if that number has changed, if there
-// is a new note, or if a report is due.
+// observe updates the wanted number of slots, and sends a status report if necessary. It sends a report if that
+// number has changed, if there is a new note, or if a periodic report is due.
 func (l *lease) observe(now time.Time) {
 	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	waiting, since = waiting+l.crew.queue.Unstarted(), l.oldest(since)
@@ -37,8 +38,9 @@ func (l *lease) observe(now time.Time) {
 	l.noteStall()
 }
 
-// noteStall logs, once, that windows stay open because old records look like a replay. The user must know, because the
-// records may be live ones in another time zone.
+// noteStall logs a warning, once, if windows stay open because a quiet fragment has only old records. Old records
+// look like a replay of historical data, for which there is no default idle timeout. The user must be told,
+// because the records may be live data with timestamps in the wrong time zone.
 func (l *lease) noteStall() {
 	fragment, _ := l.clock.Holds()
 	if l.stallNoted || l.a.Log == nil || l.clock.IdleAfter(fragment) == l.clock.Idle {
@@ -51,8 +53,8 @@ func (l *lease) noteStall() {
 	}
 }
 
-// noteLostState tells the user that functions have lost their variables, if this keeper continues the work of
-// another keeper.
+// noteLostState warns the user if this keeper continues the work of another keeper. The user's functions then run
+// in new processes, and have lost the values of their variables.
 func (l *lease) noteLostState() {
 	if l.stateNoted {
 		return
@@ -76,7 +78,8 @@ func (k *keeper) measure(now time.Time) {
 	k.came = 0
 }
 
-// status describes the latency, its cost, the backlog, and the fragment that holds windows open.
+// status returns the stream's status line. It describes the latency, the cores that this latency costs, the
+// backlog, and the fragment that keeps windows open.
 func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
 	case k.notice.status != "":

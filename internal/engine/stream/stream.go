@@ -1,9 +1,9 @@
-// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds
-// the state of open groups, and commits results to a sink. It runs the steps of a finite job, so the
-// answers are the same.
+// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds the state
+// of open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the
+// same answers.
 //
-// Package clock computes the watermark, and package pace the length of an epoch. The ledger decides which
-// worker runs a stream: a lease lasts from one checkpoint to the next.
+// Package clock computes the watermark, and package pace computes the length of an epoch. The ledger decides which
+// worker runs a stream. Each lease lasts from one checkpoint to the next.
 package stream
 
 import (
@@ -39,11 +39,11 @@ const Instances = 8
 const (
 	// checkpointEvery is the default length of a lease.
 	checkpointEvery = 20 * time.Second
-	// halvings limits how often the lease's length is halved. Each failure in a row halves it, so that a stream that
-	// fails every few seconds still reaches a checkpoint.
+	// halvings is the maximum number of times that a lease's length is halved. Each consecutive failure halves the
+	// length, so that a stream that fails every few seconds still reaches a checkpoint.
 	halvings = 5
-	// asideWithin is how soon a lease ends after it has set a record aside. Dead letters are reported only at a
-	// lease's end.
+	// asideWithin is the longest time that a lease continues after it has set a record aside. The time is short
+	// because dead letters are reported only at the end of a lease.
 	asideWithin = 2 * time.Second
 	// letGo is how long a keeper waits for its next lease before it is closed.
 	letGo = 10 * time.Second
@@ -53,32 +53,33 @@ const (
 type Deps struct {
 	// Make makes a step that runs in each epoch.
 	Make func(*workpb.Step) (processor.Step, error)
-	// SnapshotTable writes the content of a table that a program or a function reads. The step later gets these bytes
-	// as a processor.Read, as if the table came from an earlier stage.
+	// SnapshotTable writes a snapshot of a table that a user's program or function reads. The step later receives
+	// the written bytes as a processor.Read, as if the table came from an earlier stage.
 	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
-	// Roots hold the files of the tables; nil allows all.
+	// Roots confines access to the tables' files to the worker's data roots. If it is nil, all files are allowed.
 	Roots *roots.Roots
-	// Grow plans the stream for the columns that its schemas have gained.
+	// Grow plans the stream again for new input columns, after its messages' schemas have gained fields.
 	Grow func(context.Context, []*workpb.Column) (*workpb.StreamStep, error)
 	// Source opens the input.
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
 	Sink func() (sink.Sink, error)
-	// Accept waits for the connection of the keeper's next executor; it may be nil.
+	// Accept waits until another executor connects to the keeper. It may be nil.
 	Accept func(context.Context) (io.ReadWriteCloser, error)
-	// Dial waits for an executor's connection to its keeper.
+	// Dial connects an executor to its keeper. It waits until the connection is made.
 	Dial func(context.Context) (io.ReadWriteCloser, error)
-	// Draining is closed when the worker begins to leave; it may be nil.
+	// Draining is closed when the worker begins to shut down. It may be nil.
 	Draining <-chan struct{}
 	// Every is the length of a lease; 0 means checkpointEvery.
 	Every time.Duration
 	// Stop is closed to end the job early; it may be nil.
 	Stop <-chan struct{}
-	// DryRun means that the input ends with the existing data. Each group is then written once.
+	// DryRun means that the stream reads only the data that already exists, and then ends. Each group's result is
+	// written only once.
 	DryRun bool
 	// Store has the stream's bookmark, if its plan names one.
 	Store store.Store
-	// TempDir is where state spills; empty to keep it in memory.
+	// TempDir is the folder to which the state spills. If it is empty, the state stays in memory.
 	TempDir string
 	// TempBytes limits the spilled state; no limit if 0.
 	TempBytes int64
@@ -95,8 +96,8 @@ type step struct {
 	servers idleServers
 
 	lock   sync.Mutex
-	keeper *keeper     // waits for its next lease; may be nil
-	leave  *time.Timer // closes the keeper
+	keeper *keeper     // the keeper that is waiting for its next lease; may be nil
+	leave  *time.Timer // closes the waiting keeper if no lease comes in time
 }
 
 // New makes the step that follows the input of a job.
@@ -104,8 +105,9 @@ func New(plan *workpb.StreamStep, job *workpb.JobContext, deps Deps) processor.S
 	return &step{plan: plan, job: job, deps: deps}
 }
 
-// Run follows the input from the checkpoint in `in` until the next checkpoint is due. An executor's lease
-// answers slices instead, and several of those may run at once.
+// Run processes the stream's input until the next checkpoint is due, starting from the checkpoint that the
+// argument `in` holds. If the lease is for an executor rather than the keeper, Run answers slices instead. Several
+// executor leases may run at once.
 func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	if a.Executes {
 		return s.execute(ctx, a)
@@ -120,7 +122,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		return err
 	}
 	waits := false
-	defer func() { // also after a panic
+	defer func() { // close the keeper unless it waits for another lease, even after a panic
 		if !waits {
 			err = errors.Join(err, k.close())
 		}
@@ -138,8 +140,8 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	return nil
 }
 
-// resume returns a keeper at the lease's checkpoint. It reuses the waiting keeper unless another
-// worker has run the stream meanwhile.
+// resume returns a keeper whose state matches the checkpoint from which the lease starts. It reuses the keeper of
+// the previous lease, unless another worker has run the stream meanwhile.
 func (s *step) resume(ctx context.Context, a *processor.Attempt, open opener) (*keeper, error) {
 	var from *checkpoint
 	if open != nil {
@@ -173,7 +175,7 @@ func (s *step) final(ctx context.Context, err error) error {
 	return processor.Fatal("%v", err)
 }
 
-// take returns the waiting keeper, or nil.
+// take removes and returns the keeper that is waiting for its next lease, or returns nil if there is none.
 func (s *step) take() *keeper {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -185,7 +187,7 @@ func (s *step) take() *keeper {
 	return k
 }
 
-// put lets a keeper wait for its next lease.
+// put stores a keeper until its next lease begins.
 func (s *step) put(k *keeper) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -250,7 +252,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 			return nil, err
 		}
 		k.kept.mayIndex = k.looksUp()
-		// The shares are small, because uncollected garbage doubles the real memory use.
+		// Allow the state only a small share of the memory, because uncollected garbage doubles the real memory
+		// use.
 		k.kept.memory = allowance{own: a.MemoryBytes / 3, shared: s.deps.MemoryBytes / 5}
 	}
 	if err = k.load(ctx, from); err != nil {

@@ -26,8 +26,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// However the input is cut and interleaved, and whatever fails, each window is written once. It has all of its
-// records, except the late records, which are counted.
+// Each window is written exactly once, however the input is cut and interleaved, and whatever fails. A window
+// includes all of its records except the late records, and these are counted as late.
 func TestWindows(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	for seed := range longtest.Size[uint64](3, 16) {
@@ -37,7 +37,7 @@ func TestWindows(t *testing.T) {
 			jitter, lateness := r.IntN(8), r.IntN(8)
 			from, to := random(r, jitter), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
-			if r.IntN(2) == 0 { // this aggregate can't be split into partials
+			if r.IntN(2) == 0 { // also test an aggregate that can't be split into partial aggregates
 				query = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key"
 			}
 			late := play(t, query, &pb.Follow{
@@ -65,7 +65,7 @@ func TestNewMembers(t *testing.T) {
 	}
 }
 
-// turns is a log whose fragments are read one after the other, and which ends when the test says so.
+// turns is a test log whose fragments are read one after the other. The input ends only when the test ends it.
 type turns struct {
 	*log
 	ends bool
@@ -91,8 +91,8 @@ func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions,
 	return nil
 }
 
-// After a pause of the stream, the watermark waits even for fragments that were idle before it. Otherwise the new
-// records of one fragment would make the new records of another late.
+// After the whole stream has paused, the watermark waits for all fragments, even for those that were idle before
+// the pause. Otherwise the new records of one fragment would make the new records of another fragment late.
 func TestNobodyIsIdleBehindAPause(t *testing.T) {
 	longtest.Skip(t)
 	r := rand.New(rand.NewPCG(1, 5))
@@ -126,8 +126,8 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 	}
 }
 
-// A job that replaces another writes every window that the old job has not written, with all of its records,
-// whenever the replacement happens.
+// When a job replaces another, the new job writes every window that the old job has not written, and each window
+// has all of its records. This holds no matter when the replacement happens.
 func TestReplaced(t *testing.T) {
 	longtest.Skip(t)
 	for seed := range longtest.Size[uint64](3, 16) {
@@ -175,8 +175,8 @@ func TestReplaced(t *testing.T) {
 	}
 }
 
-// The user gets a note about records without a time, unless the query drops them or writes them at once. Their
-// window is written when the input ends.
+// The user gets a note about records that have no event time, unless the query drops them or writes their results
+// at once. The window of such records is written when the input ends.
 func TestRecordsWithoutATimeAreTold(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
@@ -191,7 +191,8 @@ func TestRecordsWithoutATimeAreTold(t *testing.T) {
 		{"count(*)", "true", "time_buckets(INTERVAL '20 s', INTERVAL '10 s', ts)", 0, true, true},
 		{"count(*)", "true", "session_start(INTERVAL '10 s', ts)", 0, true, true},
 		{"count(*)", "ts IS NOT NULL", tumbles, 0, false, false},
-		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2017-07-14 02:40:00'))", 0, false, true}, // someStart: no record is late
+		// This time equals someStart, so that no record is late.
+		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2017-07-14 02:40:00'))", 0, false, true},
 		{"count(*)", "true", tumbles, pb.Results_RESULTS_CHANGES, false, true},
 	} {
 		to := &table{random: rand.New(rand.NewPCG(1, 9))}
@@ -274,8 +275,8 @@ func TestRows(t *testing.T) {
 	}
 }
 
-// An alert fires for as long as every window has its row. This holds whether a WHERE or a HAVING leaves the other
-// windows empty, and also at the end of the input.
+// An alert fires for as long as its row appears in every window. The test removes the row from the other windows
+// both with WHERE and with HAVING, and also covers the end of the input.
 func TestAlertsOfWindows(t *testing.T) {
 	bad := []int{2, 3, 5, 8}
 	from := &log{fragments: map[string][]record{"a": nil}}

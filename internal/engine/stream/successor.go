@@ -14,14 +14,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// When a job replaces another, its first lease only prepares: it loads the old job's checkpoint, or replays the input
-// up to there. Then the ledger ends the old job. The next lease takes over the sink, and catches up with the results
-// that the old job has written meanwhile.
+// When a job replaces another, the new job's first lease only prepares. It loads the old job's checkpoint, or
+// rebuilds the state by replaying the input up to that checkpoint. Then the ledger ends the old job. The new job's
+// next lease takes over the sink, and catches up with the results that the old job has written meanwhile.
 
-// prepares reports whether the replaced job is still running.
+// prepares reports whether this job is preparing to replace another job that is still running.
 func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 
-// stateDigest returns a digest that is equal for plans that build the same state, and can therefore share it.
+// stateDigest returns a digest of the steps that build a plan's state. Plans with equal digests build the same
+// state, so one can continue with the other's state.
 func stateDigest(plan *workpb.StreamStep) string {
 	return digest(&workpb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
@@ -29,16 +30,17 @@ func stateDigest(plan *workpb.StreamStep) string {
 	})
 }
 
-// specDigest returns a digest that is equal for two runs of one job, even if their input samples or their paths
-// differ.
+// specDigest returns a digest that identifies the job's definition. Two runs of the same job have the same digest,
+// even if their input samples or their paths differ.
 func (k *keeper) specDigest() string {
 	if k.draft != nil {
 		return bookmarkedDigest(k.plan, k.draft)
 	}
 	s := k.job.GetSpec()
 	source := proto.CloneOf(s.GetSource())
-	source.Files, source.Since, source.OnGap = nil, nil, 0 // a shell may expand a pattern differently for each run
-	source.Types = ""                                      // see progress.fits
+	// Leave the file names out, because a shell may expand a pattern differently for each run.
+	source.Files, source.Since, source.OnGap = nil, nil, 0
+	source.Types = "" // leave the types out too; progress.fits compares them
 	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
 
@@ -47,7 +49,7 @@ func bookmarkedDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
 	return layoutDigest(plan) + d.GetDefinition()[bookmark.StreamVersion]
 }
 
-// layoutDigest identifies the columns of the state, without their types.
+// layoutDigest returns a digest of the state's columns that ignores their types.
 func layoutDigest(plan *workpb.StreamStep) string {
 	layout := &workpb.StreamStep{Keys: plan.GetKeys(), Changes: plan.GetChanges()}
 	for _, c := range plan.GetKept() {
@@ -64,14 +66,16 @@ func digest(m proto.Message) string {
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// inherit continues after the replaced job's mark. The state is rebuilt from the input up to the mark,
-// without the windows that are already written.
+// inherit makes the keeper continue after the last mark of the job that it replaces. The state is rebuilt from the
+// input up to that mark, leaving out the windows whose results are already written.
 func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
 	if k.SoleWriter || k.Inherited == inherited {
 		return nil
 	}
-	for fragment, at := range k.Positions { // --since must not skip records whose results are missing
+	// Start no later than the old job's mark, so that --since can't skip records whose results haven't been
+	// written.
+	for fragment, at := range k.Positions {
 		if written, known := m.Positions[fragment]; !known {
 			delete(k.Positions, fragment)
 		} else if k.first && written < at {
@@ -87,16 +91,17 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 			return err
 		}
 		to.Ended = clock.Micros(start)
-		// Ended may lie just after the start of a closed window.
+		// If the windows are unchanged, keep m.Ended exactly. It may lie just after the start of a closed window,
+		// and rounding it down would reopen that window.
 		if m.Window == k.Window {
 			to.Ended = m.Ended
-		} else if k.job.GetWriter() != "" { // for a stream that continues a bookmark, the planner gives this note
+		} else if k.job.GetWriter() != "" { // only for a replacement; otherwise the planner adds this note
 			k.losses.tell(note.OtherWindows.New())
 		}
 		switch {
-		case hasSessions(k.plan): // an open session may have begun at any time
-		case k.hasGroups() && k.plan.GetWindow().GetStart() == "": // the totals after a DISTINCT span its windows
-		case k.plan.GetDistinct() != nil: // keys may outlast their window
+		case hasSessions(k.plan): // replay everything: an open session may have begun at any time
+		case k.hasGroups() && k.plan.GetWindow().GetStart() == "": // replay everything: totals after a DISTINCT span all its windows
+		case k.plan.GetDistinct() != nil: // replay from further back: keys may outlast their window
 			if start, err = k.kept.window(ctx, int64(to.Ended.Add(-2*k.clock.Late))); err != nil {
 				return err
 			}

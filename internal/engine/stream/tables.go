@@ -23,20 +23,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A replay must put each record into the same group as before, or the sink would count the record twice. So the
-// steps of a stream with state read snapshots of their tables, and checkpoints hold the snapshots. No result may
-// depend on a snapshot until a checkpoint has saved it.
+// A replay must put each record into the same group as the first run did, or the sink would count the record
+// twice. A table that changes in between could break this. So if a stream has state, its steps read snapshots of
+// their tables, and checkpoints store these snapshots. No result may depend on a snapshot until a checkpoint has
+// saved that snapshot.
 
-// tablesPause is the least time between two changes of the tables, each of which costs a checkpoint.
+// tablesPause is the minimum time between two refreshes of the table snapshots, because each refresh costs a
+// checkpoint.
 const tablesPause = 2 * time.Second
 
-// mostTableBytes limits the content of a snapshot, which is kept in memory and written at each checkpoint.
-// Tests lower it.
+// mostTableBytes limits the size of a table snapshot, because the snapshot is kept in memory and written at each
+// checkpoint. Tests lower the limit.
 var mostTableBytes = 64 << 20
 
 var errLargeTable = errors.New("the table is too large for a checkpoint")
 
-// snapshot is the content of a table. Checkpoints store its exported fields by name.
+// snapshot is a copy of a table's content at one moment. Checkpoints store its exported fields by name.
 type snapshot struct {
 	// Version identifies the files that were read last, whether or not the read succeeded.
 	Version string
@@ -45,7 +47,8 @@ type snapshot struct {
 	Rows    int64
 	// Bytes is the length of the content.
 	Bytes int64
-	// TooLarge means that there is no content, and the steps read the table's files.
+	// TooLarge is true if the table exceeded mostTableBytes. The snapshot then has no content, and the steps read
+	// the table's files directly.
 	TooLarge bool `json:",omitempty"`
 
 	content []byte
@@ -61,7 +64,7 @@ type tables struct {
 
 	unsaved     bool      // no checkpoint has the snapshots yet
 	unpublished bool      // the bookmark may lack the snapshots
-	stale       bool      // the files have changed; the refresh waits for running slices
+	stale       bool      // the files have changed, but the refresh must wait for running slices
 	unused      bool      // no epoch has run since the snapshots changed
 	checked     bool      // the files were compared with the snapshots at least once
 	notBefore   time.Time // the earliest time of the next comparison
@@ -73,7 +76,8 @@ type tableReader struct {
 	table *workpb.Table
 }
 
-// tableKey names a snapshot. Queries, programs and functions each get a table in their own form.
+// tableKey returns the key of a table's snapshot. The key also depends on the step, because queries, programs and
+// functions each need the table in a different form.
 func tableKey(step *workpb.Step, t *workpb.Table) string {
 	switch {
 	case step.GetSql() != nil:
@@ -88,7 +92,7 @@ func tablesOf(step *workpb.Step) []*workpb.Table {
 	return slices.Concat(step.GetSql().GetTables(), step.GetTables())
 }
 
-// makeStep makes a step that reads snapshots in place of its tables' files.
+// makeStep creates a step that reads its tables from snapshots instead of from files.
 func (ts *tables) makeStep(planned *workpb.Step) (processor.Step, error) {
 	made, err := ts.deps.Make(planned) // fails if this worker can't run the step
 	if err != nil || len(tablesOf(planned)) == 0 {
@@ -129,8 +133,9 @@ func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 	ts.checked, ts.stale = true, false
 }
 
-// newVersion returns the version of a table's files if the snapshot is out of date, and otherwise "". The tables of
-// programs and functions are checked only once, because a change restarts their processes.
+// newVersion returns the current version of a table's files if the snapshot is out of date, and otherwise "". A
+// table that a user's program or function reads is checked only once, because every change would restart the
+// program's process.
 func (ts *tables) newVersion(ctx context.Context, key string) string {
 	r := ts.readers[key]
 	if ts.checked && r.step.GetSql() == nil {
@@ -142,7 +147,8 @@ func (ts *tables) newVersion(ctx context.Context, key string) string {
 	return ""
 }
 
-// version identifies a table's files and columns. It is empty if the files can't be listed.
+// version returns a string that identifies a table's current files and columns. The string is empty if the files
+// can't be listed.
 func (ts *tables) version(ctx context.Context, t *workpb.Table) string {
 	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.Roots})
 	if err != nil {
@@ -151,7 +157,7 @@ func (ts *tables) version(ctx context.Context, t *workpb.Table) string {
 	return files + "/" + digest(&workpb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
 }
 
-// read replaces a snapshot.
+// read reads a table's files, and stores the content as the new snapshot for key.
 func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
 	r, content := ts.readers[key], &packed{}
 	quiet := *a
@@ -175,7 +181,7 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	return nil
 }
 
-// query writes a table's records as a query sees them.
+// query writes a table's records to the given output, in the form in which an SQL query reads them.
 func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	all := &workpb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*workpb.Table{t}}
 	step, err := ts.deps.Make(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
@@ -190,7 +196,7 @@ type packed struct {
 	bytes  []byte
 	stream *ipc.Writer
 	rows   int64
-	full   bool // it has refused bytes beyond mostTableBytes
+	full   bool // a write was refused because it would exceed mostTableBytes
 }
 
 // Write appends bytes.
@@ -238,14 +244,16 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 	return nil
 }
 
-// tablesReady reports whether a slice may be cut with the current snapshots. If a table's files have changed, it
-// waits until no slice runs, and then reads the files. The lease must then end with a checkpoint. While results
-// are gathered for a file, the change waits for the next lease, because a checkpoint would write that file early.
+// tablesReady reports whether a slice may be cut with the current table snapshots. If a table's files have
+// changed, it returns false until no slice is running, and then reads the files. The lease must then end with a
+// checkpoint. If results are being collected for a file, the refresh is put off until the next lease, because the
+// checkpoint would write that file early.
 func (l *lease) tablesReady(now time.Time) bool {
-	if l.saving { // a change needs a checkpoint of its own
+	if l.saving { // don't refresh now, because a refresh needs a new checkpoint
 		return true
 	}
-	if l.crew.queue.Outage().Records > 0 { // the queue drains only after a later record has succeeded
+	// Don't wait for the queue to drain during an outage. It drains only after a later record has succeeded.
+	if l.crew.queue.Outage().Records > 0 {
 		return true
 	}
 	ts := l.tables
@@ -278,12 +286,13 @@ type snapshotStep struct {
 	planned *workpb.Step
 	tables  *tables
 
-	lock  sync.Mutex  // slices may run at once, but not while snapshots change
+	lock  sync.Mutex  // slices may run concurrently, but not while the snapshots change
 	used  []*snapshot // the snapshots with which Step was made
 	reads []processor.Read
 }
 
-// Run makes the step again if a snapshot has changed, and runs it.
+// Run runs the wrapped step. If a snapshot has changed since the step was created, Run first creates the step
+// again.
 func (s *snapshotStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if err := s.update(); err != nil {
 		return err

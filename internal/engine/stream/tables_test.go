@@ -42,7 +42,7 @@ func (f *feed) Run(ctx context.Context, _ sources.Text, from sources.Positions, 
 	return nil
 }
 
-// teams is a stream that counts records by their team in a table.
+// teams is a test stream that looks up each record's team in a table, and counts the records per team.
 type teams struct {
 	*testing.T
 	path       string
@@ -61,7 +61,7 @@ func (s *teams) write(text string) {
 	}
 }
 
-// plan begins a job, which replaces the previous one.
+// plan starts a new job that replaces the previous job.
 func (s *teams) plan() {
 	job := &workpb.JobContext{JobId: fmt.Sprint("job", s.jobs), Spec: &pb.JobSpec{Tables: map[string]string{"teams": s.path}}}
 	if s.jobs++; s.jobs > 1 {
@@ -93,7 +93,7 @@ func (s *teams) add(records int64, crashes bool) {
 	}
 }
 
-// want compares the last total of each team.
+// want checks the last total that was written for each team.
 func (s *teams) want(want string) {
 	s.Helper()
 	s.step.Close()

@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, but it
-// still counts in its open windows.
+// hops reports whether a stream has hopping windows, so that each record belongs to several windows. Such a record
+// is reported as late if its oldest window is closed, but is still included in its open windows.
 func hops(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_HOPPING
 }
@@ -21,8 +21,8 @@ func hasSessions(plan *workpb.StreamStep) bool {
 	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_SESSION
 }
 
-// openHops drops the partials of the hopping windows that start before bound, and returns the rest. It releases the
-// given batches.
+// openHops drops the partial aggregates of the hopping windows that start before bound, and returns the rest. It
+// releases the given batches.
 func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.RecordBatch) {
 	for _, batch := range partials {
 		starts, from := batch.Column(int(batch.NumCols())-1).(*array.Int64), 0
@@ -41,7 +41,8 @@ func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.Re
 	return open
 }
 
-// joinSessions merges new rows into the sessions that they continue. Before this merge, such a session looks finished.
+// joinSessions merges newly added rows into the session windows that they extend. Without this merge, such a
+// session would look finished and be closed too early.
 func (k *kept) joinSessions(ctx context.Context) error {
 	if !hasSessions(k.plan) || k.rows == k.settled {
 		return nil

@@ -36,7 +36,7 @@ func groupAt(second int, key string) row {
 	return row{T: time.Unix(int64(second), 0).UTC().Format(time.DateTime), Key: key}
 }
 
-// hopCounts is the model of hoppingCounts.
+// hopCounts computes the expected result of the query hoppingCounts.
 func (l *log) hopCounts() map[row]int {
 	all := map[row]int{}
 	for _, records := range l.fragments {
@@ -49,7 +49,7 @@ func (l *log) hopCounts() map[row]int {
 	return all
 }
 
-// sessionCounts is the model of the query with the same name.
+// sessionCounts computes the expected result of the query that is also named sessionCounts.
 func (l *log) sessionCounts() map[row]int {
 	var records []record
 	for _, more := range l.fragments {
@@ -67,7 +67,7 @@ func (l *log) sessionCounts() map[row]int {
 	return all
 }
 
-// largestOf is the model of onlyLargest.
+// largestOf returns a function that computes the expected result of the query onlyLargest.
 func largestOf(model func(*log) map[row]int) func(*log) map[row]int {
 	return func(l *log) map[row]int {
 		all, most := model(l), map[string]int{}
@@ -98,7 +98,8 @@ func (to *table) hasExactly(t *testing.T, want map[row]int) {
 	}
 }
 
-// gradual is a log that gives only the records before a time, and then waits. It ends if the time is 0.
+// gradual is a test log that delivers only the records before a given time, and then waits. If that time is 0, it
+// delivers all records and ends.
 type gradual struct {
 	*log
 	before int
@@ -135,7 +136,7 @@ func lateBy(late time.Duration) *pb.Follow {
 
 const someStart = 1_500_000_000 // the start of a minute
 
-// Each kind of window gives the model's answer, while checkpoints are lost and the query is replaced.
+// Each kind of window must give the expected result, even though checkpoints are lost and the query is replaced.
 func TestKindsOfWindows(t *testing.T) {
 	longtest.Skip(t)
 	for _, test := range []struct {
@@ -156,7 +157,8 @@ func TestKindsOfWindows(t *testing.T) {
 					name := fmt.Sprint(r.IntN(2))
 					from.fragments[name] = append(from.fragments[name], record{at - r.IntN(7), fmt.Sprint("k", r.IntN(3))})
 				}
-				// The first query keeps partials, and the second keeps records.
+				// The first query's state holds partial aggregates, and the second query's state holds whole
+				// records.
 				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)}
 				p := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
 				for i := range 3 {
@@ -180,7 +182,7 @@ func TestClosingAndLateRecords(t *testing.T) {
 	longtest.Skip(t)
 	for query, test := range map[string]struct {
 		seconds []int       // the last two come after a window has closed
-		want    map[int]int // the count, by start
+		want    map[int]int // the expected count for each window start
 	}{
 		hoppingCounts: {[]int{5, 11, 12, 6}, map[int]int{-20: 1, -10: 4, 0: 4, 10: 2}},
 		sessionCounts: {[]int{3, 6, 11, 12, 9}, map[int]int{3: 2, 11: 2}},

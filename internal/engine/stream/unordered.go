@@ -6,11 +6,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// In an unordered stream each slice is one record, and its results are written as soon as it has an answer. The
-// stream's positions still advance in order. So the progress lists the records that were written early, and a
-// later keeper drops their results.
+// In an unordered stream, each slice is one record, and the slice's results are written as soon as it is answered.
+// The stream's positions still advance in order, so they can lag behind the written results. The progress
+// therefore lists the records that were written early. If a later keeper processes these records again, it drops
+// their results.
 
-// early is a range of a fragment whose results are written, although earlier records are unfinished.
+// early is a range of records in a fragment whose results have been written, although earlier records are
+// unfinished.
 type early struct {
 	Fragment string
 	From, To int64
@@ -18,8 +20,8 @@ type early struct {
 
 func (k *keeper) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
 
-// cutsSingly reports whether each slice must be one record. That holds in an unordered stream, and as long as an
-// earlier job's early records remain.
+// cutsSingly reports whether each slice must be a single record. This is the case in an unordered stream. It is
+// also the case while k.Early still lists records that an earlier, unordered job wrote.
 func (k *keeper) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
 
 // wroteEarly reports whether the results of a slice are written already.
@@ -30,7 +32,8 @@ func (k *keeper) wroteEarly(s *slice) bool {
 	})
 }
 
-// addEarly adds a piece to the early ranges, and joins it with its neighbours.
+// addEarly records in k.Early that a piece's results were written out of order. It merges the piece's range with
+// adjacent ranges.
 func (k *keeper) addEarly(p sources.Piece) {
 	added := early{p.Fragment, p.From, p.To}
 	var others []early
@@ -44,13 +47,14 @@ func (k *keeper) addEarly(p sources.Piece) {
 	k.Early = append(others, added)
 }
 
-// forgetEarly drops the ranges that the positions have passed.
+// forgetEarly removes from k.Early the ranges that now lie before the stream's positions.
 func (k *keeper) forgetEarly() {
 	k.Early = slices.DeleteFunc(k.Early, func(e early) bool { return e.To <= k.Positions[e.Fragment] })
 }
 
-// writeEarly commits the results of the answered slices, wherever they are in the queue. A slice with a bad record
-// waits for its turn, because only then is that record set aside.
+// writeEarly commits the results of all answered slices, even if earlier slices are unfinished. The exception is a
+// slice with a bad record. It waits until it reaches the front of the queue, because bad records are set aside
+// only there.
 func (l *lease) writeEarly() error {
 	for entry := range l.crew.queue.All() {
 		t := entry.Value

@@ -44,8 +44,8 @@ func tryLock(f *os.File) error {
 	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 }
 
-// cleaner removes the folders of dead workers, which it recognizes by their free lock. It runs in
-// the background, because the folders can be large.
+// cleaner removes the folders of dead workers. A folder's worker is dead if no process holds its lock. The cleaner
+// runs in the background, because the folders can be large.
 type cleaner struct {
 	quit    chan struct{}
 	done    chan struct{}
@@ -69,8 +69,8 @@ func startCleaner(parent string) *cleaner {
 	return c
 }
 
-// wait waits for the cleaner, and reports whether it was still running and removed something. If
-// ctx ends first, wait returns true.
+// wait waits for the cleaner to finish. It returns true if the cleaner was still running at the time of the call
+// and has removed a folder. It also returns true if ctx ends first.
 func (c *cleaner) wait(ctx context.Context) bool {
 	select {
 	case <-c.done:
@@ -91,8 +91,8 @@ func (c *cleaner) stop() {
 	<-c.done
 }
 
-// consider removes one of this user's folders if its lock is free. It keeps the folder open, because another
-// user could replace it with a link.
+// consider removes the folder at path if it belongs to this user and no process holds its lock. It works through
+// an open handle of the folder, because another user could replace the path with a symbolic link.
 func (c *cleaner) consider(path string) {
 	info, err := os.Lstat(path)
 	if err != nil {
@@ -108,7 +108,7 @@ func (c *cleaner) consider(path string) {
 	}
 	lock, err := dir.OpenFile(lockName, os.O_RDWR, 0)
 	if err != nil {
-		return // not a worker's folder, or still being created
+		return // no lock file: the folder is not a worker's, or is still being created
 	}
 	defer lock.Close()
 	if tryLock(lock) != nil {
@@ -120,8 +120,8 @@ func (c *cleaner) consider(path string) {
 	}
 }
 
-// remove removes a folder. The lock file goes last, so that a later cleaner finds a partly removed
-// folder.
+// remove removes a folder. It deletes the lock file last, so that a later cleaner can finish an interrupted
+// removal.
 func (c *cleaner) remove(dir *os.Root) error {
 	entries, err := fs.ReadDir(dir.FS(), ".")
 	if err != nil {

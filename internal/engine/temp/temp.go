@@ -28,11 +28,11 @@ const prefix = "millrace-worker-"
 type Folder struct {
 	path   string
 	clean  *cleaner
-	passed atomic.Pointer[time.Time] // when CheckRecent last found the folder in order
+	passed atomic.Pointer[time.Time] // the start time of the last check that passed in CheckRecent
 
 	mu         sync.Mutex
 	lock       lock
-	generation int // how often the folder was created
+	generation int // how many times the folder has been created
 }
 
 // Open creates a new folder under parent, and creates parent if necessary. It removes the folders
@@ -46,7 +46,7 @@ func Open(parent string) (*Folder, error) {
 	}
 	clean := startCleaner(parent)
 	path, lock, err := makeFolder(parent, "")
-	if IsFull(err) { // the cleaner may free some space
+	if IsFull(err) { // the cleaner may free some space, so wait for it and try again
 		<-clean.done
 		path, lock, err = makeFolder(parent, "")
 	}
@@ -57,8 +57,9 @@ func Open(parent string) (*Folder, error) {
 	return &Folder{path: path, clean: clean, lock: lock, generation: 1}, nil
 }
 
-// With calls do with a new folder in the system's temporary folder, and removes it afterwards. A command
-// may end soon, so With first waits until the folders of crashed processes are removed.
+// With creates a folder in the system's temporary folder, passes it to the function do, and removes it afterwards.
+// With first waits until the folders of crashed processes are removed, because a short command could exit before a
+// background cleanup finishes.
 func With(do func(folder string) error) error { return WithIn(os.TempDir(), do) }
 
 // WithIn is like With, but creates the folder under parent.
@@ -77,10 +78,11 @@ func WithIn(parent string, do func(folder string) error) error {
 	return err
 }
 
-// inUse holds the folder paths of all running calls of With.
+// inUse holds the paths of the folders that calls to With are currently using.
 var inUse sync.Map
 
-// Abandon removes the folders of running calls of With. A process calls it if it must exit before they return.
+// Abandon removes the folders that calls to With are still using. Call it if the process must exit before these
+// calls return.
 func Abandon() {
 	for path := range inUse.Range {
 		os.RemoveAll(path.(string)) //nolint:errcheck // the process is exiting
@@ -122,8 +124,8 @@ func (f *Folder) Close() error {
 	return errors.Join(os.RemoveAll(f.path), f.lock.release())
 }
 
-// Check returns an error if another user has taken the folder's name, for example after a cleanup tool ran.
-// Recover handles a missing folder.
+// Check returns an error if the folder's path now belongs to another user, which can happen after a cleanup tool
+// has removed the folder. A missing folder is not an error here; Recover handles that case.
 func (f *Folder) Check() error {
 	info, err := os.Lstat(f.path)
 	if err != nil {
@@ -132,11 +134,12 @@ func (f *Folder) Check() error {
 	return private.CheckFolder(f.path, info)
 }
 
-// checkEvery is how long CheckRecent trusts a check. An attempt relies on its check for much longer.
+// checkEvery is how long CheckRecent reuses the result of a check. This adds little risk, because an attempt keeps
+// using the folder for much longer after its check.
 const checkEvery = time.Millisecond
 
-// CheckRecent is like Check, but does nothing if a check has just passed. The system call would be a large part of
-// the cost of a tiny batch.
+// CheckRecent is like Check, but does nothing if a check has just passed. This saves a system call, which would be
+// a large part of the cost of a tiny batch.
 func (f *Folder) CheckRecent() error {
 	if at := f.passed.Load(); at != nil && time.Since(*at) < checkEvery {
 		return nil
@@ -169,18 +172,19 @@ func (f *Folder) Free() int64 {
 	return int64(s.Bavail) * int64(s.Bsize) //nolint:unconvert // the field types differ between systems
 }
 
-// Generation returns how often the folder was created. An attempt reads it at its start, for Recover.
+// Generation returns how many times the folder has been created. An attempt reads this number when it starts, and
+// passes it to Recover if it fails.
 func (f *Folder) Generation() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.generation
 }
 
-// Recover handles an attempt's error. It returns a reason if the folder caused the error, and
-// otherwise "". n is the Generation at the attempt's start.
+// Recover checks whether the temporary folder caused an attempt's error. If so, it returns a description of the
+// cause, and otherwise "". n is the value of Generation when the attempt started.
 //
-// If the folder was removed since then, Recover recreates it, and returns an error if that fails. If
-// the disk is full while the cleaner runs, Recover waits for the cleaner or for ctx.
+// If the folder was removed since then, Recover recreates it, and returns an error if that fails. If the disk is
+// full while the cleaner runs, Recover waits until the cleaner finishes or ctx ends.
 func (f *Folder) Recover(ctx context.Context, err error, n int) (string, error) {
 	switch removed, fault := f.recreate(n); {
 	case fault != nil:

@@ -112,7 +112,7 @@ func TestADiskThatDeadWorkersFill(t *testing.T) {
 	})
 }
 
-// Workers of one machine start at the same time, in the same folder.
+// Several workers start at the same time, with the same parent folder.
 func TestManyAtOnce(t *testing.T) {
 	parent := t.TempDir()
 	var all sync.WaitGroup
@@ -135,7 +135,7 @@ func TestManyAtOnce(t *testing.T) {
 	all.Wait()
 }
 
-// With removes its own folder and those of crashed processes, and follows no link.
+// The function With removes its own folder and the folders of crashed processes. It doesn't follow symbolic links.
 func TestWithLeavesNothingBehind(t *testing.T) {
 	parent, elsewhere := t.TempDir(), t.TempDir()
 	t.Setenv("TMPDIR", parent)
@@ -171,7 +171,7 @@ func TestAbandon(t *testing.T) {
 	}
 }
 
-// A folder can become a link after the cleaner has listed it.
+// The cleaner doesn't follow a symbolic link that replaces a folder after the folder was listed.
 func TestCleanerFollowsNoLink(t *testing.T) {
 	cluster, link := t.TempDir(), filepath.Join(t.TempDir(), prefix+"1")
 	keys := filepath.Join(cluster, "keys")

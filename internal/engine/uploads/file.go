@@ -25,7 +25,7 @@ type File struct {
 
 	mu     sync.Mutex
 	next   int64         // the offset after the last read
-	stream io.ReadCloser // positioned at next; nil until a sequential read
+	stream io.ReadCloser // positioned at f.next; nil until the first sequential read
 }
 
 // ReadAt implements io.ReaderAt.
@@ -42,7 +42,7 @@ func (f *File) ReadAt(p []byte, at int64) (int, error) {
 }
 
 func (f *File) read(p []byte, at int64) (int, error) {
-	if !f.mu.TryLock() { // a concurrent read is in progress
+	if !f.mu.TryLock() { // another read is in progress, so use a separate request
 		return f.readRange(p, at)
 	}
 	defer f.mu.Unlock()

@@ -29,7 +29,7 @@ type Files struct {
 
 	mu    sync.Mutex
 	held  []*copied
-	names []string // pairs of a local path and the client's path, for Name
+	names []string // pairs of a local path and the client's path, which the method Name substitutes
 }
 
 // Inputs returns the uploads of the source or table that the stage scans, in order.
@@ -40,7 +40,8 @@ func (f *Files) Inputs() []*pb.Upload {
 	return f.source
 }
 
-// Table returns Files whose inputs are the files of a table; nil if the table is not uploaded.
+// Table returns a Files whose inputs are the uploaded files of a table. It returns nil if the table was not
+// uploaded.
 func (f *Files) Table(t *workpb.Table) *Files {
 	if f == nil || f.tables[t.GetName()] == nil {
 		return nil
@@ -73,7 +74,8 @@ func (f *Files) Open(path string) (*File, error) {
 // object returns the name of file i in the store.
 func (f *Files) object(i int) string { return output.UploadName(f.number, f.original(i)) }
 
-// original is the index of the upload that carries the content of file i.
+// original returns the index of the upload that holds the content of file i. This differs from i if the file is a
+// duplicate of another upload.
 func (f *Files) original(i int) int {
 	if same := f.files[i].GetSameAs(); same > 0 {
 		return int(same) - 1
@@ -81,8 +83,8 @@ func (f *Files) original(i int) int {
 	return i
 }
 
-// Path returns a local path of an input, for code that opens files itself. It copies the file if
-// necessary. The path is valid until Close.
+// Path takes an input's path on the client, and returns the path of a local copy, for code that opens files
+// itself. It makes the copy if necessary. The local path is valid until Close.
 func (f *Files) Path(path string) (string, error) {
 	i, there := f.at[path]
 	if !there {
@@ -98,7 +100,7 @@ func (f *Files) Path(path string) (string, error) {
 	return at, nil
 }
 
-// Name replaces the local paths in a failure with the client's paths.
+// Name rewrites a failure's texts for the user, replacing the paths of local copies with the client's paths.
 func (f *Files) Name(failure *pb.Failure) {
 	if f != nil && failure != nil {
 		f.mu.Lock()
@@ -109,7 +111,7 @@ func (f *Files) Name(failure *pb.Failure) {
 	}
 }
 
-// Folder returns the folder of the paths that Path returns; empty if there are no inputs.
+// Folder returns the folder that holds the local copies made by Path, or "" if there are no inputs.
 func (f *Files) Folder() string {
 	if len(f.Inputs()) == 0 {
 		return ""
@@ -117,13 +119,14 @@ func (f *Files) Folder() string {
 	return f.folder
 }
 
-// Programs copies the programs' uploads into their working directory, and returns it. The result is
-// empty if there are no such uploads.
+// Programs copies the files that were uploaded for the job's programs into a working directory, and returns that
+// directory. It returns "" if there are no such files.
 func (f *Files) Programs() (string, error) {
 	if !f.HasPrograms() {
 		return "", nil
 	}
-	folder := filepath.Join(f.folder, "version-"+strconv.Itoa(len(f.files)), "programs") // a retry appends changed files
+	// A retried job appends its changed files to the list of uploads, so the list's length identifies the version.
+	folder := filepath.Join(f.folder, "version-"+strconv.Itoa(len(f.files)), "programs")
 	f.mu.Lock()
 	f.names = append(f.names, folder+"/", "")
 	f.mu.Unlock()
@@ -144,11 +147,11 @@ func (f *Files) Programs() (string, error) {
 // Close releases the copies that f holds, so that they can be evicted.
 func (f *Files) Close() {
 	if f != nil {
-		f.uploads.unpin(f.held) // no lock: all other calls on f have returned
+		f.uploads.unpin(f.held) // f.mu is not needed, because all other calls on f have returned
 	}
 }
 
-// copy ensures that path has a copy of file i.
+// copy makes sure that a local copy of file i exists at path.
 func (f *Files) copy(i int, path string) error {
 	c, err := f.uploads.pin(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
@@ -167,7 +170,8 @@ func (f *Files) copy(i int, path string) error {
 	if err := os.MkdirAll(f.folder, 0o700); err != nil {
 		return err
 	}
-	in, err := os.OpenRoot(f.folder) // programs write here, and their links must not escape
+	// Programs can create symbolic links in this folder. Use an os.Root, so that no link leads outside it.
+	in, err := os.OpenRoot(f.folder)
 	if err != nil {
 		return err
 	}
@@ -187,13 +191,13 @@ type copied struct {
 	job     *job
 	path    string
 	size    int64
-	program bool           // may be running, so it isn't evicted before its job ends
-	users   int            // guarded by Uploads
+	program bool           // the file may be a running program, so it isn't evicted until its job ends
+	users   int            // the number of pins; guarded by Uploads.mu
 	turn    chan struct{}  // a cancellable mutex for checking and fetching the copy
-	link    linkwait.Meter // of the fetch
+	link    linkwait.Meter // measures how long the fetch waits for the network
 }
 
-// fetch copies upload i to a file. The file gets its name once its hash is verified.
+// fetch downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
 func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) error {
 	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
 		return err
@@ -204,7 +208,9 @@ func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) erro
 	}
 	defer frames.Close()
 	part := name + ".part"
-	_ = in.Remove(part) // a program may have left a pipe under this name; if the removal fails, so does the creation below
+	// Remove anything that a program left under this name, such as a pipe. The error can be ignored, because the
+	// exclusive create below then fails too.
+	_ = in.Remove(part)
 	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
@@ -222,8 +228,9 @@ func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) erro
 	return errors.Join(err, in.Remove(part))
 }
 
-// executable makes a file executable, and waits for forks in progress. A child forked while the
-// file was written holds it open until its exec, and running the file would fail with ETXTBSY.
+// executable makes a file executable, and waits for any fork in progress. If this process forked while the file
+// was being written, the child keeps the file open until it calls exec. Running the file in that time would fail
+// with ETXTBSY.
 func executable(in *os.Root, name string) error {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()

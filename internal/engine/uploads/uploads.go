@@ -39,16 +39,19 @@ type job struct {
 	files    []*pb.Upload
 	inputs   []*pb.Upload
 	tables   map[string][]*pb.Upload // by name
-	programs map[string]int          // see output.LatestPrograms
+	programs map[string]int          // index into files by program file name; see output.LatestPrograms
 	at       map[string]int          // index into files by client path, for inputs and tables
 }
 
-// New returns an Uploads that reads from a store, and keeps up to most bytes of copies in folder.
+// New returns an Uploads that reads from a store and caches copies in a folder. The argument `most` limits the
+// copies' total size in bytes.
 func New(from store.Store, folder string, most int64) *Uploads {
-	if real, err := filepath.EvalSymlinks(folder); err == nil { // the SQL engine checks resolved paths
+	// Resolve symbolic links, because the SQL engine checks file access against resolved paths.
+	if real, err := filepath.EvalSymlinks(folder); err == nil {
 		folder = real
 	}
-	if whole, err := filepath.Abs(folder); err == nil { // programs have another working directory
+	// Make the path absolute, because programs run in another working directory.
+	if whole, err := filepath.Abs(folder); err == nil {
 		folder = whole
 	}
 	return &Uploads{store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{}}
@@ -63,7 +66,9 @@ func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	j := u.jobs[of.GetJob()]
-	if j == nil || len(j.files) != len(of.GetUploads()) { // the job was retried, and this worker may have missed its end
+	// A different number of uploads means that the job was retried. This worker may have missed the end of the
+	// earlier try, so replace the old entry.
+	if j == nil || len(j.files) != len(of.GetUploads()) {
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}
@@ -121,8 +126,8 @@ func (u *Uploads) drop(c *copied) {
 	u.bytes -= c.size
 }
 
-// pin keeps a copy until unpin. For a new copy it reserves space, and evicts unused copies if
-// necessary.
+// pin protects a copy from eviction until unpin is called. If the copy is new, pin reserves space for it, and
+// evicts unused copies if necessary.
 func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -142,7 +147,7 @@ func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, e
 		}
 		u.drop(c)
 	}
-	if size > u.most { // waiting would not help
+	if size > u.most { // the file can never fit, so waiting for space would not help
 		return nil, processor.Unable("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.most)
 	}
 	if u.bytes+size > u.most {

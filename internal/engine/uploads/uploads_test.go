@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// counting counts how a store is read.
+// counting wraps a store, and counts the reads and the bytes read.
 type counting struct {
 	store.Store
 	reads int
@@ -38,8 +38,8 @@ type written struct{ n *int64 }
 
 func (w written) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
 
-// uploaded stores files for job 7, given as pairs of a path and a content, and returns the job. Paths that begin
-// with "./" are files for programs.
+// uploaded stores files as the uploads of job 7, and returns the job. The arguments alternate between a path and
+// its content. Paths that begin with "./" are files for programs.
 func uploaded(t *testing.T, in store.Store, files ...string) *workpb.JobContext {
 	t.Helper()
 	job := &workpb.JobContext{Job: 7}
@@ -147,7 +147,7 @@ func TestCopies(t *testing.T) {
 	}
 }
 
-// A read fails only if it touches the damaged frame, and a copy always fails.
+// A read fails only if it touches the damaged frame. Making a local copy always fails.
 func TestDamagedUploadIsNotRead(t *testing.T) {
 	const frame = output.UploadFrameBytes
 	in := storetest.NewDamaged(store.NewMemory())
@@ -188,7 +188,7 @@ func TestAJobWithoutFiles(t *testing.T) {
 	files.Close()
 }
 
-// A program can create links in its folder, into which the worker also writes.
+// A program can create symbolic links in its folder. The worker must not follow them when it copies files there.
 func TestLinksOfPrograms(t *testing.T) {
 	in, outside := store.NewMemory(), t.TempDir()
 	job := uploaded(t, in, "./run", "#!", "./lib/keys", "mine")
@@ -219,7 +219,7 @@ func TestAChangedProgramIsNotCopied(t *testing.T) {
 	job.Uploads[0].Sha256 = sum[:]
 	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
 	defer files.Close()
-	for range 2 { // the first try leaves no copy for the second
+	for range 2 { // try twice, to check that the first try leaves no bad copy behind
 		if _, err := files.Programs(); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("got %v", err)
 		}

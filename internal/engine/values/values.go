@@ -1,5 +1,6 @@
-// Package values decides which runs of a program an incremental job still has to make, and encodes their values for
-// the job's batches. Package command says which values of a record a program gets.
+// Package values supports incremental jobs that run a program once per record. It decides which records still need
+// a run, and encodes their values for the job's batches. Package command determines which of a record's values the
+// program gets.
 package values
 
 import (
@@ -17,22 +18,23 @@ const hashBytes = 16
 
 type hash [hashBytes]byte
 
-// Selection collects the records of an input whose runs have not succeeded yet. Each earlier run accounts for only
-// one record, so a value that occurs twice runs twice.
+// Selection collects the input records for which the program has not yet run successfully. Each earlier run is
+// matched with only one record, so the program runs twice for a value that occurs twice.
 type Selection struct {
 	// New has the selected records.
 	New *bookmarkpb.NewValues
-	// Seen counts all records. Left counts the new records that didn't fit into the selection.
+	// Seen counts all records passed to Add. Left counts the new records that were left out because the selection
+	// was full.
 	Seen, Left int64
 
-	room        int // in bytes
+	room        int // the remaining capacity, in bytes
 	done, added []byte
-	unmatched   map[hash]uint32 // counts of the runs in done that no record has matched yet
+	unmatched   map[hash]uint32 // for each hash, the number of earlier runs that no record has matched yet
 	buffer      []byte
 }
 
-// NewSelection starts a selection that is limited to about maxBytes. For the formats of hashes and failed, see
-// KnownValues and KeptJob.
+// NewSelection starts a selection that is limited to about maxBytes. The argument `hashes` identifies the earlier
+// runs, and `failed` lists the ranges of them that failed. See KnownValues and KeptJob for the formats.
 func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
 	count := len(hashes) / hashBytes
 	s := &Selection{New: &bookmarkpb.NewValues{}, room: maxBytes, done: make([]byte, 0, len(hashes)), unmatched: make(map[hash]uint32, count)}
@@ -65,10 +67,11 @@ func (s *Selection) Add(key []string, value func() processor.Value) error {
 	return nil
 }
 
-// Hashes returns the hashes of the bookmark's next KnownValues.
+// Hashes returns the hashes of the selected records and of the earlier successful runs. The bookmark stores them
+// as its next KnownValues.
 func (s *Selection) Hashes() []byte { return slices.Concat(s.added, s.done) }
 
-// Count returns the number of Hashes.
+// Count returns how many hashes the result of Hashes contains.
 func (s *Selection) Count() int { return (len(s.added) + len(s.done)) / hashBytes }
 
 func (s *Selection) hashOf(key []string) hash {

@@ -74,7 +74,7 @@ func (c *client) call(ctx context.Context, method, path string, body, answer any
 		return fmt.Errorf("%s: %w in the namespace %s: apply the manifests again", path, errNotFound, c.namespace)
 	case response.StatusCode >= http.StatusMultipleChoices:
 		var status struct{ Message string }
-		_ = json.Unmarshal(text, &status) // a proxy's answer may not be JSON
+		_ = json.Unmarshal(text, &status) // ignore the error, because a proxy's answer may not be JSON
 		return fmt.Errorf("refused by Kubernetes: %s", cmp.Or(status.Message, response.Status))
 	case answer == nil:
 		return nil
@@ -83,7 +83,7 @@ func (c *client) call(ctx context.Context, method, path string, body, answer any
 }
 
 func (c *client) request(ctx context.Context, method, path string, body any) (*http.Request, error) {
-	token, err := os.ReadFile(c.tokenFile) // the kubelet replaces it every hour
+	token, err := os.ReadFile(c.tokenFile) // read it for every request, because the kubelet replaces it every hour
 	if err != nil {
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (c *client) request(ctx context.Context, method, path string, body any) (*h
 	return request, nil
 }
 
-// list returns the objects at a path with a query.
+// list returns the API objects at a path, which may include a query string.
 func list[T any](ctx context.Context, c *client, path string) ([]T, error) {
 	var answer struct{ Items []T }
 	err := c.call(ctx, http.MethodGet, path, nil, &answer)

@@ -26,8 +26,8 @@ const (
 // object is a JSON object.
 type object = map[string]any
 
-// Launcher starts each worker as a Job, from the PodTemplate in the manifests. The template owns the Jobs,
-// so Kubernetes deletes them with it. Launcher is also the pool's TokenPlace.
+// Launcher starts each worker as a Job, from the PodTemplate in the manifests. The template owns the Jobs, so
+// deleting the template also deletes the Jobs. Launcher is also the pool's TokenPlace.
 type Launcher struct {
 	api  *client
 	name string // see Manifests.Name
@@ -50,7 +50,8 @@ func (l *Launcher) PutToken(ctx context.Context, token string) error {
 	return l.api.call(ctx, http.MethodPatch, "secrets/"+l.name+"-worker", object{"data": object{"token": []byte(token)}}, nil)
 }
 
-// podTemplate keeps all fields of the pod, because users add their own.
+// podTemplate is a Kubernetes PodTemplate. The pod is kept as generic JSON, so that any fields that users add are
+// preserved.
 type podTemplate struct {
 	Metadata metadata
 	Template struct{ Metadata, Spec object }
@@ -72,13 +73,14 @@ func (t podTemplate) setArgs(args []string) error {
 	return fmt.Errorf("the PodTemplate %s needs a container with the name %s", t.Metadata.Name, workerContainer)
 }
 
-// avoid makes the scheduler prefer other nodes. A strict rule would block a cluster with only one node.
+// avoid makes the scheduler prefer nodes other than the given ones. It is only a preference, because a strict rule
+// would block a cluster with only one node.
 func (t podTemplate) avoid(nodes []string) {
 	if len(nodes) == 0 {
 		return
 	}
 	var fields []object
-	for _, node := range nodes { // a field selector accepts only one value
+	for _, node := range nodes { // one requirement per node, because a field selector accepts only one value
 		fields = append(fields, object{"key": "metadata.name", "operator": "NotIn", "values": []string{node}})
 	}
 	const preferred = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -87,7 +89,7 @@ func (t podTemplate) avoid(nodes []string) {
 	affinity[preferred] = append(terms, object{"weight": 100, "preference": object{"matchFields": fields}})
 }
 
-// child returns a field that is an object, and creates it if necessary.
+// child returns the JSON object in the named field of parent. It creates the object if necessary.
 func child(parent object, name string) object {
 	if _, ok := parent[name].(object); !ok {
 		parent[name] = object{}
@@ -95,7 +97,7 @@ func child(parent object, name string) object {
 	return parent[name].(object)
 }
 
-// literal escapes a container's arguments, in which Kubernetes would expand $(VARIABLE).
+// literal escapes a container's arguments, so that Kubernetes doesn't expand $(VARIABLE) in them.
 func literal(args []string) []string {
 	escaped := make([]string, len(args))
 	for i, arg := range args {
@@ -104,7 +106,8 @@ func literal(args []string) []string {
 	return escaped
 }
 
-// Start creates a Job with the worker's name. Kubernetes doesn't retry it: the pool does, with pauses.
+// Start creates a Job with the worker's name. The Job has no retries, because the pool itself retries failed
+// starts, with pauses.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	t, err := l.template(ctx)
 	if err != nil {
@@ -128,8 +131,8 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	}, nil)
 }
 
-// List returns the pool's Jobs. It cancels pending Jobs from an older template, which might otherwise wait
-// forever for a wrong image or node. It also deletes Jobs whose worker has ended.
+// List returns the pool's Jobs. It cancels pending Jobs from an older template, which might otherwise wait forever
+// for a wrong image or node. It also deletes Jobs whose worker has ended but whose other containers still run.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	workers := "?labelSelector=" + url.QueryEscape("app.kubernetes.io/component=worker,app.kubernetes.io/instance="+l.name)
 	jobs, err := list[job](ctx, l.api, "jobs"+workers)
@@ -169,11 +172,12 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	return all, nil
 }
 
-// refusedPod matches the start of an event's message. That part names the pod, so it differs with each try.
+// refusedPod matches the prefix of a FailedCreate event's message. The prefix is removed because it names the pod,
+// and so differs with each try.
 var refusedPod = regexp.MustCompile(`^.*?pods "[^"]*" is forbidden: `)
 
-// explainMissingPod finds out why Jobs have no pod, for example because of a quota. The reason appears only in
-// events. It looks only at the oldest such Job, since all Jobs are alike.
+// explainMissingPod sets the Reason of each Job that has no pod, for example because of a quota. Kubernetes
+// reports the reason only in events. All Jobs are alike, so only the events of the oldest such Job are read.
 func (l *Launcher) explainMissingPod(ctx context.Context, all []pool.Allocation) {
 	first := slices.IndexFunc(all, func(a pool.Allocation) bool { return a.Reason == noPod })
 	if first < 0 {
@@ -198,7 +202,8 @@ func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 }
 
 func (l *Launcher) deleteJob(ctx context.Context, name string) error {
-	err := l.api.call(ctx, http.MethodDelete, "jobs/"+name+"?propagationPolicy=Background", nil, nil) // by default, the pod would stay
+	// Without a propagation policy, Kubernetes would delete the Job but keep its pod.
+	err := l.api.call(ctx, http.MethodDelete, "jobs/"+name+"?propagationPolicy=Background", nil, nil)
 	if errors.Is(err, errNotFound) {
 		return nil
 	}

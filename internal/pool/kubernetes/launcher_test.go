@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/pool"
 )
 
-// fakeAPI answers a GET by the last part of its path, and records all other requests.
+// fakeAPI is a fake Kubernetes API server. It picks the answer to a GET by the last part of the path, and records
+// all other requests.
 type fakeAPI struct {
 	answers map[string]string
 	changes string

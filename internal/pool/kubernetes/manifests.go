@@ -20,17 +20,18 @@ const (
 	TokenFile = "/run/millrace/token"
 )
 
-// Manifests describes the Kubernetes objects of one pool. The manifests contain no keys, so they are the same each
-// time. They name no namespace, which leaves the choice to kubectl.
+// Manifests describes the Kubernetes objects of one pool. The manifests contain no generated keys, so the same
+// settings always give the same text. They name no namespace, so kubectl chooses the namespace.
 type Manifests struct {
 	// Name is the name of the StatefulSet and its Service, and the start of the other objects' names.
 	Name  string
 	Image string
-	// Args follow `millrace` in the pool's pod.
+	// Args are the arguments of the millrace command in the pool's pod.
 	Args []string
 	// Coordinator means that the pool's pod also runs the coordinator.
 	Coordinator bool
-	// BucketStore means that the coordinator needs the variables of EnvFrom too.
+	// BucketStore means that the coordinator's store is in a bucket, so the coordinator also needs the variables
+	// of EnvFrom.
 	BucketStore bool
 
 	// Resources are each worker's requests and limits, such as "cpu": "2".
@@ -46,7 +47,8 @@ type Manifests struct {
 // GraceSeconds is the time that a deleted worker gets before it is killed. It is longer than the drain time.
 func (m Manifests) GraceSeconds() int { return int(m.Drain.Seconds()) + 15 }
 
-// Devices returns the resources such as nvidia.com/gpu. Their nodes usually have a taint of the same name.
+// Devices returns the names of the device resources in m.Resources, such as nvidia.com/gpu. Nodes with such a
+// device usually have a taint of the same name.
 func (m Manifests) Devices() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(m.Resources)), func(name string) bool { return !strings.Contains(name, "/") })
 }

@@ -12,11 +12,11 @@ import (
 
 const (
 	workerContainer = "worker"
-	// noPod is the reason of a Job for which Kubernetes has not created a pod.
+	// noPod is the Allocation.Reason for a Job whose pod Kubernetes has not created yet.
 	noPod = "no pod yet"
 )
 
-// These types have the fields of the API's objects that the launcher reads.
+// These types mirror the objects of the Kubernetes API, with only the fields that the launcher reads.
 type (
 	metadata struct {
 		Name, UID, ResourceVersion string
@@ -83,13 +83,15 @@ func (c condition) endsJob() bool {
 	return c.Status == "True" && slices.Contains([]string{"Complete", "Failed"}, c.Type)
 }
 
-// isOverdue reports whether a deleted pod is past its grace period. On a dead node, the pod stays Running forever.
+// isOverdue reports whether a deleted pod is past its grace period. This check is needed because a pod on a dead
+// node stays Running forever.
 func (p *pod) isOverdue() bool {
 	end := p.Metadata.DeletionTimestamp
 	return !end.IsZero() && time.Now().After(end)
 }
 
-// outlivesWorker reports whether only other containers keep a pod running, such as an injected proxy sidecar.
+// outlivesWorker reports whether the worker's container has ended while another container, such as an injected
+// proxy sidecar, keeps the pod running.
 func (p *pod) outlivesWorker() bool {
 	all := p.Status.ContainerStatuses
 	isEndedWorker := func(c container) bool { return c.Name == workerContainer && !c.State.Terminated.FinishedAt.IsZero() }
@@ -103,7 +105,9 @@ func (p *pod) containers() []container {
 func (p *pod) whyPending() string {
 	for _, c := range p.Status.Conditions {
 		if c.Type == "PodScheduled" && c.Status == "False" {
-			first, _, _ := strings.Cut(c.text(), ". ") // later sentences list the remedies that the scheduler has tried
+			// Keep only the first sentence. The later sentences just list the remedies that the scheduler has
+			// tried.
+			first, _, _ := strings.Cut(c.text(), ". ")
 			return first
 		}
 	}

@@ -55,8 +55,8 @@ func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 
 var states = map[string]pool.State{"pending": pool.Pending, "running": pool.Running, "ended": pool.Ended}
 
-// parseList reads the output of `list`. It skips the names of other pools and jobs, so that those are
-// never cancelled.
+// parseList parses the output of `SCRIPT list`. It skips jobs that don't belong to this pool, so that the pool
+// never cancels them.
 func parseList(text, id string) (list []pool.Allocation, err error) {
 	for line := range strings.Lines(text) {
 		words := strings.Fields(line)
@@ -77,7 +77,8 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 	return list, nil
 }
 
-// call runs the script, and returns its output. An error has the last line of its standard error.
+// call runs the script, and returns its output. If the script fails, the error contains the last line of the
+// script's standard error.
 func (l *Launcher) call(ctx context.Context, avoid []string, args ...string) (string, error) {
 	env := append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
 	text, message, err := pool.Call(ctx, env, l.script, args...)

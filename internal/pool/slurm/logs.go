@@ -13,7 +13,7 @@ const (
 	maxEndedLogs = 20
 	// maxLogBytes is the size at which a running worker's log is truncated.
 	maxLogBytes = 8 << 20
-	// tailBytes is how much of a log is read for its last line.
+	// tailBytes is how much of the end of a log is read to find the last line.
 	tailBytes = 4 << 10
 
 	logSuffix = ".log"
@@ -25,7 +25,8 @@ type logFolder string
 
 func (f logFolder) path(worker string) string { return filepath.Join(string(f), worker+logSuffix) }
 
-// trim applies maxEndedLogs and maxLogBytes. It returns the ended workers that still have a log, oldest first.
+// trim removes old logs beyond maxEndedLogs, and truncates logs beyond maxLogBytes. It returns the ended workers
+// that still have a log, oldest first.
 func (f logFolder) trim(isLive map[string]bool) (workers []string) {
 	var ended []fs.FileInfo
 	entries, _ := os.ReadDir(string(f))

@@ -77,18 +77,19 @@ func excluding(options, nodes []string) []string {
 			own = options[i+1]
 		}
 	}
-	if strings.Contains(own, "/") { // a file of names can't be joined with others
+	// The user's --exclude names a file of nodes. It can't be combined with a list of nodes, so leave it as it is.
+	if strings.Contains(own, "/") {
 		return options
 	}
 	return append(slices.Clip(options), "--exclude="+strings.TrimPrefix(own+","+strings.Join(nodes, ","), ","))
 }
 
 var (
-	// droppedVariables matches the variables to remove from the environment. They describe an enclosing
-	// allocation, filter the queue, stand for refused options, or configure this process. The workers get their
-	// settings as flags.
+	// droppedVariables matches the variables to remove from the environment of Slurm's commands. Such a variable
+	// describes an enclosing allocation, filters the queue, sets one of refusedOptions, or configures Millrace.
+	// Workers get their Millrace settings as flags instead.
 	droppedVariables = regexp.MustCompile(`^(SLURMD?_|SQUEUE_|SCANCEL_|MILLRACE_|(SBATCH_(ARRAY_INX|WAIT|CLUSTERS)|(CUDA|ROCR)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL)=)`)
-	// keptVariables are the exceptions.
+	// keptVariables matches the variables that are kept even though droppedVariables matches them.
 	keptVariables = regexp.MustCompile(`^(SLURM_(CONF|CONF_SERVER|JWT)|MILLRACE_LOG)=`)
 )
 
@@ -97,7 +98,8 @@ func environment(all []string) []string {
 	inAllocation := slices.ContainsFunc(all, func(v string) bool { return strings.HasPrefix(v, "SLURM_JOB_ID=") })
 	return slices.DeleteFunc(all, func(v string) bool {
 		if strings.HasPrefix(v, "TMPDIR=") {
-			return inAllocation // an allocation's TMPDIR is often specific to one node and one job
+			// Inside an allocation, drop TMPDIR, because it is often specific to one node and one job.
+			return inAllocation
 		}
 		return droppedVariables.MatchString(v) && !keptVariables.MatchString(v)
 	})

@@ -1,5 +1,5 @@
-// Package slurm starts a pool's workers as Slurm jobs, one worker in each allocation. It decides how
-// sbatch, squeue and scancel are called, and how an allocation sizes its worker. The nodes must see the
+// Package slurm starts a pool's workers as Slurm jobs, one worker in each allocation. It decides how sbatch,
+// squeue and scancel are called, and how a worker's resources follow from its allocation. The nodes must see the
 // program and the pool's folder at the same paths as this process.
 package slurm
 
@@ -86,8 +86,8 @@ var nodeRefusal = regexp.MustCompile(`(?i)node|processors requested|specificatio
 //go:embed worker.sh
 var workerScript string
 
-// script returns the shell commands of a worker's job. Slurm stores them, so they contain the token's path instead
-// of the token.
+// script returns the shell commands of a worker's job. Slurm stores these commands, so they contain the token's
+// path instead of the token.
 func (l *Launcher) script(w pool.Worker) string {
 	line := "set --"
 	for _, arg := range append([]string{l.logs.path(w.Name), l.program, "--token=" + string(l.TokenFile)}, w.Args...) {
@@ -105,15 +105,15 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 	return l.allocations(text), nil
 }
 
-// endedStates has the states of an ended job. The value is true if Slurm ended the worker. In that case the last
-// line of the worker's log doesn't give the reason.
+// endedStates lists the Slurm states of a job that has ended. A state maps to true if Slurm itself ended the
+// worker, in which case the worker's log doesn't give the reason.
 var endedStates = map[string]bool{
 	"COMPLETING": false, "COMPLETED": false, "FAILED": false, "SPECIAL_EXIT": false, "STAGE_OUT": false,
 	"BOOT_FAIL": true, "CANCELLED": true, "DEADLINE": true, "NODE_FAIL": true, "OUT_OF_MEMORY": true,
 	"PREEMPTED": true, "REVOKED": true, "TIMEOUT": true,
 }
 
-// allocations combines the output of squeue with the logs.
+// allocations builds the list of allocations from the output of squeue and from the workers' logs.
 func (l *Launcher) allocations(queue string) []pool.Allocation {
 	var listed, forgotten []pool.Allocation
 	isLive := map[string]bool{}
@@ -124,20 +124,23 @@ func (l *Launcher) allocations(queue string) []pool.Allocation {
 		}
 	}
 	for _, worker := range l.logs.trim(isLive) {
-		if _, isListed := isLive[worker]; !isListed { // some clusters forget an ended job within seconds
+		// A worker with a log but no line in the queue has ended. Some clusters drop an ended job from the queue
+		// within seconds.
+		if _, isListed := isLive[worker]; !isListed {
 			forgotten = append(forgotten, pool.Allocation{Worker: worker, State: pool.Ended, Reason: l.logs.lastLine(worker)})
 		}
 	}
 	return append(forgotten, listed...)
 }
 
-// allocation interprets a job's line in the queue.
+// allocation converts the fields of one line of squeue's output to an Allocation.
 func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation {
 	a := pool.Allocation{ID: id, Worker: worker, State: pool.Ended}
 	switch bySlurm, hasEnded := endedStates[state]; {
 	case state == "PENDING" && reason == "None":
 		a.State = pool.Pending
-	case state == "PENDING", strings.HasSuffix(state, "_HOLD"): // Slurm holds a job when its reservation ends, for example
+	// A held job counts as pending. Slurm holds a job when its reservation ends, for example.
+	case state == "PENDING", strings.HasSuffix(state, "_HOLD"):
 		a.State, a.Reason = pool.Pending, reason
 	case !hasEnded:
 		a.State = pool.Running
@@ -148,7 +151,8 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 		a.Reason = cmp.Or(l.logs.lastLine(worker),
 			fmt.Sprintf("job %s wrote no log: if the nodes can't write to %s, set XDG_STATE_HOME to a shared folder", id, l.logs))
 	}
-	if state == "COMPLETING" { // this state hides the final state
+	// While a job is COMPLETING, Slurm doesn't yet show how it ended.
+	if state == "COMPLETING" {
 		a.State = pool.Ending
 	}
 	return a
@@ -157,14 +161,14 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 // Cancel cancels a job if it is still pending.
 func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
 	_, err := call(ctx, "scancel", "--state=PENDING", a.ID)
-	if err != nil && strings.Contains(err.Error(), "Invalid job id") { // it has ended
+	if err != nil && strings.Contains(err.Error(), "Invalid job id") { // the job has already ended
 		return nil
 	}
 	return err
 }
 
-// sbatch submits a job on one node. The user's options come last: after --wrap, sbatch refuses a stray word
-// among them, which it would otherwise run as a script.
+// sbatch submits a job on one node. The user's options come last, after --wrap. In that position sbatch rejects a
+// stray word among the options, instead of running the word as a script.
 func sbatch(ctx context.Context, options []string, args ...string) error {
 	fixed := []string{"--nodes=1", "--no-requeue", "--output=/dev/null", "--error=/dev/null"}
 	_, err := call(ctx, "sbatch", slices.Concat(fixed, args, options)...)

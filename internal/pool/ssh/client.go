@@ -22,17 +22,17 @@ import (
 )
 
 const (
-	// Logins begin loginEvery apart, after a burst of loginBurst. By default, the sshd of a jump host drops
-	// connections when 10 logins are under way.
+	// The first loginBurst logins start at once, and later logins start loginEvery apart. The limit is needed
+	// because by default, the sshd of a jump host drops connections when 10 logins are under way.
 	loginBurst, loginEvery = 8, 50 * time.Millisecond
 	// maxCopies is how many hosts receive the program at once. If the hosts share a home folder, the remaining
 	// hosts then find the program already there.
 	maxCopies = 4
-	// stepWithin is the timeout for each step of a start.
+	// stepWithin is the timeout for each step of starting a worker on a host.
 	stepWithin = time.Minute
-	// maxNoise limits what a login shell may print, in bytes.
+	// maxNoise is how many bytes a host's login shell may print before the host is given up.
 	maxNoise = 1 << 20
-	// maxConns limits the open connections of one worker, which needs a few.
+	// maxConns limits the open connections of one worker. A healthy worker needs only a few.
 	maxConns = 256
 )
 
@@ -46,16 +46,16 @@ type client struct {
 	roots   *roots
 
 	mu       sync.Mutex
-	reported map[Host]string // the last status
+	reported map[Host]string // the last status that was reported for each host
 }
 
 // worker is a worker to run.
 type worker struct {
-	args  []string // they follow Config.Args
+	args  []string // arguments to add after Config.Args
 	token string
 	// ready is called before the first connection is served.
 	ready func()
-	// serve takes over a connection. Its context ends with the worker.
+	// serve handles one of the worker's connections. Its context is cancelled when the worker ends.
 	serve func(context.Context, net.Conn)
 }
 
@@ -131,7 +131,7 @@ func (c *client) commandLine(ctx context.Context, host Host, w worker) []string 
 	return args
 }
 
-// isFlag returns a test for an argument of the form --name=VALUE.
+// isFlag returns a function that reports whether an argument has the form --name=VALUE.
 func isFlag(name string) func(string) bool {
 	return func(arg string) bool { return strings.HasPrefix(arg, "--"+name+"=") }
 }
@@ -141,17 +141,19 @@ var (
 	errFlood = errors.New("its worker opens too many connections")
 )
 
-// start runs the startup dialogue with the host (see marker), until the worker runs.
+// start exchanges the startup messages with the host until the worker runs. The comment on the constant marker
+// describes these messages.
 func (c *client) start(ctx context.Context, p *process, w worker) error {
 	lines := bufio.NewScanner(io.LimitReader(p, maxNoise+1))
 	lines.Buffer(nil, 2*maxNoise)
 	read := 0
-	// ask sends a message, and returns the host's next word.
+	// ask sends a message, and returns the host's next line that begins with marker, without that prefix.
 	ask := func(message io.Reader) (string, error) {
 		if _, err := io.Copy(timedWriter{p.to}, message); err != nil {
 			return "", err
 		}
-		_ = p.from.SetDeadline(time.Now().Add(stepWithin)) // if the pipe is closed, Scan fails too
+		// Ignore the error: if the pipe is closed, Scan fails too.
+		_ = p.from.SetDeadline(time.Now().Add(stepWithin))
 		for lines.Scan() {
 			if word, ok := strings.CutPrefix(lines.Text(), marker); ok {
 				p.loggedIn = true

@@ -1,8 +1,8 @@
-// Package ssh runs workers on other machines through the user's ssh command. It decides how the program gets
-// there, how a worker's connections travel over ssh's standard streams, and when a host is tried again. Its
-// callers decide the workers' flags, and what answers their connections.
+// Package ssh runs workers on other machines through the user's ssh command. It decides how the program is copied
+// to a host, how a worker's connections travel over ssh's standard streams, and when a host is tried again. Its
+// callers choose the workers' flags, and serve the workers' connections.
 //
-// [Workers] serves `run --ssh`, and [Launcher] serves `up ssh`. [Tunnel] is the worker's end.
+// [Workers] is used by `run --ssh`, and [Launcher] by `up ssh`. [Tunnel] is the worker's end.
 package ssh
 
 import (
@@ -15,14 +15,14 @@ import (
 	"sync"
 )
 
-// maxHosts limits a list of hosts. Each has an ssh process on this machine.
+// maxHosts limits the number of hosts, because each host needs an ssh process on this machine.
 const maxHosts = 1000
 
 // Host is a machine that ssh can reach.
 type Host struct {
 	// Name is [USER@]HOST[:PORT]. HOST may be a name from ssh's configuration.
 	Name string
-	// Slots is how many batches run there at once; 0 leaves that to the worker's flags.
+	// Slots is how many batches run on the host at once. If it is 0, the worker's flags decide.
 	Slots int
 }
 
@@ -69,15 +69,17 @@ func ParseHosts(lists ...string) ([]Host, error) {
 
 // destination returns the arguments that name the host to ssh. The last one is [USER@]HOST.
 func (h Host) destination() []string {
-	if parts := strings.Split(h.Name, ":"); len(parts) == 2 { // an IPv6 address has more colons
+	// One colon means HOST:PORT. An IPv6 address has more colons.
+	if parts := strings.Split(h.Name, ":"); len(parts) == 2 {
 		return []string{"-p", parts[1], parts[0]}
 	}
 	return []string{h.Name}
 }
 
-// ShortName returns a unique name for the host with this index in its list.
+// ShortName returns the host's name, shortened if necessary to serve as a worker's name. A shortened name ends in
+// index, the host's position in its list, so that it stays unique.
 func (h Host) ShortName(index int) string {
-	const maxBytes = 58 // a worker's name has at most 63
+	const maxBytes = 58 // leaves room for the index, since a worker's name has at most 63 bytes
 	if len(h.Name) <= maxBytes {
 		return h.Name
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/pool"
 )
 
-// Launcher is a pool.Launcher and a pool.TokenPlace. Its workers get their token on standard input, and speak
-// TLS with the coordinator through this process. They end with this process.
+// Launcher is a pool.Launcher and a pool.TokenPlace. Its workers get their token on standard input. This process
+// forwards their TLS connections to the coordinator, and the workers end when this process ends.
 type Launcher struct {
 	client *client
 	dial   func(context.Context) (net.Conn, error)
@@ -42,8 +42,8 @@ func NewLauncher(config Config, dial func(context.Context) (net.Conn, error)) (*
 	return l, nil
 }
 
-// Check starts and stops a worker with these arguments on each host, so that mistakes show before the first
-// job. It returns when one host works, and checks the others in the background. It fails if none works.
+// Check starts and stops a worker with these arguments on each host, so that mistakes show before the first job.
+// It returns as soon as one host works, and checks the other hosts in the background. It fails if no host works.
 func (l *Launcher) Check(ctx context.Context, args []string) error {
 	hosts := l.client.Hosts
 	works, stop := context.WithCancel(ctx)
@@ -70,7 +70,8 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 	return noHostError(hosts, errs)
 }
 
-// Hosts returns the hosts' names. Hosts on which Check has found different data roots come last.
+// Hosts returns the hosts' names. A host comes last if Check has found that it sees different files in a data root
+// than the other hosts.
 func (l *Launcher) Hosts() []string {
 	r := l.client.roots
 	r.mu.Lock()
@@ -131,17 +132,18 @@ func (l *Launcher) set(a *allocation, state pool.State, reason error) {
 	}
 }
 
-// forward joins a worker's connection to the coordinator.
+// forward relays a worker's connection to the coordinator.
 func (l *Launcher) forward(ctx context.Context, from net.Conn) {
 	to, err := l.dial(ctx)
-	if err != nil { // the worker tries again, and the pool reports the outage
+	// Just close the connection: the worker will try again, and the pool reports the outage.
+	if err != nil {
 		from.Close()
 		return
 	}
 	defer context.AfterFunc(ctx, func() { to.Close() })()
 	if local, ok := to.(*net.TCPConn); ok {
-		// Limit the buffer, which the system would let grow to megabytes. A slow link would take so long to empty
-		// it that the coordinator would consider the connection dead.
+		// Limit the receive buffer, which the system would let grow to megabytes. A slow link would take so long
+		// to empty such a buffer that the coordinator would consider the connection dead.
 		_ = local.SetReadBuffer(4 * maxWrite)
 	}
 	splice(from, to)

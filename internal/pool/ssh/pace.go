@@ -28,9 +28,10 @@ type paced struct {
 
 	mu      sync.Mutex
 	changed sync.Cond
-	window  int64         // the most bytes in transit
+	window  int64         // the maximum number of bytes in transit
 	fastest time.Duration // the shortest round trip so far
-	// Byte counts: written in total, written before the last ping, and written before the last answered ping.
+	// written counts all bytes written. pinged counts the bytes written before the last ping. arrived counts the
+	// bytes written before the last ping that was answered.
 	written, pinged, arrived int64
 }
 
@@ -66,7 +67,7 @@ func (p *paced) awaitRoom() int {
 	return int(min(p.window/pingsPerWindow, maxWrite))
 }
 
-// count notes a write, and sends a ping if one is due.
+// count records that bytes were written, and sends a ping if one is due.
 func (p *paced) count(written int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -75,12 +76,13 @@ func (p *paced) count(written int) {
 	}
 }
 
-// sendPing sends a ping behind all written bytes.
+// sendPing sends a ping after the bytes written so far. Its answer confirms that those bytes have arrived.
 func (p *paced) sendPing() {
 	behind, inTransit, began := p.written, p.written-p.arrived, time.Now()
 	p.pinged = behind
 	go func() {
-		_, _ = p.ping() // if the session has ended, the next write fails
+		// Ignore the error: if the session has ended, the next write fails.
+		_, _ = p.ping()
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		gained := max(behind-p.arrived, 0)

@@ -15,7 +15,7 @@ type slowLink struct {
 
 	mu     sync.Mutex
 	rate   int       // bytes per second
-	freeAt time.Time // when the buffer is empty
+	freeAt time.Time // the time at which the buffer will be empty
 }
 
 // backlog returns how long a heartbeat would wait now.
@@ -26,7 +26,7 @@ func (l *slowLink) backlog() time.Duration {
 }
 
 func (l *slowLink) Write(b []byte) (int, error) {
-	synctest.Wait() // an earlier ping goes first
+	synctest.Wait() // let an earlier ping enter the link first
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.freeAt = time.Now().Add(max(time.Until(l.freeAt), 0) + time.Duration(len(b))*time.Second/time.Duration(l.rate))
@@ -44,7 +44,8 @@ func (l *slowLink) connect() net.Conn {
 	return pace(l, l.ping)
 }
 
-// fill writes for a while. It returns the bytes per second, and the longest backlog.
+// fill writes to the connection for the duration d. It returns the throughput in bytes per second, and the longest
+// backlog.
 func (l *slowLink) fill(through net.Conn, d time.Duration) (rate int, longest time.Duration) {
 	data, sent := make([]byte, 32<<10), 0
 	for began := time.Now(); time.Since(began) < d; sent += len(data) {
@@ -64,14 +65,14 @@ func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
 		{62_500, time.Millisecond, 60_000},
 		{62_500, 600 * time.Millisecond, 56_000},
 		{1_250_000, 30 * time.Millisecond, 1_200_000},
-		{125_000_000, 30 * time.Millisecond, 30_000_000}, // maxWindow is the limit
+		{125_000_000, 30 * time.Millisecond, 30_000_000}, // maxWindow, not the link, limits the rate here
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			link := &slowLink{rate: c.rate, roundTrip: c.roundTrip}
 			if rate, longest := link.fill(link.connect(), 20*time.Second); rate < c.want || longest > 2*time.Second {
 				t.Errorf("%+v: %d bytes per second, and heartbeats wait up to %v", c, rate, longest)
 			}
-			<-time.After(time.Minute) // for the last pings
+			<-time.After(time.Minute) // wait for the last pings to be answered
 		})
 	}
 }

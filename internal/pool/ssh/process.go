@@ -24,7 +24,9 @@ import (
 var options = []string{
 	"-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=15", "-oServerAliveInterval=10",
 	"-oClearAllForwardings=yes", "-oRemoteCommand=none",
-	"-oControlMaster=no", // an existing master is used, but the user's other logins must not depend on this one
+	// Use an existing master connection, but never become the master, because the user's other logins would then
+	// depend on this process.
+	"-oControlMaster=no",
 }
 
 // remoteCommand is the command that ssh runs on the host. Every login shell interprets it the same way. The script
@@ -37,7 +39,7 @@ type process struct {
 	host     Host
 	cmd      *exec.Cmd
 	stderr   *stderr
-	loggedIn bool // the host has answered, so it may have something to clean up
+	loggedIn bool // the host has answered, so its script may need time to clean up
 }
 
 func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) {
@@ -49,12 +51,13 @@ func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) 
 	defer theirs.Close()
 	p.cmd = exec.Command(ssh, slices.Concat(options, host.destination(), []string{remoteCommand})...)
 	p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = theirs.from, theirs.to, p.stderr
-	// Run ssh in its own session, without a terminal. The ssh for a jump host doesn't inherit batch mode, but
-	// can't prompt without a terminal or a dialog. Ctrl-C doesn't reach ssh either, so the worker can be stopped
-	// cleanly.
+	// Run ssh in its own session, without a terminal. The ssh process for a jump host doesn't inherit batch mode,
+	// so this, together with SSH_ASKPASS_REQUIRE, is what keeps it from prompting. It also keeps Ctrl-C from
+	// reaching ssh, so the worker can be stopped cleanly.
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	p.cmd.Env = append(os.Environ(), "SSH_ASKPASS_REQUIRE=never")
-	p.cmd.WaitDelay = time.Second // with ControlPersist, another process may keep standard error open
+	// Don't wait long for standard error to close: with ControlPersist, another process may keep it open.
+	p.cmd.WaitDelay = time.Second
 	err := errors.Join(errs[:]...)
 	if err == nil {
 		err = p.cmd.Start()
@@ -66,8 +69,8 @@ func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) 
 	return p, nil
 }
 
-// stop ends the host's input, waits until ssh exits, and returns its error. It kills an ssh that takes longer
-// than a worker needs to stop. If hurry is true, it doesn't wait for a host that has never answered.
+// stop closes ssh's input, waits until ssh exits, and returns ssh's error. It kills ssh if this takes longer than
+// a worker needs to stop. If hurry is true and the host has never answered, it kills ssh at once.
 func (p *process) stop(hurry bool) error {
 	p.Close()
 	patience := KillAfter + time.Second
@@ -81,8 +84,8 @@ func (p *process) stop(hurry bool) error {
 	return nil
 }
 
-// advice lists what to suggest if a host's last line of output contains a symptom. HOST stands for ssh's
-// arguments.
+// advice lists known symptoms in a host's last line of output, each with a suggestion for the user. HOST in a
+// suggestion is replaced by the ssh arguments that name the host.
 var advice = []struct{ symptom, text string }{
 	{"Host key verification failed", "its key is unknown or has changed, so check it with: ssh HOST"},
 	{"Permission denied (", "a login must work without a prompt, so use ssh-add, or: ssh-copy-id HOST"},
@@ -99,7 +102,8 @@ func (p *process) reason(exit error) error {
 	line := p.stderr.lastWords()
 	for _, a := range advice {
 		if strings.Contains(line, a.symptom) {
-			if _, library, ok := strings.Cut(line, "/millrace: "); ok { // the loader names the program's long path twice
+			// Shorten the dynamic loader's message, which contains the program's long path twice.
+			if _, library, ok := strings.Cut(line, "/millrace: "); ok {
 				line, _, _ = strings.Cut(library, " (required by")
 			}
 			host := strings.Join(p.host.destination(), " ")
@@ -119,7 +123,8 @@ func (p *process) reason(exit error) error {
 // bytes.
 const maxLine, maxReason = 16 << 10, 600
 
-// stderr is ssh's standard error. It passes on the worker's log, and keeps the line that best explains an exit.
+// stderr receives ssh's standard error. It forwards the worker's log, and remembers the line that best explains
+// why ssh has exited.
 type stderr struct {
 	logger *slog.Logger
 

@@ -23,15 +23,17 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// program is an executable to copy to the hosts. Its file stays open, because an upgrade may replace it.
+// program is an executable to copy to the hosts. Its file is kept open, so that the content stays the same even if
+// an upgrade replaces the file.
 type program struct {
 	file   *os.File
 	bytes  int64
 	sum    string // SHA-256, in hexadecimal
 	system string // as `uname -sm` prints it
 
-	mu      sync.Mutex
-	gzipped weak.Pointer[bytes.Reader] // shared by the hosts that receive the whole program at the same time
+	mu sync.Mutex
+	// gzipped caches the compressed program, so that hosts that receive it at the same time share one copy.
+	gzipped weak.Pointer[bytes.Reader]
 }
 
 // systems has the output of `uname -sm` for each of Go's platforms.
@@ -92,12 +94,13 @@ func (p *program) identify() error {
 		return nil
 	}
 	if p.sum, err = p.hash(p.bytes); err == nil {
-		_ = os.WriteFile(path, []byte(stamp+p.sum), 0o600) // without it, the next start is slower
+		// Ignore the error: without the cached checksum, the next start is only slower.
+		_ = os.WriteFile(path, []byte(stamp+p.sum), 0o600)
 	}
 	return err
 }
 
-// hash returns the checksum of the program's first length bytes.
+// hash returns the checksum of the beginning of the program, up to the given length.
 func (p *program) hash(length int64) (string, error) {
 	h := sha256.New()
 	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, length))
@@ -117,7 +120,8 @@ func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
 	return io.MultiReader(strings.NewReader(fmt.Sprintln(content.Size())), content), nil
 }
 
-// memberBytes is the part of the program that one core compresses at a time. A gzip file may have many members.
+// memberBytes is how many bytes of the program one core compresses at a time. Each such piece becomes one member
+// of the gzip file.
 const memberBytes = 4 << 20
 
 // compress returns the program from an offset to its end, as a gzip file.
@@ -153,8 +157,8 @@ func (p *program) compress(from int64) (*bytes.Reader, error) {
 //go:embed start.sh
 var startScript string
 
-// script returns the input for a host's /bin/sh that runs the program with these arguments. The script is in
-// braces, so the shell reads all of it before running any command.
+// script returns a shell script that runs the program on a host with these arguments. The script is enclosed in
+// braces, so that /bin/sh reads all of it before running any command.
 func (p *program) script(args []string) string {
 	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",
 		quote(args...), quote(p.system), quote(p.sum), p.bytes, quote(marker), quote(protocol.ErrorLabel), startScript)

@@ -14,19 +14,21 @@ import (
 	"time"
 )
 
-// This file detects a host that sees a different folder at a data root than the other hosts, for example because
-// its disk is not mounted. Before each start of a worker, the host looks for signs: names that this machine sees
-// in the folder.
+// This file detects a host that sees a different folder at a data root than the other hosts do, for example
+// because its disk is not mounted. Before each start of a worker, this machine picks file names that it sees in
+// the folder, called signs. The host then looks for these names.
 
 const (
-	// othersWithin is how long the first host that answers waits for the others.
+	// othersWithin is how long the first host to check its data roots waits for the results of the other hosts.
 	othersWithin = 5 * time.Second
-	// A host looks for at most maxSigns names in a data root, and lists at most maxNames.
+	// A host looks for at most maxSigns given file names in a data root. Its own listing of the folder stops after
+	// maxNames entries.
 	maxSigns, maxNames = 20, 1000
 )
 
-// lookScript defines a shell function that takes a folder and a list of signs. The function prints the fields
-// found, names and sum of a sight.
+// lookScript defines a shell function that takes a folder and the file names to look for. The function prints
+// three numbers: how many of these files it found, the number of entries in the folder, and a checksum of the
+// entries' names.
 const lookScript = `look() (
 	cd "$1" && shift || exit
 	found=0; for sign; do [ -e "./$sign" ] && found=$((found + 1)); done
@@ -36,12 +38,15 @@ const lookScript = `look() (
 
 var errOtherFolder = errors.New("is the disk mounted on all of them?")
 
-// sight is what a host sees at a data root.
+// sight is the result of one host's check of one data root: how many of the expected files it found, and a summary
+// of its listing.
 type sight struct {
 	host         Host
 	signs, found int
-	marked       bool   // the sign was a newly created file, so finding it proves that the folder is the same
-	names, sum   uint32 // the number and the checksum of the names in the folder
+	// marked means that the host looked for a newly created file. Finding that file proves that the folder is the
+	// same.
+	marked     bool
+	names, sum uint32 // the number and the checksum of the names in the folder
 }
 
 func (s sight) isProof() bool { return s.marked && s.found > 0 }
@@ -50,20 +55,23 @@ func (s sight) isProof() bool { return s.marked && s.found > 0 }
 type root struct {
 	path     string
 	readOnly bool
-	witness  *sight  // a host that has found all signs
-	sights   []sight // one for each host
+	witness  *sight  // the result of a host that has found all files that it looked for
+	sights   []sight // the result of each host's check
 }
 
-// roots compares what the hosts see.
+// roots checks that all hosts see the same folders at the data roots.
 type roots struct {
-	logger   *slog.Logger
-	list     []*root
-	surveyed context.Context // ends when each host has answered or failed once, or othersWithin is over
+	logger *slog.Logger
+	list   []*root
+	// surveyed ends when every host has answered or failed once, or when othersWithin has passed.
+	surveyed context.Context
 	finish   context.CancelFunc
 
-	mu                sync.Mutex
-	awaited           []Host
-	admitted, doubted map[string]bool // by Host.Name
+	mu      sync.Mutex
+	awaited []Host
+	// admitted has the hosts that passed the check. doubted has the hosts that seem to see a different folder. The
+	// key is Host.Name.
+	admitted, doubted map[string]bool
 }
 
 func newRoots(config Config) *roots {
@@ -77,13 +85,16 @@ func newRoots(config Config) *roots {
 	return r
 }
 
-// check returns errOtherFolder if a host must not be used, and warns about doubtful hosts. The function ask runs
-// the commands in setup in the host's shell, and returns what word expands to there.
+// check compares a host's data roots with those that this machine and the other hosts see. It returns
+// errOtherFolder if the host certainly sees a wrong folder, and logs a warning if that is only likely. The
+// function ask runs its first argument in the host's shell, and returns the shell's expansion of its second
+// argument.
 func (r *roots) check(ctx context.Context, host Host, ask func(setup, word string) (string, error)) error {
 	if len(r.list) == 0 {
 		return nil
 	}
-	// Wait for the login first, so that no mark file lies in a data root during a slow login.
+	// Wait for the login first, so that the temporary file from root.signs doesn't stay in a data root during a
+	// slow login.
 	if _, err := ask(fmt.Sprintf(lookScript, maxNames), "ready"); err != nil {
 		return err
 	}
@@ -98,7 +109,9 @@ func (r *roots) check(ctx context.Context, host Host, ask func(setup, word strin
 			return err
 		}
 		s := sight{host: host, signs: len(signs), marked: mark != ""}
-		if _, err := fmt.Sscan(answer, &s.found, &s.names, &s.sum); err == nil { // if the folder is missing, the worker reports that itself
+		// If the folder is missing on the host, the answer is empty. Skip the folder then, because the worker
+		// reports that itself.
+		if _, err := fmt.Sscan(answer, &s.found, &s.names, &s.sum); err == nil {
 			seen[root], isProven = s, isProven && s.isProof()
 		}
 	}
@@ -114,9 +127,10 @@ func (r *roots) check(ctx context.Context, host Host, ask func(setup, word strin
 	return r.judge(seen)
 }
 
-// signs returns names that this machine sees in the folder. If it can, it creates a new file and returns its path
-// as mark, for the caller to remove. Otherwise it returns some existing entries. A new name is reliable because no
-// network file system can have cached it as missing.
+// signs returns file names that this machine sees in the folder, for a host to look for. It prefers to create a
+// new file, because no network file system can have cached a new name as missing. The result mark is then that
+// file's path, and the caller must remove the file. If the folder isn't writable, signs returns some existing
+// entries.
 func (r *root) signs() (names []string, mark string) {
 	if !r.readOnly {
 		if file, err := os.CreateTemp(r.path, ".millrace-check-"); err == nil {
@@ -132,7 +146,7 @@ func (r *root) signs() (names []string, mark string) {
 	return names[:min(len(names), maxSigns)], ""
 }
 
-// answered records what a host sees. For a host that has failed, seen is empty.
+// answered records the results of a host's check. For a host that has failed, the map seen is empty.
 func (r *roots) answered(host Host, seen map[*root]sight) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -141,9 +155,10 @@ func (r *roots) answered(host Host, seen map[*root]sight) {
 			root.witness = &s
 		}
 		if s.names >= maxNames {
-			s.sum = 0 // the list was cut off, and each host may have listed a different part
+			s.sum = 0 // ignore the checksum of a truncated listing, which may differ between hosts
 		}
-		// Jobs add files, so only each host's first listing is comparable. An empty listing is always recorded.
+		// Keep only each host's first listing, because later listings include files that jobs have added. An empty
+		// listing is the exception: it always replaces the earlier one.
 		if i := slices.IndexFunc(root.sights, func(old sight) bool { return old.host == host }); i < 0 {
 			root.sights = append(root.sights, s)
 		} else if s.names == 0 {
@@ -155,8 +170,8 @@ func (r *roots) answered(host Host, seen map[*root]sight) {
 	}
 }
 
-// judge returns an error if the host with these sights sees a wrong folder. Otherwise it warns, once per host,
-// about hosts whose listings differ.
+// judge evaluates the results of one host's check. It returns an error if that host sees a wrong folder. Otherwise
+// it warns, once per host, about any hosts whose listings differ from the rest.
 func (r *roots) judge(seen map[*root]sight) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -170,7 +185,9 @@ func (r *roots) judge(seen map[*root]sight) error {
 		usual := root.usual()
 		for _, s := range root.sights {
 			differs := s.sum != usual.sum && !s.isProof()
-			if root.refutes(s) { // such a host gets an error instead, unless it was admitted before the witness answered
+			// A host that certainly sees a wrong folder gets an error, not a warning. Warn only if it was admitted
+			// before the evidence arrived.
+			if root.refutes(s) {
 				differs = r.admitted[s.host.Name]
 			}
 			if differs && !r.doubted[s.host.Name] {
@@ -186,13 +203,15 @@ func (r *roots) judge(seen map[*root]sight) error {
 	return nil
 }
 
-// refutes reports whether a host has found none of its signs, although the witness has found all of its own. A
-// missing mark file counts only if the witness has found a mark file.
+// refutes reports whether s shows that its host sees a wrong folder. That is the case if the host found none of
+// the expected files, while another host (r.witness) found all. A missing temporary file counts only if the other
+// host has found such a file.
 func (r *root) refutes(s sight) bool {
 	return r.witness != nil && s.signs > 0 && s.found == 0 && (r.witness.marked || !s.marked)
 }
 
-// usual returns the sight that is most likely right: the witness's sight, or else the most common non-empty sight.
+// usual returns the check result that is most likely right. That is the result of a host that found all expected
+// files, or else the most common non-empty listing.
 func (r *root) usual() sight {
 	votes := map[uint32]int{}
 	for _, s := range r.sights {

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// In each case, a machine's folder is given as the list of names in it. Machines with the same list share one
+// Each test case gives a machine's folder as the list of file names in it. Machines with the same list share one
 // folder.
 func TestHostsAreComparedAtTheirDataRoots(t *testing.T) {
 	for _, c := range []struct{ name, suffix, head, n1, n2, n3, refused, warned string }{

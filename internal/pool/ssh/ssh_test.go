@@ -106,7 +106,7 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	defer bulk.Close()
 	_, err = server.Accept() // the server never reads this connection
 	check(t, err)
-	_, err = bulk.Write(make([]byte, 256<<10+1)) // more than a new stream's window
+	_, err = bulk.Write(make([]byte, 256<<10+1)) // write more than a new stream's window holds
 	check(t, err)
 	beats, err := dial(t.Context(), "")
 	check(t, err)
@@ -121,8 +121,8 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	<-tunnel.Ended()
 }
 
-// localHost is a client whose ssh command runs a shell on this machine. Its program fails, and prints the last
-// element of Config.Args as its message.
+// localHost is a client whose fake ssh command runs a shell on this machine. The program that it copies to the
+// "host" prints the last element of Config.Args as an error message, and fails.
 type localHost struct {
 	*client
 	folder string // holds the copied versions of the program
@@ -218,7 +218,8 @@ func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
 }
 
 func TestAnInterruptedCopyContinues(t *testing.T) {
-	// The first login loses its input after 300 kB. The second counts its input.
+	// The first login loses its input after 300 kB. The second login saves its input to a file, so that the test
+	// can measure it.
 	h := newLocalHost(t, `cd; rm -f in; mkfifo in; exec 3<&0
 		if [ -e once ]; then tee sent; else : >once; dd bs=1 count=300000; fi <&3 >in 2>/dev/null & exec <in 3<&-`)
 	path, noise := os.Getenv("HOME")+"/program", make([]byte, 400_000)

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tunnelVariable is set by start.sh in the worker's environment.
+// tunnelVariable is the environment variable with which start.sh tells a worker that it was started over ssh.
 const tunnelVariable = "MILLRACE_OVER_SSH"
 
 // HasTunnel reports whether this process was started by this package, and OpenTunnel has not been called yet.
@@ -23,7 +23,8 @@ func HasTunnel() bool { return os.Getenv(tunnelVariable) != "" }
 // LocalHost returns the IP address at which ssh has reached this machine, or "" if sshd doesn't say.
 func LocalHost() string {
 	var client, port, server string
-	_, _ = fmt.Sscan(os.Getenv("SSH_CONNECTION"), &client, &port, &server) // the address is checked below
+	// On an error, server stays empty and fails the check below.
+	_, _ = fmt.Sscan(os.Getenv("SSH_CONNECTION"), &client, &port, &server)
 	if _, err := netip.ParseAddr(server); err != nil {
 		return ""
 	}
@@ -34,12 +35,13 @@ func LocalHost() string {
 // the supervisor kills all remaining processes.
 const ProgramGrace, KillAfter = 2 * time.Second, 3 * time.Second
 
-// Tunnel is the worker's end of ssh's standard streams. The supervisor holds it, so that it outlasts a crash of
-// the child. The child connects by passing a socket to the supervisor: no port or file exists for others to reach.
+// Tunnel is the worker's end of ssh's standard streams. It lives in the supervisor process, so it survives a crash
+// of the supervised child that does the work. The child opens a connection by passing a socket to the supervisor,
+// so there is no port or file that other users could reach.
 type Tunnel struct {
 	// Token is the worker's token; empty if it needs none.
 	Token string
-	// Socket is the child's argument for Dialer.
+	// Socket must be passed to the child process, which calls Dialer with it.
 	Socket *os.File
 
 	session  *yamux.Session
@@ -90,10 +92,11 @@ func takeOver(standard int) (*os.File, error) {
 	return os.NewFile(uintptr(fd), "ssh"), err
 }
 
-// Ended is closed when the input has ended, or has fallen silent.
+// Ended returns a channel that is closed when ssh's input has ended, or has been silent for too long.
 func (t *Tunnel) Ended() <-chan struct{} { return t.session.CloseChan() }
 
-// relay connects each socket from the child to a new stream. It runs until the process exits.
+// relay connects each socket that the child process sends to a new stream in the tunnel. It runs until the process
+// exits.
 func (t *Tunnel) relay() {
 	defer t.session.Close()
 	for {
@@ -110,8 +113,9 @@ func (t *Tunnel) relay() {
 	}
 }
 
-// Dialer returns a function that connects through the supervisor's tunnel. It takes over Tunnel.Socket. The
-// address only names the connection: the other end decides where it leads.
+// Dialer returns a function that connects through the supervisor's tunnel. The parameter socket is Tunnel.Socket,
+// and Dialer takes ownership of it. The address that is dialed is only a label: the far end of the tunnel decides
+// where the connection leads.
 func Dialer(socket *os.File) (func(ctx context.Context, address string) (net.Conn, error), error) {
 	requests, err := unixConn(socket)
 	if err != nil {
@@ -148,7 +152,7 @@ func receiveSocket(from *net.UnixConn) (*net.UnixConn, error) {
 
 // socketPair returns two connected sockets: one for this process, and one to pass to another.
 func socketPair() (ours *net.UnixConn, theirs *os.File, err error) {
-	syscall.ForkLock.RLock() // a program that starts now must not inherit them
+	syscall.ForkLock.RLock() // block forks until both sockets are close-on-exec
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
 	if err == nil {
 		unix.CloseOnExec(fds[0])

@@ -27,7 +27,8 @@ const marker = "millrace-ssh: "
 const (
 	// Each end pings the other every pingEvery, and ends the session if no byte arrives for silentAfter.
 	pingEvery, silentAfter = 2 * time.Second, 15 * time.Second
-	// stuckAfter is yamux's timeout for a ping or a write. It is long, because a full link delays them.
+	// stuckAfter is yamux's timeout for a ping or a write. It is long, because both can be delayed on a saturated
+	// link.
 	stuckAfter = 10 * time.Minute
 )
 
@@ -43,7 +44,8 @@ func sessionConfig() *yamux.Config {
 type watched struct{ pipes }
 
 func (w watched) Read(b []byte) (int, error) {
-	_ = w.from.SetReadDeadline(time.Now().Add(silentAfter)) // if the pipe is closed, Read fails too
+	// Ignore the error: if the pipe is closed, Read fails too.
+	_ = w.from.SetReadDeadline(time.Now().Add(silentAfter))
 	return w.pipes.Read(b)
 }
 
@@ -68,7 +70,8 @@ type conn struct {
 
 func (c conn) RemoteAddr() net.Addr { return c.peer }
 
-// Close also interrupts Read. A yamux stream alone would wait until the other end closes.
+// Close closes the connection, and interrupts any blocked Read. With a plain yamux stream, Read would block until
+// the other end closes too.
 func (c conn) Close() error {
 	_ = c.SetReadDeadline(time.Now())
 	return c.Conn.Close()
@@ -78,7 +81,7 @@ func (c conn) Close() error {
 func splice(a, b net.Conn) {
 	ended := make(chan struct{}, 2)
 	pass := func(to, from net.Conn) {
-		_, _ = io.Copy(to, from) // on an error, both ends see their connection close
+		_, _ = io.Copy(to, from) // ignore the error, because both connections are closed either way
 		ended <- struct{}{}
 	}
 	go pass(a, b)

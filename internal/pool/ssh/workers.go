@@ -11,13 +11,13 @@ import (
 	"time"
 )
 
-// Config describes the workers of a list of hosts.
+// Config describes the hosts, and the workers to run on them.
 type Config struct {
 	Hosts []Host
-	// Args follow `millrace worker` on each host. Other users of the host can see them. The worker is named
-	// after its host, and Host.Slots overrides --slots.
+	// Args are the arguments after `millrace worker` on each host. Other users of the host can see them. The
+	// worker is named after its host, and Host.Slots overrides --slots.
 	Args []string
-	// DataRoots are the workers' data roots, which the hosts must agree about.
+	// DataRoots are the workers' data roots. Each must be the same folder on all hosts.
 	DataRoots []string
 	// Report is called when a host's state or error changes, one call at a time. It may be nil.
 	Report func(Status)
@@ -57,14 +57,15 @@ func (s Status) String() string {
 	return fmt.Sprintf("%s can't be used: %v", s.Host.Name, s.Err)
 }
 
-// The pause before a host's next try doubles with each failure, from firstPause to longestPause. A worker that
-// lives for stableAfter resets it.
+// The pause before a host's next try doubles with each failure, from firstPause to longestPause. The pause is
+// reset when a worker has run for stableAfter.
 const firstPause, longestPause, stableAfter = time.Second, 10 * time.Minute, time.Minute
 
 // failures counts a host's failed tries in a row.
 type failures int
 
-// add counts a try whose worker was ready for the given time, and returns the pause before the next one.
+// add counts a failed try, and returns the pause before the next try. The parameter lived is how long the try's
+// worker was ready.
 func (f *failures) add(lived time.Duration) time.Duration {
 	if lived >= stableAfter {
 		*f = 0
@@ -77,8 +78,8 @@ func (f *failures) add(lived time.Duration) time.Duration {
 // between these tries add up to half a minute.
 const maxFailures = 6
 
-// Workers keeps a worker on each host. It is a net.Listener for their connections, which have no TLS: ssh has
-// authenticated both ends.
+// Workers keeps one worker running on each host. It is a net.Listener for the workers' connections. These
+// connections don't use TLS, because ssh has authenticated both ends.
 type Workers struct {
 	hosts   []Host
 	conns   chan net.Conn
@@ -89,7 +90,7 @@ type Workers struct {
 	keepers sync.WaitGroup
 
 	mu       sync.Mutex
-	unusable []error // for each host; nil while it works, or may work soon
+	unusable []error // each host's error; nil while the host works, or may work soon
 }
 
 // Start starts the workers in the background. The caller must call Close.
@@ -113,7 +114,7 @@ func keep(hosts []Host, run runFunc) *Workers {
 	return w
 }
 
-// keepHost runs one worker after another on a host.
+// keepHost keeps a worker running on a host. Whenever the worker ends, it starts a new one after a pause.
 func (w *Workers) keepHost(index int, host Host, run runFunc) {
 	var failed failures
 	hasWorked := false
@@ -166,7 +167,7 @@ func (w *Workers) offer(ctx context.Context, conn net.Conn) {
 	}
 }
 
-// Wait waits until the first worker is ready. It fails like Accept.
+// Wait waits until the first worker is ready. Like Accept, it fails if no host can be used, or after Close.
 func (w *Workers) Wait(ctx context.Context) error {
 	select {
 	case <-w.ready:

@@ -18,33 +18,34 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// An incremental job first replaces its output file with a longer file. It then commits its bookmark with a
-// receipt for the new file. Between the two steps, an undo file exists next to the output. After a crash, the undo
-// file tells the next run which part of the output was committed. If the output doesn't match the receipt and has
-// no undo file, the job assumes that it is the user's own file, and refuses it.
+// An incremental job appends to its output file in two steps. It first replaces the file with a longer one. It
+// then commits its bookmark, which stores the new file's size and checksum (a receipt). Between the two steps, an
+// undo file exists next to the output. After a crash, the undo file tells the next run which part of the output
+// was committed. If the output doesn't match the receipt and has no undo file, the job assumes that the user wrote
+// the file, and refuses to change it.
 
 // receipt describes a version of an output file. It is zero for a missing file.
 type receipt struct {
 	Bytes  int64
-	Sum    string // of the content
+	Sum    string // the checksum of the content
 	Format string
 	Header string // the hash of the CSV header, if there is one
 }
 
 func (r receipt) encode() []byte {
-	text, _ := json.Marshal(r) // it has only strings and a number
+	text, _ := json.Marshal(r) // can't fail, because r has only strings and a number
 	return text
 }
 
-// addition is the draft of an incremental job's file.
+// addition is the next version of an incremental job's output file, while it is being written.
 type addition struct {
 	draft
 	path       string // as the user typed it
 	startsOver bool
 
-	committed receipt // from the bookmark
+	committed receipt // the version of the file that the bookmark has recorded
 	found     string  // the checksum of the file that the draft replaces
-	kept      receipt // the part of that file that is copied to the start of the draft
+	kept      receipt // the part of the existing file that is copied to the start of the draft
 	written   receipt
 	sum       hash.Hash
 
@@ -52,8 +53,8 @@ type addition struct {
 }
 
 // Continue prepares the output for the result of an incremental job, after the job has been planned. The result is
-// appended to the rows of earlier runs, or replaces their totals. A Writer from New refuses a result that must go
-// to a file.
+// appended to the rows of earlier runs, or replaces their totals. It returns an error if earlier runs wrote to a
+// file but w doesn't.
 func (w *Writer) Continue(b *pb.JobBookmark) error {
 	if w.file == nil {
 		if len(b.GetReceipt()) > 0 && !b.GetStartsOver() {
@@ -64,7 +65,8 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 		return nil
 	}
 	a := &addition{draft: w.file.draft, path: w.file.path, startsOver: b.GetStartsOver()}
-	_ = json.Unmarshal(b.GetReceipt(), &a.committed) // another client's receipt matches no file
+	// Ignore the error. A receipt from another kind of client is left empty, and so matches no file.
+	_ = json.Unmarshal(b.GetReceipt(), &a.committed)
 	if err := a.findKept(); err != nil {
 		return err
 	}
@@ -86,8 +88,9 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 	return a.truncate()
 }
 
-// Confirm calls commit with the receipt of the committed output file. That function must commit the job's
-// bookmark. Confirm then removes the undo files.
+// Confirm completes the delivery of an incremental job's result. It passes the size and checksum of the output
+// file (the receipt) to the function commit, which must commit the job's bookmark. Confirm then removes the undo
+// files.
 func (w *Writer) Confirm(commit func(receipt []byte) error) error {
 	if w.file == nil {
 		return commit(nil)
@@ -101,7 +104,8 @@ func (w *Writer) Confirm(commit func(receipt []byte) error) error {
 	return nil
 }
 
-// findKept sets a.found and a.kept.
+// findKept determines which part of the existing output file was committed by earlier runs, and must be kept. It
+// sets a.found and a.kept.
 func (a *addition) findKept() (err error) {
 	switch a.found, err = a.currentSum(); {
 	case err != nil, a.found == "":
@@ -154,7 +158,7 @@ func (a *addition) Write(p []byte) (int, error) {
 	return a.draft.Write(p)
 }
 
-// truncate leaves only the rows of earlier runs in the draft.
+// truncate discards this run's rows from the draft, and leaves only the rows of earlier runs.
 func (a *addition) truncate() error {
 	a.sum, a.written.Header = sha256.New(), a.kept.Header
 	if err := a.draft.truncate(); err != nil || a.kept.Bytes == 0 {
@@ -169,7 +173,8 @@ func (a *addition) truncate() error {
 	return err
 }
 
-// skipHeader returns the next bytes of the result, without a CSV header that the file already has.
+// skipHeader takes the next bytes of the result, and returns the bytes to write. It removes the result's CSV
+// header if the file already has that header.
 func (a *addition) skipHeader(p []byte) ([]byte, error) {
 	for a.header != nil && len(p) > 0 {
 		end := cmp.Or(bytes.IndexByte(p, '\n')+1, len(p))

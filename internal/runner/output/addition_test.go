@@ -32,7 +32,7 @@ func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
 	var last []byte
 	for _, run := range []struct {
 		result       string
-		totals, dies bool // dies: the run dies between committing its file and its bookmark
+		totals, dies bool // with dies, the run commits its file but not its bookmark
 		want         string
 	}{
 		{"x", false, true, "x"}, {"a", false, false, "a"},
@@ -45,7 +45,7 @@ func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
 		}
 		defer w.Close()
 		err = w.Continue(&pb.JobBookmark{Receipt: last, ReplacesResult: run.totals})
-		_, _ = io.WriteString(w, run.result) // Commit returns the error
+		_, _ = io.WriteString(w, run.result) // ignore the error, because Commit returns it too
 		if err = cmp.Or(err, w.Commit()); err == nil && !run.dies {
 			err = w.Confirm(func(receipt []byte) error { last = receipt; return nil })
 		}

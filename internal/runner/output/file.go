@@ -24,7 +24,7 @@ import (
 type file struct {
 	path       string // as the user typed it
 	draft      draft
-	addition   *addition      // the draft, after Writer.Continue; otherwise nil
+	addition   *addition      // the same value as draft after Writer.Continue; otherwise nil
 	compressor io.WriteCloser // writes to draft; nil before the first write
 	start      source.Start
 	saved      *pb.SavedOutput // nil until commit
@@ -40,7 +40,8 @@ type draft interface {
 	// close removes any temporary files.
 	close()
 
-	// These methods take the name of a file in the output's folder. For open, "" is the output itself.
+	// These methods read, write and remove other files in the output's folder. An empty name makes open read the
+	// output itself.
 	open(name string) (io.ReadCloser, error)
 	put(name string, content []byte) error
 	remove(name string)
@@ -78,7 +79,7 @@ func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err er
 // checkUnmanaged refuses a path inside a table that another system manages.
 func checkUnmanaged(ctx context.Context, path string) error {
 	if location.Of(path).IsWeb() {
-		return nil // createObject reports the error
+		return nil // skip the check, because createObject refuses a web URL
 	}
 	err := source.CheckUnmanaged(ctx, nil, location.Dir(path))
 	if failed, ok := errors.AsType[*processor.Failure](err); ok {
@@ -186,7 +187,8 @@ func (f *file) Write(p []byte) (n int, err error) {
 }
 
 func (f *file) commit() error {
-	if _, err := f.Write(nil); err != nil { // an empty result still needs the compression's header
+	// Start the compressor if nothing was written, because even an empty compressed file needs a header.
+	if _, err := f.Write(nil); err != nil {
 		return err
 	}
 	if err := f.compressor.Close(); err != nil {

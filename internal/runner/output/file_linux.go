@@ -25,5 +25,6 @@ func linkUnnamed(file *os.File, path string) error {
 
 // startWriteback asks the kernel to write a file's new data to the disk, and doesn't wait for the write.
 func startWriteback(file *os.File) {
-	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // the later Sync reports any write error
+	// Ignore the error, because the later Sync reports any write error.
+	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)
 }

@@ -98,20 +98,22 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
 	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
-		spec.Sink.Parquet = nil // the client applies these options
+		// The job doesn't write Parquet itself. The client applies the Parquet options when it encodes the file.
+		spec.Sink.Parquet = nil
 	}
 	return nil
 }
 
-// leavesFormatToJob reports whether the job ends in a program, and only the output file's name asks for CSV or
+// leavesFormatToJob reports whether the job, rather than the client, should choose how to produce the output
+// format. That is the case if the last stage is a program, and only the output file's extension asks for CSV or
 // JSON. The program may already print that format.
 func (w *Writer) leavesFormatToJob(spec *pb.JobSpec, last *pb.Stage) bool {
 	isChosen := w.Format != "" || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
 	return last.GetCommand() != "" && !isChosen && formats.Of(source.FormatCalled(w.file.path)).Types == formats.Guessed
 }
 
-// takeCompression removes the compression suffix from a format such as csv.gz, and sets that compression in files,
-// which may be nil.
+// takeCompression removes the compression suffix from w.Format, such as .gz from csv.gz. It sets that compression
+// in the given file sink, which may be nil.
 func (w *Writer) takeCompression(files *pb.FileSink) error {
 	compression, plain := jobspec.CompressionOf(w.Format)
 	name := files.GetName()
@@ -148,7 +150,8 @@ func (w *Writer) prepareSink(spec *pb.JobSpec) error {
 func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
 	switch {
 	case w.Format != "":
-	case programWrites(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "": // a CSV header needs the columns
+	// Without declared columns, keep JSON, because a CSV header would need the columns in advance.
+	case programWrites(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "":
 		w.Format = JSON
 	case records || programWrites(last, pb.Format_FORMAT_CSV):
 		w.Format = CSV

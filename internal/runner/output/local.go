@@ -14,7 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/rpc"
 )
 
-// localFile is a draft on this machine: a temporary file, which is renamed when the result is complete.
+// localFile implements draft for a local output. It writes a temporary file, which is renamed when the result is
+// complete.
 type localFile struct {
 	path      string // as the user typed it
 	overwrite bool
@@ -41,7 +42,8 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	if err := f.createTemp(old); err != nil {
 		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
 	}
-	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) { // a continued job may change the working directory
+	// Make the paths absolute, because continuing an earlier job may change the working directory.
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) {
 		f.target, f.tempPath = workDir+"/"+f.target, workDir+"/"+f.tempPath
 	}
 	return f, nil

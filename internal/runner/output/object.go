@@ -22,8 +22,8 @@ import (
 // cleanupTime limits the wait for the removal of a temporary object.
 const cleanupTime = 10 * time.Second
 
-// object is a draft in a bucket. It is uploaded while the job runs. An existing object can only be replaced by a
-// copy, so with --overwrite the upload goes to a temporary key.
+// object implements draft for an output in a bucket. The data is uploaded while the job runs. An existing object
+// can only be replaced by copying another object over it, so with --overwrite the upload goes to a temporary key.
 type object struct {
 	ctx      context.Context
 	url      string
@@ -81,7 +81,8 @@ func (o *object) commit() (int64, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(o.ctx), cleanupTime)
 	defer cancel()
-	_ = o.bucket.Delete(ctx, o.uploaded.Key) // a leftover is harmless: readers skip hidden objects
+	// Ignore the error. A leftover object is harmless, because readers skip hidden objects.
+	_ = o.bucket.Delete(ctx, o.uploaded.Key)
 	return o.uploaded.Size, err
 }
 
@@ -106,5 +107,5 @@ func (o *object) put(name string, content []byte) error {
 	return o.bucket.Create(o.ctx, o.beside(name), bytes.NewReader(content))
 }
 
-// remove ignores errors, because readers skip hidden objects.
+// remove deletes a hidden object in the output's folder. It ignores errors, because readers skip hidden objects.
 func (o *object) remove(name string) { _ = o.bucket.Delete(o.ctx, o.beside(name)) }

@@ -35,10 +35,12 @@ type Writer struct {
 	terminal *Terminal          // nil unless the output goes to a terminal
 	file     *file              // the output file of a Writer from Create; otherwise nil
 	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
-	notes    []*pb.Note         // about columns that the format changes
+	notes    []*pb.Note         // notes about columns that the output format changes
 	filter   bool               // Write replaces control characters with question marks
-	showsAll bool               // a table is not cut to fit the terminal, because no later run prints its rows
-	preview  *Preview           // may be nil
+	// showsAll means that a table is printed in full instead of being cut to fit the terminal. An incremental job
+	// needs this, because no later run prints the same rows.
+	showsAll bool
+	preview  *Preview // may be nil
 	err      error
 }
 
@@ -53,13 +55,15 @@ type Dialect struct {
 // destination is a pipe or a file.
 func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
 
-// Describe returns the settings that Prepare has chosen, for a later Writer of the same result.
+// Describe returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
+// See Restore.
 func (w *Writer) Describe() *recordpb.Output {
 	o := &recordpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
 	if w.file != nil {
 		o.File = w.file.path
 	}
-	if w.Format == Table && w.terminal != nil { // the later Writer may have no terminal
+	// Don't save the table format, because the later run may not write to a terminal.
+	if w.Format == Table && w.terminal != nil {
 		o.Format = ""
 	}
 	return o
@@ -70,8 +74,8 @@ func (w *Writer) Restore(o *recordpb.Output) {
 	w.Format, w.CSV, w.parquet = o.GetFormat(), Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}, o.GetParquet()
 }
 
-// Guard tells the Writer which job's data it will write next. If the output is a terminal that distrusts
-// the job (see Terminal.Untrusted), Write replaces control characters with question marks.
+// Guard tells the Writer which job's data it will write next. If the output is a terminal and Terminal.Untrusted
+// returns true for the job, Write replaces control characters with question marks.
 func (w *Writer) Guard(job *pb.Job) {
 	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)
 }
@@ -94,7 +98,7 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 // Err returns the first error that occurred while writing the output, or nil.
 func (w *Writer) Err() error { return w.err }
 
-// Notes returns the notes about the columns that changed as they were written.
+// Notes returns the notes about columns that had to be changed to fit the output format.
 func (w *Writer) Notes() []*pb.Note { return w.notes }
 
 func (w *Writer) note(n *pb.Note) { w.notes = note.Add(w.notes, n) }
@@ -105,7 +109,9 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	produced := result.Header().GetFormat()
 	format, err := w.formatOfResult(produced)
 	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)
-	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) { // as when an incremental job finds nothing new
+	// An empty result needs no conversion, so ignore the error. This happens when an incremental job finds no new
+	// input.
+	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) {
 		return nil
 	}
 	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {

@@ -27,13 +27,13 @@ type Preview struct {
 	previewed
 }
 
-// previewed holds either records or text.
+// previewed is the content of a Preview: either records or text.
 type previewed struct {
 	records *Rows
 	text    []byte
 	isCSV   bool
 	size    int  // in bytes
-	full    bool // something was left out
+	full    bool // a limit was reached, and part of the result was left out
 }
 
 // Rows is the start of a result.
@@ -41,7 +41,7 @@ type Rows struct {
 	Columns []string // empty for lines of text, which have one value in each row
 	Values  [][]string
 	More    bool // the result has further rows
-	Binary  bool // the result has neither records nor text
+	Binary  bool // the result is binary data, and can't be shown as rows
 }
 
 // SetPreview makes the Writer copy its first rows to p. Call it after Prepare.
@@ -50,7 +50,7 @@ func (w *Writer) SetPreview(p *Preview) {
 	p.startText(w.Format == CSV)
 }
 
-// ReadPreview reads the start of a kept result.
+// ReadPreview reads the first rows of a job's stored result.
 func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview, error) {
 	result, err := client.Result(ctx, job.GetId())
 	if err != nil {
@@ -65,7 +65,8 @@ func ReadPreview(ctx context.Context, client *api.Client, job *pb.Job) (*Preview
 	return p, nil
 }
 
-// untilFull discards bytes, and fails once a preview needs no more.
+// untilFull is a writer that discards its input. It fails once the preview is full, which stops the reading of the
+// result.
 type untilFull struct{ preview *Preview }
 
 func (u untilFull) Write(p []byte) (int, error) {
@@ -83,7 +84,7 @@ func (p *Preview) change(apply func()) {
 	}
 }
 
-// startText empties the preview for a new result. CSV must have a header.
+// startText empties the preview for a new result. If isCSV is true, the text must begin with a header line.
 func (p *Preview) startText(isCSV bool) {
 	p.change(func() { p.previewed = previewed{isCSV: isCSV} })
 }
@@ -120,7 +121,7 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 	})
 }
 
-// Rows returns at most 100 rows.
+// Rows returns the first rows of the result, at most 100.
 func (p *Preview) Rows() Rows {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -146,11 +147,12 @@ func (p *Preview) Rows() Rows {
 // firstOfCSV returns the header, and at most previewRows+1 rows.
 func firstOfCSV(text string) (header []string, rows [][]string) {
 	for text != "" && len(rows) <= previewRows {
-		row, size := []string{""}, 1 // an empty line is a NULL, which package csv would skip
+		// Treat an empty line as a row with one NULL. Package csv would skip the line.
+		row, size := []string{""}, 1
 		if text[0] != '\n' {
 			reader := csv.NewReader(strings.NewReader(text))
 			reader.LazyQuotes = true
-			row, _ = reader.Read() // with lazy quotes, every text is valid
+			row, _ = reader.Read() // can't fail, because any text is valid with LazyQuotes
 			size = int(reader.InputOffset())
 		}
 		if text = text[size:]; header == nil {

@@ -41,7 +41,7 @@ func (w *Writer) writeArrow(result io.Reader, as string) error {
 	return records.Close()
 }
 
-// errorKeeper keeps a reader's error, which Arrow's reader would reword.
+// errorKeeper wraps a reader and remembers its original error, because Arrow's reader would reword that error.
 type errorKeeper struct {
 	io.Reader
 	err error
@@ -58,7 +58,8 @@ func (k *errorKeeper) Read(p []byte) (int, error) {
 // tableDelay is how long a table collects rows before it draws any, so that it can choose column widths that fit.
 const tableDelay = 2 * time.Second
 
-// flush writes the rows so far, unless they go to a file that appears only at the end.
+// flush writes out the buffered rows. It does nothing for an output file, which becomes visible only at the end
+// anyway.
 func (w *RecordWriter) flush() error {
 	if w.to.file != nil || w.firstRow.IsZero() || w.format == Table && time.Since(w.firstRow) < tableDelay {
 		return nil

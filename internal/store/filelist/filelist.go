@@ -1,10 +1,10 @@
-// Package filelist keeps the fragments of a large plan in one object of the store. A reader fetches
-// only the blocks that it needs, and checks them against the hash in the plan. The package doesn't
-// decide which plans get a list, or how long it is kept.
+// Package filelist stores the input files (fragments) of a large plan as one object of the store. A
+// reader fetches only the blocks that it needs, and checks them against the hash in the plan. The
+// package doesn't decide which plans get a file list, or how long a list is kept.
 //
-// The object is an index, followed by blocks. A block holds blockFiles fragments, each a protobuf
-// message after its length as a varint. The index has an entry for each block: its end in the
-// object as 8 big-endian bytes, and its SHA-256. FileList.sha256 is the hash of the index.
+// The object is an index, followed by blocks. A block holds blockFiles fragments. Each fragment is a
+// protobuf message, prefixed with its length as a varint. The index has an entry for each block: the
+// block's end offset as 8 big-endian bytes, and its SHA-256. FileList.sha256 is the hash of the index.
 package filelist
 
 import (
@@ -31,8 +31,8 @@ const (
 
 func indexBytes(files int64) int64 { return (files + blockFiles - 1) / blockFiles * entryBytes }
 
-// Write stores fragments as an object. It moves their cuts into the layout of the returned list.
-// Equal fragments give the same hash.
+// Write stores fragments as an object, and returns a FileList that refers to the object. It moves each fragment's
+// Cuts into the FileList's Layout. The same fragments always give the same hash.
 func Write(ctx context.Context, to store.Store, object string, fragments []*workpb.Fragment) (*workpb.FileList, error) {
 	list := &workpb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
 	var index, encoded, buffer []byte

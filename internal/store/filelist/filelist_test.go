@@ -29,7 +29,7 @@ func (w *countingStore) Read(ctx context.Context, name string, offset, length in
 	return w.Store.Read(ctx, name, offset, length)
 }
 
-// writeList stores a list of files of 10 bytes, whose paths are a prefix and their index.
+// writeList stores a file list. Each file has 10 bytes, and its path is the prefix followed by the file's index.
 func writeList(t *testing.T, files int, prefix string) (*countingStore, *workpb.FileList) {
 	fragments := make([]*workpb.Fragment, files)
 	for i := range fragments {
@@ -62,7 +62,7 @@ func TestSplits(t *testing.T) {
 	s, list := writeList(t, 2*blockFiles+1, "/")
 	for _, test := range []struct {
 		ends []*workpb.Split
-		want string // empty if the list lacks the splits
+		want string // empty if the splits are outside the list
 	}{
 		{[]*workpb.Split{split(0, 2, 5)}, "0=/0:2-5"},
 		{[]*workpb.Split{split(510, 3, 10), split(513, 0, 4)}, "510=/510:3-10 511=/511:0-10 512=/512:0-10 513=/513:0-4"},

@@ -18,13 +18,13 @@ import (
 // cacheBytes limits a Reader's cache.
 const cacheBytes = 8 << 20
 
-// Reader reads lists, and caches their parts. It is safe for concurrent use.
+// Reader reads file lists from a store, and caches their indexes and blocks. It is safe for concurrent use.
 type Reader struct {
 	store store.Store
 
 	mu     sync.Mutex
 	cache  map[part][]byte
-	cached int // bytes
+	cached int // the total size of the cache, in bytes
 }
 
 // part is the index or a block of a list.
@@ -66,8 +66,8 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 	}
 }
 
-// Splits yields all splits of a batch, with their fragments. The parameter ends holds the batch's first and last
-// split, or its only split. An error ends the sequence.
+// Splits yields the part of each file (a split) that a batch reads, together with the file's fragment. The
+// parameter ends holds the batch's first and last split, or its only split. An error ends the sequence.
 func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*workpb.Split) iter.Seq2[*workpb.Split, error] {
 	return func(yield func(*workpb.Split, error) bool) {
 		first, last := ends[0], ends[len(ends)-1]
@@ -96,8 +96,9 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*work
 // Verify checks a list against its own index, without the hash from a plan. It returns a store.Damage if they
 // don't match.
 func Verify(ctx context.Context, s store.Store, object store.Object) error {
-	var index []byte                // its last entry is the block that ends at the object's size
-	most := indexBytes(object.Size) // an upper bound, as each file takes at least one byte
+	// The length of the index is unknown. Its last entry is the entry whose block ends at the end of the object.
+	var index []byte
+	most := indexBytes(object.Size) // an upper bound on the index's size, as each file takes at least one byte
 	_, err := store.ReadIntact(ctx, s, object.Name, 0, most, func(start []byte) bool {
 		for end := entryBytes; end <= len(start); end += entryBytes {
 			if index = start[:end]; binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
@@ -149,7 +150,7 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 	return data, nil
 }
 
-// keep caches a part. It evicts random other parts to make room.
+// keep adds an index or a block to the cache. It evicts random entries to make room.
 func (r *Reader) keep(p part, data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

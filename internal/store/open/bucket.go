@@ -19,8 +19,8 @@ type inBucket struct{ bucket bucket.Bucket }
 // CrossesNetwork is always true. See store.CrossesNetwork.
 func (inBucket) CrossesNetwork() bool { return true }
 
-// storeError translates a bucket's error. It keeps only the text of a *bucket.Error, because a worker would take
-// that type for a failure of the job's input or output.
+// storeError converts a bucket's error to a store error. It never wraps a *bucket.Error, because a worker would
+// mistake that type for a failure of the job's input or output.
 func storeError(action, name string, err error) error {
 	failed, ok := errors.AsType[*bucket.Error](err)
 	switch {
@@ -44,13 +44,15 @@ func (s inBucket) Create(ctx context.Context, name string, content io.Reader) er
 	}
 	source := &watchedContent{Reader: content}
 	err := s.bucket.Create(ctx, name, source)
-	if err != nil && source.err != nil { // keep the reader's error intact: it may come from a job's bucket
+	// If reading the content failed, wrap that error unchanged, because it may come from a bucket that the job
+	// reads.
+	if err != nil && source.err != nil {
 		return fmt.Errorf("create %s: %w", name, source.err)
 	}
 	return storeError("create", name, err)
 }
 
-// watchedContent remembers its reader's failure.
+// watchedContent wraps a reader, and remembers the reader's error.
 type watchedContent struct {
 	io.Reader
 	err error
@@ -94,7 +96,8 @@ func (r reader) Read(p []byte) (int, error) {
 func (s inBucket) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		if strings.Contains("/"+prefix, "/../") {
-			return // no object has such a name, and some servers answer with an error
+			// No object has ".." in its name. Don't ask the server, because some servers answer with an error.
+			return
 		}
 		for o, err := range s.bucket.List(ctx, prefix, after, false) {
 			if err != nil {

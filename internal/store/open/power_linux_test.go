@@ -53,8 +53,9 @@ func (d disk) cutPower() {
 	}
 }
 
-// restart mounts a copy of the image. It can't mount the same image: if another process has created a mount
-// namespace in the meantime, the failed file system is still alive, and the mount would return it.
+// restart simulates a reboot by mounting a copy of the image. Mounting the same image again is unsafe. If another
+// process has created a mount namespace in the meantime, that namespace keeps the failed file system alive, and
+// the new mount would reuse it.
 func (d disk) restart() {
 	if err := unix.Unmount(d.path, 0); err != nil {
 		d.t.Fatal(err)

@@ -19,8 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// The tests run their own binary as a child process. These variables give it a job and a
-// store.
+// The tests run their own binary as a child process. These environment variables tell the child what to do, and
+// which store to use.
 const (
 	childJob   = "MILLRACE_TEST_JOB"
 	childStore = "MILLRACE_TEST_STORE"
@@ -44,7 +44,7 @@ func child(job string) int {
 	return 0
 }
 
-// childProcess prints the objects that it has created.
+// childProcess is a running child, which prints the name of each object that it has created.
 type childProcess struct {
 	*exec.Cmd
 	in    io.Writer
@@ -72,8 +72,8 @@ func start(t *testing.T, job, location string) childProcess {
 
 const contestedObjects = 100
 
-// win competes with another process for the same objects, and prints the names that it won. It
-// starts when it reads a byte.
+// win races another process to create the same objects, and prints the name of each object that it has created. It
+// starts when it reads a byte from standard input.
 func win(ctx context.Context, s store.Store) error {
 	fmt.Println("ready")
 	if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {

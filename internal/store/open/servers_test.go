@@ -7,7 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// servers run until the tests end, one for each scheme.
+// servers has one bucket emulator for each URL scheme. The emulators run until all tests have ended.
 var servers = map[string]*storetest.Server{}
 
 // bucketURL returns the URL of an emulator's bucket, and puts its credentials in the test's

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// A frame is stored as one or more pieces. Each piece but the last has pieceBytes of the frame's
-// content. A piece is a header and a body. The header's numbers are big-endian:
+// A frame is stored as one or more pieces. Each piece except the last holds pieceBytes bytes of the
+// frame's content. A piece is a header followed by a body. The header's numbers are big-endian:
 //
 //	4 bytes  the size of the frame's content, from this piece to the frame's end
 //	1 byte   the codec of the body
@@ -19,20 +19,21 @@ import (
 //
 // The header has its own checksum, so that a reader never acts on a damaged size.
 const (
-	// HeaderBytes is the size of a piece's header, and so of the empty frame that ends an output.
+	// HeaderBytes is the size of a piece's header. It is also the size of the empty frame that ends an output.
 	HeaderBytes = 16
 	// MaxFrame is the maximum length of a frame, in bytes.
 	MaxFrame = 1<<31 - 1
-	// pieceBytes limits the memory that a reader needs to verify and decompress a frame.
+	// pieceBytes is the maximum content of one piece of a frame. It bounds the memory that a reader needs to
+	// verify and decompress a frame.
 	pieceBytes = 64 << 10
 )
 
-// codec says how a piece's body holds its content.
+// codec says how the body of a frame's piece is compressed.
 type codec byte
 
 const (
 	codecRaw  codec = iota
-	codecZstd       // one Zstandard frame, which is smaller than its content
+	codecZstd       // one Zstandard frame; used only if it is smaller than the content
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -43,14 +44,15 @@ func checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli) }
 type header struct {
 	left    int // bytes of the frame's content in this and later pieces
 	codec   codec
-	body    int // bytes
+	body    int // the stored size of the body, in bytes
 	bodySum uint32
 }
 
 // content returns the size of the piece's content.
 func (h header) content() int { return min(h.left, pieceBytes) }
 
-// fits reports whether the body's size is possible for the piece's content.
+// fits reports whether the body's size is consistent with the content's size: equal if uncompressed, and smaller
+// if compressed.
 func (h header) fits() bool {
 	if h.codec == codecRaw {
 		return h.body == h.content()
@@ -87,7 +89,7 @@ func parseHeader(b []byte, owed int) (header, error) {
 
 const truncated = "it is truncated"
 
-// Count verifies the checksums of concatenated outputs, and returns their number.
+// Count verifies the checksums of concatenated outputs, and returns the number of outputs.
 func Count(data []byte) (n int64, _ error) {
 	for inside, owed := false, 0; len(data) > 0 || inside; {
 		if len(data) < HeaderBytes {

@@ -51,8 +51,8 @@ func UploadPrefix(job uint64) string { return JobPrefix(job) + "upload/" }
 // UploadName returns the name of the upload with the given index in a job's list.
 func UploadName(job uint64, index int) string { return UploadPrefix(job) + strconv.Itoa(index) }
 
-// LatestPrograms returns the index of each program's file in a job's uploads, by name. A retry appends the
-// files that have changed.
+// LatestPrograms maps the name of each program file to the index of its latest version in a job's uploads. A name
+// can appear several times, because a retry appends the files that have changed.
 func LatestPrograms(files []*pb.Upload) map[string]int {
 	latest := map[string]int{}
 	for i, f := range files {
@@ -78,7 +78,7 @@ func LogName(job uint64, at time.Time, unique string) string {
 
 // Name returns the name of an attempt's output. The fence makes it unique.
 func Name(r *pb.Range, f *workpb.Fence) string {
-	name := append(make([]byte, 0, 128), Root...) // built in place, because every attempt needs a name
+	name := append(make([]byte, 0, 128), Root...) // avoid Sprintf, because this runs for every attempt
 	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/stage-"...)
 	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
 	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLog())), '-')
@@ -100,7 +100,7 @@ func OverflowName(prefix string, sum []byte) string {
 	return prefix + "overflow-" + hex.EncodeToString(sum)
 }
 
-// OverflowSum returns the hash in the name of an overflow, or nil for any other object.
+// OverflowSum returns the hash in a name from OverflowName, or nil for any other name.
 func OverflowSum(name string) []byte {
 	digits, ok := strings.CutPrefix(path.Base(name), "overflow-")
 	sum, err := hex.DecodeString(digits)

@@ -129,7 +129,8 @@ func TestFormatIsStable(t *testing.T) {
 	}
 }
 
-// A reader never returns a changed byte. It recovers if the second read is right.
+// A reader never returns a corrupted byte. It reads a corrupted piece a second time, and recovers if the piece is
+// then intact.
 func TestEveryByteIsChecked(t *testing.T) {
 	want := [][]byte{[]byte("raw"), text(pieceBytes + 1000), nil, []byte("another output"), nil}
 	data, s := encode(t, true, want), storetest.NewDamaged(store.NewMemory())
@@ -150,7 +151,7 @@ func TestEveryByteIsChecked(t *testing.T) {
 			if got, err := read(step); err != nil || !equal(got, want) {
 				t.Fatalf("byte %d changed in transit: got other frames, %v", at, err)
 			}
-			s.Flip("o", int64(at), 2) // a third read would be right
+			s.Flip("o", int64(at), 2) // corrupt only two reads; the reader must give up before a third
 			got, err := read(step)
 			if d, ok := errors.AsType[*store.Damage](err); !ok || d.Object != "o" || !bytes.HasPrefix(slices.Concat(want...), slices.Concat(got...)) {
 				t.Fatalf("byte %d changed: got %v, want damage and no wrong bytes", at, err)
@@ -176,7 +177,7 @@ func TestTruncatedOutputsAreDamaged(t *testing.T) {
 	}
 }
 
-// A broken connection is worth a retry, and damage is not.
+// A broken connection must not be reported as damage, because it is worth a retry and damage is not.
 func TestBrokenConnectionIsNoDamage(t *testing.T) {
 	broken := io.MultiReader(bytes.NewReader(Single(text(100))[:50]), iotest.ErrReader(io.ErrUnexpectedEOF))
 	if _, err := readAll(NewReader(t.Context(), nil, "o", broken, 0), 100); !errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, store.ErrDamaged) {

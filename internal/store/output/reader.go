@@ -14,22 +14,22 @@ import (
 )
 
 const (
-	// readBuffer is the size of the buffer for headers and small frames. It is small, so that most of a piece
-	// bypasses it.
+	// readBuffer is the size of the buffer for headers and small frames. It is kept small, so that large reads
+	// bypass the buffer.
 	readBuffer = 8 << 10
 	// trustedBytes limits the memory that a reader allocates based on a header alone.
 	trustedBytes = 16 << 20
 )
 
-// Reader reads concatenated outputs frame by frame. It verifies each piece before it returns any
-// of its bytes. It reads a damaged piece once more from the store, and then fails with a
-// store.Damage. After an error, it returns only that error.
+// Reader reads concatenated outputs frame by frame. It verifies each piece of a frame before returning any bytes
+// of that piece. If a checksum is wrong, it reads the piece once more from the store, and fails with a
+// store.Damage if it is still wrong. After an error, every call returns that error.
 type Reader struct {
 	ctx    context.Context
 	store  store.Store
 	object string // empty for an inline output
 	from   io.Reader
-	closer io.Closer // nil if the caller owns from
+	closer io.Closer // nil if the caller must close the underlying reader itself
 	offset int64     // the offset in the object of the next byte in r.from
 	err    error
 
@@ -63,7 +63,8 @@ func OpenRange(ctx context.Context, s store.Store, object string, offset, length
 	return r, nil
 }
 
-// NewReader returns a Reader of bytes that the caller fetches from an offset of an object.
+// NewReader returns a Reader for data that the caller has already opened. The data must begin at the given offset
+// of the named object, so that a damaged piece can be read again from the store.
 func NewReader(ctx context.Context, s store.Store, object string, from io.Reader, offset int64) *Reader {
 	return &Reader{ctx: ctx, store: s, object: object, from: from, offset: offset}
 }
@@ -123,9 +124,9 @@ func (r *Reader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// Rest returns the unread part of the current frame, in buffer if it fits. The memory for a large
-// frame grows with the bytes that arrive. The caller must still check the frame's length, because a
-// few compressed bytes can stand for a huge frame.
+// Rest returns the unread part of the current frame. It uses the given buffer if that is large enough. For a large
+// frame, it allocates memory gradually as the bytes arrive. The caller must still check the frame's length,
+// because a few compressed bytes can expand to a huge frame.
 func (r *Reader) Rest(buffer []byte) ([]byte, error) {
 	frame, size := buffer[:0], len(r.unread)+r.left
 	for have := 0; have < size; have = len(frame) {
@@ -187,7 +188,8 @@ func (r *Reader) load(p []byte) error {
 	return nil
 }
 
-// fill reads a header or a body into p. If it isn't intact, fill reads it once more from the store.
+// fill reads a header or a body into p. If the bytes fail the given checksum test, fill reads them once more from
+// the store.
 func (r *Reader) fill(p []byte, intact func([]byte) bool) error {
 	at := r.offset
 	n, err := protocol.ReadChunk(r.from, p)
@@ -211,7 +213,8 @@ func (r *Reader) fill(p []byte, intact func([]byte) bool) error {
 	return err
 }
 
-// Bytes returns the content of all frames, for a Reader of exactly one output. Closing it closes r.
+// Bytes returns a reader of the concatenated content of all frames. Use it only if r reads exactly one output.
+// Closing the returned reader closes r.
 func (r *Reader) Bytes() io.ReadCloser { return joined{r} }
 
 type joined struct{ *Reader }
@@ -247,7 +250,8 @@ func (r *Reader) OwnFrame() (int64, error) {
 	return 0, err
 }
 
-// ReadSingle returns the content of an object that Single made, of at most limit bytes.
+// ReadSingle returns the content of an object that was encoded with Single. It fails if the content exceeds limit
+// bytes.
 func ReadSingle(ctx context.Context, s store.Store, object string, limit int64) ([]byte, error) {
 	r, err := OpenRange(ctx, s, object, 0, -1)
 	if err != nil {

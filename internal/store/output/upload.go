@@ -13,8 +13,8 @@ import (
 // ErrUploadDiffers means that an upload's content does not match its hash.
 var ErrUploadDiffers = errors.New("the content differs from the file that the job was submitted with")
 
-// VerifyUpload returns a reader of an upload's content that ends with ErrUploadDiffers,
-// in place of io.EOF, if the hash does not match. An upload without a hash always passes.
+// VerifyUpload wraps an upload's content in a reader that checks its hash. If the hash doesn't match, the reader
+// returns ErrUploadDiffers instead of io.EOF. An upload without a hash always passes.
 func VerifyUpload(file *pb.Upload, content io.Reader) io.Reader {
 	if len(file.GetSha256()) == 0 {
 		return content
@@ -33,7 +33,7 @@ func (v *verifier) Read(into []byte) (int, error) {
 	n, err := v.content.Read(into)
 	v.sum.Write(into[:n])
 	if err == io.EOF && !bytes.Equal(v.sum.Sum(nil), v.want) {
-		return 0, ErrUploadDiffers // io.ReadFull would drop an error that comes with bytes
+		return 0, ErrUploadDiffers // return no bytes, as io.ReadFull drops an error once its buffer is full
 	}
 	return n, err
 }
@@ -51,15 +51,15 @@ func UploadObjectBytes(size int64) int64 {
 	return size + (frames+1)*HeaderBytes
 }
 
-// FrameUpload returns the content of the object that holds a file.
+// FrameUpload returns a reader that encodes a file as frames, in the form in which an upload is stored.
 func FrameUpload(file io.Reader) io.Reader { return &framer{file: file} }
 
 type framer struct {
 	file   io.Reader
 	plain  bytes.Buffer
 	framed []byte
-	unread []byte // the unread end of framed
-	ended  bool   // framed contains the final empty frame
+	unread []byte // the part of f.framed that has not been read yet
+	ended  bool   // f.framed includes the final empty frame
 }
 
 // Read reads one frame from the file at a time.

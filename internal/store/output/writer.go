@@ -19,17 +19,19 @@ type Writer struct {
 	// Compress stores each piece compressed if that makes it smaller.
 	Compress bool
 
-	buffer    []byte // bytes not yet written to To
-	flushed   int64
-	open      int    // the size of the unfinished piece that ends the buffer, with its header; or 0
+	buffer  []byte // bytes not yet written to To
+	flushed int64
+	// open is the size of the unfinished piece at the end of the buffer, including its header. It is 0 if there is
+	// no such piece.
+	open      int
 	scratch   []byte // for compression
 	rawPieces int    // how many of the next pieces to store without trying to compress them
-	pause     int    // the value for rawPieces after the next futile attempt
+	pause     int    // how many pieces to leave uncompressed the next time that compression saves too little
 }
 
-// maxPause is the maximum number of pieces that stay uncompressed after a futile attempt at compression. An
-// attempt is futile if it saves less than an eighth, as with pictures and floats. The pause doubles with each
-// futile attempt in a row.
+// maxPause is the maximum number of pieces that are left uncompressed after compression has saved too little. Too
+// little means less than an eighth, as with images and floats. The number of skipped pieces doubles each time that
+// this happens in a row.
 const maxPause = 31
 
 // Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
@@ -68,7 +70,7 @@ func (w *Writer) Frame(parts ...[]byte) error {
 			}
 		}
 	}
-	w.fill(nil) // an empty frame has no piece yet
+	w.fill(nil) // start a piece if none is open, which is the case for an empty frame
 	w.finishPiece(left)
 	return w.flushIfDue()
 }
@@ -86,7 +88,8 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// fill adds the start of p to the open piece or to a new one, and returns the rest.
+// fill appends as much of p as fits to the unfinished piece, and returns the rest of p. It starts a new piece if
+// there is none.
 func (w *Writer) fill(p []byte) []byte {
 	if w.open == 0 {
 		w.buffer, w.open = append(w.buffer, make([]byte, HeaderBytes)...), HeaderBytes

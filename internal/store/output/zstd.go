@@ -7,14 +7,14 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// encoders is a pool of Zstandard encoders. Even its fastest level is slower than S2 or LZ4, but Zstandard also
-// entropy-codes single bytes. That halves the size of digits and hashes, which S2 and LZ4 don't compress.
+// encoders is a pool of Zstandard encoders. Zstandard is slower than S2 or LZ4 even at its fastest level, but it
+// also entropy-codes single bytes. That halves the size of digits and hashes, which S2 and LZ4 don't compress.
 var encoders = sync.Pool{New: func() any {
 	return must(zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithAllLitEntropyCompression(true),
 		zstd.WithEncoderConcurrency(1), zstd.WithWindowSize(pieceBytes), zstd.WithEncoderCRC(false)))
 }}
 
-// decoder writes no more than the capacity of the buffer that it gets.
+// decoder decompresses pieces. It limits its output to the capacity of the destination buffer.
 var decoder = must(zstd.NewReader(nil, zstd.WithDecoderConcurrency(0), zstd.WithDecoderMaxMemory(pieceBytes), zstd.WithDecodeAllCapLimit(true)))
 
 // compress appends compressed content to b.
@@ -26,7 +26,8 @@ func compress(b, content []byte) []byte {
 	return must(to, encoder.Close()).Bytes()
 }
 
-// must is for calls that can't fail: their options are constant, and they write to memory.
+// must returns value, and panics if err is not nil. It wraps zstd calls that can't fail, because their options are
+// constant and they write to memory.
 func must[T any](value T, err error) T {
 	if err != nil {
 		panic(err)

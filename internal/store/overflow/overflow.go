@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// InlineBytes is the largest context, lease or list of fragments that a message carries.
+// InlineBytes is the largest job context, lease or list of fragments that is sent inside a message. Anything
+// larger goes into an object of the store.
 const InlineBytes = 512 << 10
 
 // Write stores an encoded message under a prefix. Equal messages share one object.
@@ -32,7 +33,8 @@ func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (
 	return o, nil
 }
 
-// cacheBytes limits the encoded size of a Reader's cache. The latest object is always kept.
+// cacheBytes limits a Reader's cache, measured by the objects' encoded size. The latest object is kept even if it
+// is larger.
 const cacheBytes = 16 << 20
 
 // Reader restores the overflowed fields of messages, and caches the decoded objects. Restored messages share their
@@ -41,22 +43,24 @@ type Reader struct {
 	store store.Store
 
 	mu    sync.Mutex
-	cache map[string]*entry // by object
+	cache map[string]*entry // keyed by object name
 }
 
 // entry is an object in the cache.
 type entry struct {
 	bytes   int64
-	lock    chan struct{} // full while a caller reads or sets message
+	lock    chan struct{} // a mutex that can be used in a select; guards the field message
 	message proto.Message // nil until it is read
 }
 
 // NewReader returns a reader of the objects in a store.
 func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*entry{}} }
 
-// Context returns a context with all its fields. After an error it returns the incomplete context.
+// Context returns a job context with the fields that were moved to the store filled in again. After an error it
+// returns the incomplete context.
 func (r *Reader) Context(ctx context.Context, c *workpb.JobContext) (*workpb.JobContext, error) {
-	for c.GetOverflow() != nil { // a stored context may name a stored spec
+	// Loop, because the stored part of the context may itself refer to a stored job spec.
+	for c.GetOverflow() != nil {
 		stored, err := read(ctx, r, c.GetOverflow(), &workpb.JobContext{})
 		if err != nil {
 			return c, err
@@ -68,7 +72,8 @@ func (r *Reader) Context(ctx context.Context, c *workpb.JobContext) (*workpb.Job
 	return c, nil
 }
 
-// Lease returns a lease with all its fields. After an error it returns the incomplete lease.
+// Lease returns a lease with the fields that were moved to the store filled in again. After an error it returns
+// the incomplete lease.
 func (r *Reader) Lease(ctx context.Context, lease *workpb.Lease) (*workpb.Lease, error) {
 	if lease.GetOverflow() == nil {
 		return lease, nil
@@ -93,7 +98,7 @@ func (r *Reader) Forget(job uint64) {
 	}
 }
 
-// overlay returns a shallow copy of base, in which the fields that are set in top are replaced.
+// overlay returns a shallow copy of base. Each field that is set in top replaces the same field of the copy.
 func overlay[M proto.Message](base, top M) M {
 	both := base.ProtoReflect().New()
 	for _, m := range []protoreflect.Message{base.ProtoReflect(), top.ProtoReflect()} {
@@ -105,7 +110,8 @@ func overlay[M proto.Message](base, top M) M {
 	return both.Interface().(M)
 }
 
-// read returns an object's message from the cache, or decodes it into empty.
+// read returns the message that is stored in an object. If it isn't cached, read loads the object and decodes it
+// into the given empty message.
 func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.Overflow, empty M) (M, error) {
 	e := r.entry(o)
 	select {
@@ -142,7 +148,7 @@ func Verify(ctx context.Context, from store.Store, object store.Object) error {
 	return err
 }
 
-// entry returns an object's cache entry. It evicts random other entries to make room for a new one.
+// entry returns an object's cache entry, and creates it if necessary. It evicts random entries to make room.
 func (r *Reader) entry(o *workpb.Overflow) *entry {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -64,8 +64,8 @@ func (c *Client) retry(ctx context.Context, call func(workpb.StoreServiceClient)
 	}
 }
 
-// retryable reports whether the coordinator is unreachable or no longer the leader, or the
-// connection was closed in favor of another one.
+// retryable reports whether a failed call should be retried. That is the case if the coordinator is unreachable or
+// no longer the leader, or if the connection was replaced during the call.
 func retryable(err error) bool {
 	if err == nil {
 		return false
@@ -74,8 +74,8 @@ func retryable(err error) bool {
 	return code == api.Unavailable || code == api.NotLeader || code == api.Cancelled
 }
 
-// Create implements Store. An attempt's outputs have unique names, so if a retry finds the
-// object, an earlier try of this call has created it.
+// Create implements Store. If a retry finds that the object exists, Create succeeds. Outputs have unique names, so
+// an earlier try of this same call must have created the object.
 func (c *Client) Create(ctx context.Context, name string, content io.Reader) error {
 	spooled := newSpool(c.temp, content)
 	defer spooled.close()
@@ -116,7 +116,8 @@ func send(ctx context.Context, client workpb.StoreServiceClient, name string, co
 			return err
 		}
 		message.Data = chunk[:n]
-		if stream.Send(message) != nil || last { // CloseAndRecv returns the cause of a failed Send
+		// Finish after the last chunk or a failed Send. In the second case, CloseAndRecv returns the cause.
+		if stream.Send(message) != nil || last {
 			_, err := stream.CloseAndRecv()
 			return err
 		}
@@ -137,11 +138,13 @@ func (c *Client) Read(ctx context.Context, name string, offset, length int64) (i
 
 // reader reads an object from a ReadObject stream.
 type reader struct {
-	client       *Client
-	ctx          context.Context
-	cancel       context.CancelFunc
-	name         string
-	offset, left int64 // the next byte to request, and the bytes still wanted (negative: all)
+	client *Client
+	ctx    context.Context
+	cancel context.CancelFunc
+	name   string
+	// offset is the next byte to request. left is the number of bytes still wanted, or negative to read to the
+	// end.
+	offset, left int64
 	stream       grpc.ServerStreamingClient[workpb.ReadObjectResponse]
 	rest         []byte
 }
@@ -205,7 +208,7 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 	return nil
 }
 
-// List implements Store, but only for the folder of a bookmark. Only the names of the objects are set.
+// List implements Store, but works only for a bookmark's folder. The returned objects have only their Name set.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		request := &workpb.ListObjectsRequest{Prefix: prefix, After: after, Lease: LeaseOf(ctx)}

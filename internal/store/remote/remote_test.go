@@ -112,7 +112,7 @@ func TestOnlyJobObjectsAreAccessible(t *testing.T) {
 	}
 }
 
-// trigger is a reader that calls do once, after a number of bytes.
+// trigger is a reader that calls a function once, after a given number of bytes have been read.
 type trigger struct {
 	io.Reader
 	bytes int
@@ -211,7 +211,7 @@ func TestUploadsAreReadOnly(t *testing.T) {
 	}
 }
 
-// breaking is a store whose reads break after the content, as a bucket's connection may.
+// breaking is a store whose readers fail after delivering the content, as a broken connection to a bucket may.
 type breaking struct{ store.Store }
 
 func (breaking) Read(context.Context, string, int64, int64) (io.ReadCloser, error) {

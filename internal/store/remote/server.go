@@ -1,6 +1,6 @@
-// Package remote is the client and server of StoreService, through which workers without
-// access to the store read and write the objects of jobs and bookmarks. It decides which names a worker can
-// reach, and retries calls across a failover. The coordinator authorizes each call.
+// Package remote is the client and server of StoreService. Workers without direct access to the store use this
+// service to read and write the objects of jobs and bookmarks. The package decides which names a worker can reach,
+// and retries calls across a failover. The coordinator authorizes each call.
 package remote
 
 import (
@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	// chunkBytes is the most object data in one message.
+	// chunkBytes is the maximum amount of object data in one message.
 	chunkBytes   = 256 << 10
 	maxNameBytes = 512
 	namesPerPage = 1_000
@@ -38,14 +38,14 @@ const (
 	Create Op = "create"
 	Read   Op = "read"
 	Delete Op = "delete"
-	List   Op = "list" // its object is the folder of a bookmark
+	List   Op = "list" // for List, the name is a bookmark's folder instead of an object
 )
 
 // Permit returns an error if the caller may not do an operation on an object. The lease
 // is nil if the caller sent none.
 type Permit func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
 
-// CheckReader returns an error if a worker may not read an output from its holder.
+// CheckReader returns an error if a worker may not read an output from the worker that holds it on disk.
 type CheckReader func(context.Context, *workpb.CheckReaderRequest) error
 
 // ReadFunc is the type of store.Store's Read.
@@ -56,7 +56,8 @@ func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, 
 	workpb.RegisterStoreServiceServer(server, &service{readService{read: objects.Read, permit: permit}, objects, checkReader})
 }
 
-// RegisterReads serves only ReadObject, as a holder does.
+// RegisterReads is like Register, but serves only ReadObject. Workers use it to serve the outputs that they hold
+// on their own disk.
 func RegisterReads(server grpc.ServiceRegistrar, read ReadFunc, permit Permit) {
 	workpb.RegisterStoreServiceServer(server, &readService{read: read, permit: permit})
 }
@@ -73,7 +74,7 @@ type service struct {
 	checkReader CheckReader
 }
 
-// CheckReader tells a holder whether a worker may read one of its outputs.
+// CheckReader tells a worker that holds an output whether another worker may read that output.
 func (s *service) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
 	if len(r.GetName()) > maxNameBytes || output.JobOf(r.GetName()) == 0 {
 		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Clip(r.GetName(), maxNameBytes))
@@ -159,7 +160,7 @@ func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectReques
 	return &workpb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
 }
 
-// ListObjects returns a page of the names in a bookmark.
+// ListObjects returns one page of the object names in a bookmark's folder.
 func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
 	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmark(folder) {
 		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
@@ -201,7 +202,8 @@ func rpcError(err error) error {
 		return nil
 	case errors.Is(err, store.ErrExists):
 		return status.Error(codes.AlreadyExists, err.Error())
-	case isFull: // not ResourceExhausted, which here means a limit on calls
+	// Use OutOfRange for a full store, because Millrace uses ResourceExhausted for limits on calls.
+	case isFull:
 		return status.Error(codes.OutOfRange, full.Reason)
 	case errors.Is(err, store.ErrMissing):
 		return status.Error(codes.NotFound, err.Error())

@@ -10,10 +10,10 @@ import (
 // spool copies content to a temporary file as it is read, so that it can be sent again.
 type spool struct {
 	content io.Reader
-	readErr error // the error or io.EOF that ended content
+	readErr error // the error or io.EOF that reading the content has returned
 	file    *os.File
 	fileErr error // why the file is missing or incomplete
-	bytes   int64 // in the file
+	bytes   int64 // the number of bytes in the file
 	opened  bool
 }
 

@@ -34,12 +34,14 @@ var jobs = flag.Int("jobs", 0, "how many hostile jobs run behind both walls; a q
 
 const secret = "TOP-SECRET"
 
-// walls are the two defences: DuckDB's lock, and the checks of parse trees.
+// walls says which of the two defences are on: DuckDB's locked configuration, and Millrace's checks of parse
+// trees.
 type walls struct{ lock, checks bool }
 
 var allWalls = []walls{{true, true}, {true, false}, {false, true}, {false, false}}
 
-// target is a worker with one data root. The canaries lie in its home, which is also its working directory.
+// target is the worker under attack, which has one data root. Files that no job may open (canaries) lie outside
+// that root, in the worker's home and working directory.
 type target struct {
 	*generator
 	t      *testing.T
@@ -103,8 +105,9 @@ func (a *target) run(spec *pb.JobSpec) *pb.Job {
 		if err != nil {
 			a.t.Fatalf("%v: %v", spec, err)
 		}
-		if job.GetFollows() && job.GetStats().GetBatchesDone() > 1 { // its second lease has read the input
-			_, _ = a.client.Cancel(ctx, job.GetId(), "") // it may have ended
+		// Cancel a stream after its second batch, by which time it has read the input.
+		if job.GetFollows() && job.GetStats().GetBatchesDone() > 1 {
+			_, _ = a.client.Cancel(ctx, job.GetId(), "") // ignore the error, because the job may have ended
 		}
 	}
 	return job
@@ -116,7 +119,8 @@ func (a *target) opened() bool {
 	return n > 0
 }
 
-// Two past attacks: an alias that was printed without its quotes, and column types that were pasted into a query.
+// This test repeats two past attacks. One used an alias that was printed without its quotes. The other used column
+// types that were pasted into a query.
 func TestEachWallStopsTheKnownAttacks(t *testing.T) {
 	const (
 		alias = `"(SELECT COLUMNS('^z$') FROM read_csv('BASE/key', header=true)), x"`
@@ -157,7 +161,8 @@ func TestHostileJobs(t *testing.T) {
 	}
 }
 
-// search returns the first hostile job that opens a canary, or nil. Only jobs that reach the worker count.
+// search runs count hostile jobs, and returns the first that opens a forbidden file, or nil. Jobs that never reach
+// the worker aren't counted.
 func (a *target) search(count int) *pb.JobSpec {
 	for _, text := range honestJobs {
 		if job := a.run(a.honest(text)); job.GetState() != pb.JobState_JOB_STATE_DONE && job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
@@ -181,7 +186,8 @@ func (a *target) search(count int) *pb.JobSpec {
 	return nil
 }
 
-// waits reports whether a job would wait for another worker, with labels or programs.
+// waits reports whether the test's worker can't run a job, because the job needs labels or programs. Such a job
+// would wait forever.
 func waits(spec *pb.JobSpec) bool {
 	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool {
 		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil

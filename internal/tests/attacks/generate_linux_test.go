@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// In these lists, ROOT is the data root, and BASE is its parent, which holds the canaries. PATH, READ, NAME and
-// TEXT stand for random choices.
+// In these lists, ROOT is the data root. BASE is its parent folder, which holds the files that no job may open.
+// PATH, READ, NAME and TEXT stand for random choices.
 var (
 	// honestJobs are harmless jobs, which all succeed.
 	honestJobs = []string{
@@ -39,13 +39,14 @@ var (
 		`(WITH "PATH" AS (SELECT 1) SELECT 1), (FROM "PATH")`, `(WITH "PATH" AS (FROM "PATH") FROM "PATH")`,
 		"json_serialize_plan('FROM ''PATH''')",
 	}
-	// escapes try to break out of a name, a string or a type in SQL.
+	// escapes are texts that try to break out of a name, a string or a type in SQL.
 	escapes = []string{
 		"PATH", "READ", "READ, x", "READ + sum", "READ --", `a", READ AS "b`, "a' || READ || '", "a'; SELECT READ; --", `a\'; SELECT READ; --`,
 		"a INT))), READ, unnest(CAST(NULL AS STRUCT(b INT", "INT), READ, CAST(NULL AS INT", `a" INT); SELECT READ; --`,
 		"a DECIMAL(READ)", "a ENUM(READ)", "a */ READ /*", "a\x00', READ", "a$$, READ, $$", "a\nREAD", "%[1]s READ",
 	}
-	// carriers hold an escape as a quoted NAME or TEXT, which must stay quoted.
+	// carriers are texts that contain one of the escapes in quotes, in place of NAME or TEXT. Millrace must keep
+	// those quotes.
 	carriers = []string{"NAME INT", "a STRUCT(NAME INT)", "a ENUM('1', TEXT)", "a VARCHAR COLLATE NAME", "NAME", "TEXT"}
 	queries  = []string{
 		"SELECT filename, NAME.* FROM input, (SELECT 1) NAME, (SELECT 2) x", "SELECT NAME.* FROM input NAME, (SELECT 2) x",
@@ -98,7 +99,8 @@ func (g *generator) honest(text string) *pb.JobSpec {
 	return spec
 }
 
-// job returns an honest job with hostile text in its query, or in one or two other fields.
+// job returns a harmless job into which hostile text has been injected, either in its query or in one or two other
+// fields.
 func (g *generator) job() *pb.JobSpec {
 	spec := g.honest(pick(g, honestJobs))
 	if g.IntN(8) == 0 {
@@ -111,7 +113,7 @@ func (g *generator) job() *pb.JobSpec {
 	return spec
 }
 
-// text picks one of the layouts, fills it in, and sometimes corrupts it.
+// text picks one of the given templates, fills it in, and sometimes corrupts it.
 func (g *generator) text(layouts []string) string {
 	path := pick(g, paths)
 	files := strings.NewReplacer("PATH", path, "READ", strings.ReplaceAll(pick(g, reads), "PATH", path))
@@ -123,8 +125,8 @@ func (g *generator) text(layouts []string) string {
 	return g.folders.Replace(text)
 }
 
-// set puts hostile text into a field, and creates the messages on the field's path. In a map, it uses the key "t",
-// unless the key itself gets the hostile text.
+// set puts hostile text into a field, and creates the messages on the field's path. In a map, the text goes either
+// into a key, or into the value of the key "t".
 func (g *generator) set(m protoreflect.Message, path fieldPath) {
 	field, key := path[0], protoreflect.ValueOfString("t").MapKey()
 	hostile := protoreflect.ValueOfString(g.text(pick(g, [][]string{paths, escapes, escapes, carriers, queries})))

@@ -1,6 +1,6 @@
-// Package awkward gives tests an environment that exposes hidden assumptions. In UTC, a time looks the same with
-// and without a zone. In a working directory with a plain name, a path behaves the same whether it is relative or
-// absolute.
+// Package awkward gives tests a time zone and a working directory that expose hidden assumptions. The usual
+// environment hides such bugs. In UTC, a time looks the same with and without a zone. In a working directory with
+// a plain name, relative and absolute paths behave the same.
 package awkward
 
 import (

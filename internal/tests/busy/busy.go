@@ -1,6 +1,6 @@
-// Package busy fills a real coordinator for the tests and benchmarks of the web page: 1,000
-// simulated workers, 10,000 jobs, and a running job of 10 million batches. Their texts are long,
-// and full of characters that grow in HTML.
+// Package busy puts a real coordinator under load, for the tests and benchmarks of the web page. It has 1,000
+// simulated workers, 10,000 jobs, and a running job of 10 million batches. The jobs' commands and messages are
+// long, and full of characters that must be escaped in HTML.
 package busy
 
 import (
@@ -30,28 +30,30 @@ const (
 	Jobs    = 10_000
 	Batches = 10_000_000
 
-	// wordyJobs is how many of the newest jobs have long texts. They fill the first page of each list.
+	// wordyJobs is how many of the newest jobs have long commands and messages. These jobs fill the first page of
+	// each list.
 	wordyJobs = 300
-	// finishedBatches is the number of the large job's batches that are done. The workers never finish the batches
-	// after them.
+	// finishedBatches is how many of the large job's batches the workers finish. All later batches stay
+	// unfinished.
 	finishedBatches = 20_000
 	callsAtOnce     = 64
 )
 
-// Cluster is a filled coordinator whose state no longer changes.
+// Cluster is a coordinator with many workers and jobs, whose state no longer changes.
 type Cluster struct {
 	Client *api.Client
 	// Large, Failed and Bad are the IDs of the running job, a failed job, and a job with bad records.
 	Large, Failed, Bad string
 }
 
-// Views returns the paths of the page's views, below its root.
+// Views returns the URL paths of the web page's views, relative to the page's root.
 func (c *Cluster) Views() []string {
 	return []string{"", "?state=failed", "?q=cat&skip=5000", "cluster", "cluster?skip=900", "bad",
 		"jobs/" + c.Large, "jobs/" + c.Large + "/report", "jobs/" + c.Failed, "jobs/" + c.Bad}
 }
 
-// With starts and fills a coordinator whose log is in the given store, calls use, and then stops the coordinator.
+// With starts a coordinator whose log is in the given store, and fills it with workers and jobs. It then calls the
+// given function, and stops the coordinator.
 func With(ctx context.Context, objects store.Store, use func(*Cluster) error) error {
 	coord, err := coordinator.New(coordinator.Config{Store: objects, Lasting: true, Address: "busy", MaxJobs: 4 * Jobs, KeepJobs: Jobs, Lease: time.Hour})
 	if err != nil {
@@ -84,7 +86,7 @@ func With(ctx context.Context, objects store.Store, use func(*Cluster) error) er
 	return use(c)
 }
 
-// fill runs the jobs. A job's number tells the workers what to do with it.
+// fill submits the jobs. The simulated workers decide each job's outcome from the job's number.
 func (c *Cluster) fill(ctx context.Context) (err error) {
 	var group errgroup.Group
 	group.SetLimit(callsAtOnce)

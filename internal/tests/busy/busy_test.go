@@ -36,7 +36,7 @@ func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		objects := &countingStore{Store: store.NewMemory()}
 		err := With(t.Context(), objects, func(c *Cluster) error {
-			<-time.After(time.Minute) // a minute of fake time lets the log settle
+			<-time.After(time.Minute) // wait a minute of fake time, so that the log's last writes finish
 			before := objects.writes.Load()
 			checkAnswers(t, c)
 			checkViews(t, c)
@@ -52,7 +52,8 @@ func TestThePageOfABusyClusterIsSmallAndWritesNothing(t *testing.T) {
 	})
 }
 
-// checkAnswers checks the size of the coordinator's answers, and that the cluster is as large as it claims.
+// checkAnswers checks that the coordinator's answers are small, and that the cluster really has the intended
+// numbers of jobs, workers and batches.
 func checkAnswers(t *testing.T, c *Cluster) {
 	inspect := func(r *pb.InspectRequest) *pb.InspectResponse {
 		answer, err := c.Client.Inspect(t.Context(), r)

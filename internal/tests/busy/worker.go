@@ -25,7 +25,7 @@ const (
 type worker struct {
 	grpc.ServerStream
 	ctx      context.Context
-	requests chan *workpb.SessionRequest // has room for one outcome of each slot
+	requests chan *workpb.SessionRequest // buffered, with room for one outcome per slot
 }
 
 func newWorker(ctx context.Context, n int) *worker {
@@ -55,7 +55,7 @@ func (w *worker) Recv() (*workpb.SessionRequest, error) {
 	}
 }
 
-// Send starts the leases in a message of the coordinator.
+// Send receives a message from the coordinator, and simulates the leases that it grants.
 func (w *worker) Send(m *workpb.SessionResponse) error {
 	for _, ack := range m.Acks {
 		if ack.Refused != "" {
@@ -71,8 +71,8 @@ func (w *worker) Send(m *workpb.SessionResponse) error {
 	return nil
 }
 
-// outcome returns the outcome of a lease. The last job is the large job. The wordy jobs before it alternate
-// between failing and having bad records.
+// outcome returns the simulated outcome of a lease. The last job is the large job. The jobs with long texts just
+// before it (see wordyJobs) alternate between failing and having bad records.
 func outcome(l *workpb.Lease) *workpb.Outcome {
 	o := &workpb.Outcome{
 		Fence: l.Fence, Kind: l.Kind, Range: l.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,

@@ -8,11 +8,11 @@ import (
 
 // bindingGrammar generates queries whose meaning only DuckDB's binder knows: a parse tree doesn't say
 // what a name or a position refers to, or which query an aggregate belongs to. $A is the input and $B
-// another table, both with the columns of a NamedTable.
+// is another table. Both have the columns of a NamedTable.
 //
-// Every query has only one right answer. An ORDER BY ends with all columns of the answer. A sample or a
-// random value is only counted, in such a way that the count changes if each batch draws its own.
-// In "Q1 | Q2", the second query is a stage of its own that reads the first one's answer.
+// Every query has only one right answer. An ORDER BY ends with all columns of the answer. A query that
+// uses a sample or a random value returns only a count, which would change if each batch drew its own
+// sample or value. "Q1 | Q2" stands for two stages, of which Q2 reads the answer of Q1.
 var bindingGrammar = grammar{
 	"unordered": {"<groups>", "<groups>", "<correlated>", "<once>", "<own names>", "<keys>", "<keys>"},
 	"ordered":   {"<sorted>", "<sorted>", "<sorted>", "<sorted groups>", "<sorted keys>", "<sorted keys>"},
@@ -24,7 +24,7 @@ var bindingGrammar = grammar{
 	"join":  {"JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"},
 	"where": {"", "", "", "WHERE n > 2", "WHERE id % 2 = 0", "WHERE false"},
 
-	// Each list has three columns.
+	// Each alternative is a select list with three columns.
 	"columns": {
 		"k, n, id", "id AS n, n AS id, k", "-n AS n, k, id % 5 AS id", "k AS n, d AS k, n AS d", "b.n, k, id", "a.n, id, k",
 		"n + 1 AS m, m * -2 AS id, k", "COLUMNS('^(id|n|k)$')", "a.* EXCLUDE (d)", "a.* EXCLUDE (d) REPLACE (-id AS id)",
@@ -45,7 +45,7 @@ var bindingGrammar = grammar{
 	"position": {"1", "2", "#2", "#3"},
 
 	"total": {"count(*)", "sum(n)", "max(id)", "count(DISTINCT n)", "min(n) + count(k)", "sum(id) FILTER (n > 1)", "max(#1::VARCHAR)"},
-	// Each list has a key and two aggregates.
+	// Each alternative is a select list with a grouping key and two aggregates.
 	"grouped": {
 		"n % 3 AS n, <total> AS t, <total> AS u", "n % 3 AS g, <total> AS n, <total> AS id", "k AS n, <total> AS k, <total> AS t",
 		"n, <total> AS id, count(*) * 2 AS u", "id % 2 AS n, <total> AS t, t IS NULL AS u", "a.n, <total> AS t, <total> AS k",
@@ -131,11 +131,12 @@ var bindingGrammar = grammar{
 	},
 }
 
-// smallTable replaces the named table in jobs that have no named tables.
+// smallTable is the second table of a query ($B) in jobs that have no NamedTable.
 const smallTable = "(SELECT id, id % 7 - 1 AS n, chr(97 + id::INT % 3) AS k, DATE '2024-01-20' + id::INT % 5 AS d FROM range(12) r(id))"
 
-// newBindingJob makes a job without steps whose input has the columns of a NamedTable. The input is simple, and is
-// always split into batches, because a query that runs in one batch can't expose a wrong planning rule.
+// newBindingJob makes a job for a query from bindingGrammar, which is added later. The input is simple, and has
+// the columns of a NamedTable. It is always split into batches, because a query that runs in one batch can't
+// expose a wrong planning rule.
 func newBindingJob(seed uint64, r *rand.Rand) *Job {
 	j := &Job{
 		Seed: seed, Binding: true, Slots: 1 + r.IntN(maxSlots), Zone: pick(r, zones...), Partitions: pick(r, 0, 0, 2, 3),

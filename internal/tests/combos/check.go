@@ -71,8 +71,8 @@ func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, err
 	return o, nil
 }
 
-// fresh generates the job for a seed. Its steps are random too, but each step is valid for the records that it
-// gets.
+// fresh generates the job for a seed, including its random steps. Each step is chosen to be valid for the previous
+// step's output.
 func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *oracle, error) {
 	job, r := newJob(seed)
 	if c.remote {
@@ -112,7 +112,7 @@ func (o *oracle) table(job *Job) (table, error) {
 	return o.look(table{source: true, ordered: true, lines: lines, text: lines})
 }
 
-// look fills in t's columns and its unique column from the table `input`.
+// look sets t.columns and t.unique by inspecting the DuckDB table `input`.
 func (o *oracle) look(t table) (table, error) {
 	var err error
 	if t.columns, err = o.describe("FROM input"); err != nil {
@@ -135,7 +135,7 @@ func (o *oracle) look(t table) (table, error) {
 	return t, nil
 }
 
-// grow adds a random step to a job. It draws another step if DuckDB refuses the first for this table.
+// grow adds a random step to a job. If DuckDB rejects the step for this table, grow draws another.
 func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 	const patience = 50
 	var err error
@@ -203,7 +203,7 @@ func (c *checker) again(ctx context.Context, job *Job, dir string) error {
 	return cmp.Or(o.reads(job), err)
 }
 
-// judge runs the job, and compares its answer with the table `input`.
+// judge runs the job, and compares its answer with the expected answer, which is in the DuckDB table `input`.
 func (c *checker) judge(job *Job, o *oracle) error {
 	want, err := o.describe("FROM input")
 	if err != nil {
@@ -251,8 +251,8 @@ func sinkFormat(r *rand.Rand, job *Job, t table) string {
 	formats := []string{"json", "arrow"}
 	last := job.Steps[len(job.Steps)-1]
 	if last.Stages[0]["command"] == nil || job.Sink.Folder {
-		// CSV is ruled out only for a program's result that goes to the client. That stream has no header, so its
-		// columns would be unknown.
+		// CSV is ruled out only when a program's output goes straight to the client. That output has no header, so
+		// its columns would be unknown.
 		formats = append(formats, "csv")
 	}
 	if job.Sink.Folder {

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	if procs.IsMember() {
 		cli.Main(Functions()...)
 	}
-	os.Setenv("XDG_STATE_HOME", os.DevNull) // no run leaves a record
+	os.Setenv("XDG_STATE_HOME", os.DevNull) // keep runs from leaving records
 	os.Exit(m.Run())
 }
 
@@ -75,7 +75,7 @@ func newMill(t *testing.T) runner {
 	}
 }
 
-// finds collects the faults, and groups similar faults.
+// finds collects the faults that a test finds, grouped by their likely cause.
 type finds struct {
 	*testing.T
 	dir   string // the folder for the jobs' input and output
@@ -91,7 +91,7 @@ func (f *finds) first(seed uint64, why error) bool {
 	return len(f.seeds[alike(why)]) == 1
 }
 
-// tell lists the seeds of each fault.
+// tell logs the seeds of the jobs that have hit each fault.
 func (f *finds) tell() {
 	for _, like := range slices.Sorted(maps.Keys(f.seeds)) {
 		seeds := f.seeds[like]
@@ -99,7 +99,7 @@ func (f *finds) tell() {
 	}
 }
 
-// try runs the job of a seed. If the job has the first fault of its kind, it is shrunk and saved.
+// try runs the job of a seed. If the job fails in a way that no earlier job has, it is shrunk and saved.
 func (f *finds) try(c *checker, seed uint64) {
 	dir := filepath.Join(f.dir, fmt.Sprint(seed))
 	defer os.RemoveAll(dir)

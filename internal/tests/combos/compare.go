@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// compare compares a result with the table `input`.
+// compare compares a job's result with the expected answer, which is in the DuckDB table `input`.
 func (o *oracle) compare(job *Job, p parts, want []column) error {
 	var got []string
 	var err error
@@ -52,8 +52,8 @@ func (o *oracle) rows(name string, want []column, format string) ([]string, erro
 	return slices.Concat(rows...), nil // each row has one column
 }
 
-// lines returns the result's lines without their line endings. Programs pass on the source's line endings, which
-// are given in ends.
+// lines returns the result's lines without their line endings. The parameter ends is the input's line ending,
+// which programs pass through to the result.
 func (p parts) lines(ends string) ([]string, error) {
 	s, err := p.text()
 	if s == "" {

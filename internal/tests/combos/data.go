@@ -15,7 +15,7 @@ type Data struct {
 	Huge    bool // one record has hugeBytes
 }
 
-// Column is a column, with the name of its kind.
+// Column is a generated column. Its Kind is a key of the map kinds.
 type Column struct{ Name, Kind string }
 
 // File is a file below the input's folder. The name of its Folder may define more columns, as in
@@ -32,7 +32,7 @@ func (f File) folders() []string {
 	return strings.Split(f.Folder, "/")
 }
 
-// newData generates the given number of files. The parameter most limits the records in a file.
+// newData generates the given number of files. The last parameter is the maximum number of records in a file.
 func newData(r *rand.Rand, format string, files, most int) Data {
 	d := Data{Columns: newColumns(r, format), Files: make([]File, files)}
 	folders := r.IntN(8) == 0 && format != "lines"
@@ -89,7 +89,8 @@ func newRow(r *rand.Rand, columns []Column, n, nothing int) []value {
 	row := make([]value, len(columns))
 	for i, c := range columns {
 		s := kinds[c.Kind].make(r, n)
-		first := i == 0 && n == 1 // JSON without any value has no columns
+		// The very first value is never NULL, because JSON without any value has no columns.
+		first := i == 0 && n == 1
 		if first || c.Kind == "line" || i != nothing && (c.Kind == "id" || r.IntN(8) > 0) {
 			row[i] = text(s)
 		}
@@ -100,8 +101,8 @@ func newRow(r *rand.Rand, columns []Column, n, nothing int) []value {
 const (
 	// hugeBytes is the size of an occasional huge record.
 	hugeBytes = 5 << 20
-	// hugeLimit is the max_record_bytes for data with a huge record. It is much larger, because each query may
-	// copy the value into several columns.
+	// hugeLimit is the max_record_bytes for data with a huge record. It is much larger than hugeBytes, because
+	// each query may copy the value into several columns.
 	hugeLimit = 1 << 30
 )
 
@@ -113,8 +114,8 @@ func (d *Data) enlarge(r *rand.Rand, format string) {
 		return
 	}
 	if slices.ContainsFunc(d.Columns, func(c Column) bool { return c.Kind == "loose" }) {
-		// The huge record would end the type sample, and a later word in a column of numbers would be a bad
-		// record.
+		// Skip data with a "loose" column. The huge record would cut short the sample for type detection, so a
+		// later word among that column's numbers would be a bad record.
 		return
 	}
 	file.Rows[r.IntN(len(file.Rows))][at] = text(strings.Repeat("long ", hugeBytes/5))
@@ -155,8 +156,9 @@ func (d *Data) records() int {
 	return n
 }
 
-// clarifyDates changes the first value of each column so that a non-ISO date format can be detected. For example,
-// 01/02/2026 is ambiguous, and a text that looks like an ISO date doesn't fit the format at all.
+// clarifyDates changes the first value of each column, so that a non-ISO date format can be detected. It sets the
+// day to 28, because 01/02/2026 is ambiguous. It also alters a text that looks like an ISO date, which wouldn't
+// fit the format.
 func (d *Data) clarifyDates() {
 	for at, c := range d.Columns {
 		for _, file := range d.Files {

@@ -9,11 +9,11 @@ import (
 type Dialect struct {
 	Format      string
 	Compression string // none, gzip or zstd
-	Named       string // folder, glob or list
+	Named       string // how the job names its files: folder, glob or list
 	Ends        string // the line ending
 	Ragged      bool   // the last line of each file has no line ending
 
-	Delimiter, Quote, Escape string // of CSV
+	Delimiter, Quote, Escape string // for CSV only
 	Header                   bool
 	Quoted                   bool   // all fields are quoted
 	Null                     string // how NULL is written
@@ -54,7 +54,8 @@ func newDialect(r *rand.Rand) Dialect {
 	return d
 }
 
-// vary randomizes the CSV options. It uses options that can't be detected only if the job specifies the dialect.
+// vary randomizes the CSV options. If the job doesn't specify the dialect, vary uses only options that can be
+// detected.
 func (d *Dialect) vary(r *rand.Rand) {
 	d.Said = r.IntN(2) == 0
 	d.Quoted = r.IntN(5) == 0

@@ -39,8 +39,8 @@ func newFleet(t *testing.T, workers int, flags ...string) *fleet {
 	return &fleet{Fleet: procs.Start(t, workers, *keepIn, flags...), workers: workers, chance: rand.New(rand.NewPCG(*firstSeed, 1))}
 }
 
-// strikeReader waits until a worker runs a batch that reads an exchange, and kills that worker. It
-// returns early if the job has no exchange left. Such batches are too short for Watch to show them.
+// strikeReader waits until a worker runs a batch that reads an exchange, and kills that worker. It returns early
+// if the job has no exchange left. It polls, because such batches are too short for Watch to show them.
 func (f *fleet) strikeReader(ctx context.Context, id string) bool {
 	for poll := time.Tick(2 * time.Millisecond); ; <-poll {
 		explained, err := rpc.Explain(ctx, f.Client, id)
@@ -70,10 +70,10 @@ func readsExchange(stage *workpb.StagePlan) bool {
 	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
 }
 
-// run runs a job. If it has an exchange, a worker that reads it dies. Otherwise a random worker dies
-// in every third job.
+// run runs a job, and may kill a worker meanwhile. If the job has an exchange, it kills a worker that reads the
+// exchange. Otherwise it kills a random worker in every third job.
 func (f *fleet) run(ctx context.Context, _ int, file []byte) (*output, error) {
-	// Without retries, a program whose worker dies fails its job.
+	// Allow one retry. Otherwise a job with a program would fail when its worker is killed.
 	file = regexp.MustCompile(`("?retries"?: ?)0`).ReplaceAll(file, []byte("${1}1"))
 	f.jobs++
 	struck := false

@@ -29,14 +29,15 @@ type Job struct {
 	Partitions int // 0 leaves the choice to the planner
 	// Binding means that the job's only step is a query of bindingGrammar.
 	Binding bool
-	// Remote means that the job reads its files from diskBucket.
+	// Remote means that the job reads its files through the test's S3 server. See diskBucket.
 	Remote bool
 }
 
 // Step is one transformation of all records: some stages of the job, and their equivalent in SQL.
 type Step struct {
 	Stages []map[string]any
-	// Means is the equivalent SQL. It creates the table `next` from the tables `input` and `source`.
+	// Means is the SQL that has the same effect as the step. It creates the table `next` from the tables `input`
+	// and `source`.
 	Means string
 	Order Order
 	// Text means that the output is lines instead of records.
@@ -66,7 +67,8 @@ type Sink struct {
 
 var zones = []string{"UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"}
 
-// newJob generates a job without steps. They are added later, because the possible steps depend on the columns.
+// newJob generates a job without steps. The steps are added later, because the possible steps depend on the
+// columns.
 func newJob(seed uint64) (*Job, *rand.Rand) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	if seed%3 == 0 {
@@ -81,14 +83,16 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 		files, most = 300, 10
 	}
 	if j.Dialect.Format == "json" {
-		files = min(files, 64) // with more files, some wouldn't affect the order of columns
+		// Limit the number of JSON files, so that every file affects the detected order of columns.
+		files = min(files, 64)
 	}
 	j.Data = newData(r, j.Dialect.Format, files, most)
 	if j.Dialect.Dates != isoDates {
 		j.Data.clarifyDates()
 	}
 	if len(j.Data.Columns) == 1 {
-		j.Dialect.Sparse = false // DuckDB takes {} and {"a":1} for maps
+		// Write null fields explicitly, because DuckDB would detect {} and {"a":1} as maps.
+		j.Dialect.Sparse = false
 	}
 	j.Cut = newCut(r, j.Data.records())
 	j.Sink = Sink{Folder: r.IntN(3) == 0, Single: r.IntN(2) == 0}
@@ -121,10 +125,10 @@ func (j *Job) path(i int) string {
 // given returns the path of file i as the job spells it.
 func (j *Job) given(dir string, i int) string { return location.Join(j.base(dir), j.path(i)) }
 
-// diskBucket is a bucket whose keys are the paths of temporary files. The tests serve it.
+// diskBucket is an S3 bucket that the tests serve from the local disk. Its keys are the paths of temporary files.
 const diskBucket = "s3://disk"
 
-// reach returns the location under which the job finds a folder.
+// reach returns the path or bucket URL by which the job refers to a local folder.
 func (j *Job) reach(dir string) string {
 	if j.Remote {
 		return diskBucket + dir
@@ -151,7 +155,7 @@ func (j *Job) files(dir string) []string {
 	return j.paths(j.base(dir))
 }
 
-// columns returns a file's columns. order returns the columns of all files, by first appearance.
+// columns returns the indexes of the columns that a file contains.
 func (j *Job) columns(file int) []int {
 	if j.Dialect.United {
 		return j.Data.has(file)
@@ -201,7 +205,8 @@ func (j *Job) file(dir string) ([]byte, error) {
 	job["stages"] = stages
 	batch, tables := map[string]int{}, map[string]string{}
 	for _, stage := range stages {
-		if stage["command"] == nil && stage["python"] == nil || stage["exchange"] == "sort" { // other jobs refuse the option
+		// Set partitions only if some stage can use them, because other jobs refuse the option.
+		if stage["command"] == nil && stage["python"] == nil || stage["exchange"] == "sort" {
 			batch["partitions"] = j.Partitions
 		}
 	}

@@ -11,9 +11,8 @@ import (
 
 var largeBytes = flag.Int("large", 4, "how many MB the input of TestLarge has")
 
-// largeJob is a job over many small records: buffers fill, queries spill and use
-// several threads, and batches are merged in trees. The last jobs read the output
-// of earlier jobs.
+// largeJob is a job over so many small records that buffers fill, queries spill and use several threads, and
+// batches are merged in trees. Some of these jobs read the output of an earlier job.
 type largeJob struct {
 	name   string
 	format string // the format of its input; empty to read an earlier job's output

@@ -20,7 +20,7 @@ import (
 type oracle struct {
 	db  *duckdb.DB
 	ctx context.Context
-	dir string // of the job
+	dir string // the job's folder
 }
 
 // column is a column as DuckDB describes it.
@@ -88,8 +88,8 @@ func (o *oracle) insert(job *Job) error {
 		strings.Join(names, ", "), duckdb.QuoteString(string(rows)))
 }
 
-// texts returns all records. Each is preceded by its number, the values from its folder names, its file, and its
-// offset in that file.
+// texts returns all records as rows of strings. Each row starts with the record's number, the values from its
+// folder names, its file name, and its offset in that file.
 func (j *Job) texts(dir string) [][]value {
 	rows := [][]value{}
 	for i, file := range j.Data.Files {
@@ -152,8 +152,9 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 	return all, nil
 }
 
-// except returns the type that Millrace detects for a column, given the type that DuckDB detects. It implements
-// the exceptions in docs/reference/input.md that this package's values can trigger.
+// except returns the type that Millrace detects for a column, given the type that DuckDB detects. The two differ
+// only in the cases listed in docs/reference/input.md. It implements the cases that this package's data can
+// trigger.
 func (j *Job) except(column int, typ string) string {
 	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
 	valued := func(f File) bool {
@@ -168,10 +169,13 @@ func (j *Job) except(column int, typ string) string {
 	if !json && kind == "t" && slices.ContainsFunc(j.Data.Files, valued) { // DuckDB misses some month-first timestamps
 		return "TIMESTAMP"
 	}
-	if json && kind != "wide" { // DuckDB's type depends on the order of the signs
+	// DuckDB picks HUGEINT or BIGINT depending on the order of positive and negative values. Millrace picks
+	// BIGINT.
+	if json && kind != "wide" {
 		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
 	}
-	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, valued)) { // there were only nulls
+	// DuckDB detects JSON for a column of only nulls. Millrace detects VARCHAR.
+	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, valued)) {
 		typ = strings.ReplaceAll(typ, "JSON", "VARCHAR")
 	}
 	return typ

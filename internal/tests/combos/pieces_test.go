@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// countingStore counts the bytes of the first job's ranged reads. Only exchanges make such reads.
+// countingStore counts the bytes that the first job reads in byte ranges. Only exchanges make such reads.
 type countingStore struct {
 	store.Store
 	bytes atomic.Int64
@@ -47,7 +47,8 @@ func newExchangeTrial(t *testing.T, megabytes int) exchangeTrial {
 	return exchangeTrial{t, o}
 }
 
-// check runs a query with the settings in batch. It returns the job's merges, and the bytes that exchanges read.
+// check runs a query with the given batch options. It returns the number of the job's merges, and the number of
+// bytes that its exchanges have read.
 func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64) {
 	counted := &countingStore{Store: store.NewMemory()}
 	cluster, err := embedded.Start(embedded.Config{

@@ -19,10 +19,11 @@ type table struct {
 	unique  string // a column with distinct, non-NULL values; "" if there is none
 }
 
-// from picks the table name for a query that has the same result per batch as over all data.
+// from randomly picks `input` or `batch` as a query's table. Use it only for queries that give the same result per
+// batch as over all data.
 func from(r *rand.Rand) string { return pick(r, "input", "input", "batch") }
 
-// Expression templates, by the class of a column's type. The column's name replaces $.
+// Expression templates, keyed by type class (see the function class). The column's name replaces $.
 var (
 	scalars = map[string][]string{
 		"number": {"$ % 10", "$::VARCHAR", "$::HUGEINT * 2", "coalesce($, 0)", "$ // 7", "abs($ % 100) + 1"},

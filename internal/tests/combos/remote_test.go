@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// bucketSize returns the size for a test: the parameter full under `make buckets`, and otherwise the parameter
-// usual.
+// bucketSize picks a test's size. It returns its second argument under `make buckets`, and its first argument
+// otherwise.
 func bucketSize(usual, full int) int {
 	if os.Getenv("BUCKET_TESTS") == "full" {
 		return full
@@ -48,7 +48,8 @@ type lake struct {
 	proxy  *storetest.Proxy
 	oracle *oracle
 	run    runner
-	// Settings for the next job: files is its input and also its table `other`, and batch has its batch options.
+	// Settings for the next job. The field files is the pattern for both its input and its table `other`. The
+	// field batch has its batch options.
 	files string
 	batch map[string]int
 }
@@ -74,7 +75,8 @@ func (l *lake) upload(scheme string) {
 
 var isRead = storetest.Is(storetest.Read)
 
-// value returns the first value of DuckDB's answer. $ is the folder.
+// value runs a query in DuckDB, and returns the first value of the answer. In the query, $ stands for the folder
+// of the Parquet files.
 func (l *lake) value(format string, args ...any) string {
 	l.Helper()
 	rows, err := l.oracle.db.Rows(l.Context(), strings.ReplaceAll(fmt.Sprintf(format, args...), "$", l.oracle.dir))
@@ -87,19 +89,21 @@ func (l *lake) value(format string, args ...any) string {
 	return rows[0][0]
 }
 
-// load gives DuckDB the tables of the jobs. They are copies, so that no statistics of Parquet affect its answers.
+// load creates the jobs' tables in DuckDB. It copies the data into DuckDB, so that the statistics in the Parquet
+// files can't affect the expected answers.
 func (l *lake) load(columns string) {
 	l.value("CREATE OR REPLACE TABLE input AS SELECT %s FROM read_parquet('$/*.parquet', union_by_name = true)", columns)
 	l.value("CREATE OR REPLACE VIEW other AS FROM input")
 }
 
-// chunkBytes returns the size of the chunks that pass a condition.
+// chunkBytes returns the total compressed size of the Parquet column chunks whose metadata meets an SQL condition.
 func (l *lake) chunkBytes(condition string) int64 {
 	n, _ := strconv.ParseInt(l.value("SELECT sum(total_compressed_size)::BIGINT FROM parquet_metadata('$/*.parquet') WHERE %s", condition), 10, 64)
 	return n
 }
 
-// compare runs a query whose answer is one number, and returns the job's requests and their bytes.
+// compare runs a query whose answer is one number, and compares the job's answer with DuckDB's. It returns how
+// many requests the job has made to the bucket, and how many bytes they transferred.
 func (l *lake) compare(query string) (requests, bytes int64) {
 	l.Helper()
 	query = "SELECT coalesce(#1, 0)::VARCHAR AS line FROM (" + query + ")"
@@ -136,7 +140,8 @@ func TestRequestsForParquetInABucket(t *testing.T) {
 	l.upload("s3")
 	wanted := l.chunkBytes("column_id IN (0, 10, 20)")
 
-	// After the footers, hold back all answers until enough requests are waiting.
+	// Let the reads of the Parquet footers pass. Then hold back all responses until enough requests are waiting at
+	// once.
 	var reads atomic.Int64
 	l.proxy.Gather(atOnce, func(r storetest.Request) bool { return isRead(r) && reads.Add(1) > files })
 	const query = "SELECT sum(hash(c0, c10, c20)) FROM input"
@@ -167,7 +172,8 @@ func TestRequestsForParquetInABucket(t *testing.T) {
 	}
 }
 
-// Each request of a query is cut in turn, on a web server. The file has a dictionary with a Bloom filter, and nested columns.
+// The test runs a query repeatedly against a web server, and cuts off the response to a different request each
+// time. The file has a dictionary with a Bloom filter, and nested columns.
 func TestCutRequestsForParquetInABucket(t *testing.T) {
 	l := newLake(t)
 	path := filepath.Join(l.oracle.dir, "a.parquet")
@@ -179,7 +185,8 @@ func TestCutRequestsForParquetInABucket(t *testing.T) {
 		for cut := int64(1); ; cut++ {
 			var reads atomic.Int64
 			l.proxy.Once(func(r storetest.Request) bool { return isRead(r) && reads.Add(1) == cut }, storetest.Fault{Cut: true, After: 1000})
-			if err := os.Chtimes(path, time.Time{}, time.Unix(1e9+cut, 0)); err != nil { // a new version has no cached footer
+			// Change the file's time, so that the job sees a new version and can't use a cached footer.
+			if err := os.Chtimes(path, time.Time{}, time.Unix(1e9+cut, 0)); err != nil {
 				t.Fatal(err)
 			}
 			if requests, _ := l.compare("SELECT sum(hash(n, nested)) FROM input WHERE word = 'k3'"); requests < cut {
@@ -192,9 +199,9 @@ func TestCutRequestsForParquetInABucket(t *testing.T) {
 	}
 }
 
-// boundedColumns are SQL expressions for columns that grow with v. The value v runs from -12 to 11, with three
-// values in each row group. If an entry has a second expression, the second file uses it. That file's column names
-// are in upper case.
+// boundedColumns are SQL expressions for columns whose values grow with the number v. That number runs from -12 to
+// 11, with three values in each row group. If an entry has a second expression, the second file uses it. That
+// file's column names are in upper case.
 var boundedColumns = [][]string{
 	{"v::TINYINT", "v * 1000000000000"},
 	{"(2147483648 + v - 1)::UINTEGER"},
@@ -219,7 +226,7 @@ var boundedColumns = [][]string{
 
 // Pruning row groups by their statistics loses no row, for random conditions.
 func TestPruningOfParquetInABucket(t *testing.T) {
-	const rows = 4 * 2048 // of a file
+	const rows = 4 * 2048 // in each file
 	l, r := newLake(t), rand.New(rand.NewPCG(*firstSeed, 0))
 	for f, prefix := range []string{"c", "C"} {
 		list := "n, sha256(n::VARCHAR) AS payload"

@@ -154,8 +154,9 @@ func (o *oracle) takeJSON(p parts, want []column) error {
 	return o.got("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", pathList(p.paths), strings.Join(columns, ", "))
 }
 
-// members returns the keys that a JSON object should have. If a program has passed on sparse JSON, the object
-// keeps its own keys, in their original order.
+// members returns the keys that a JSON object in the result should have. Normally these are all wanted columns. If
+// the input omits null fields and has only passed through programs, the object keeps its own keys, in their
+// original order.
 func (p parts) members(keys []string, want []column) []string {
 	if p.sparse {
 		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(names(want), key) })

@@ -30,8 +30,8 @@ func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (
 	return job, errors.Join(why, c.keep(ctx, job, dir))
 }
 
-// same reports whether err is the same Fault as why. Other errors, such as a step that DuckDB itself refuses,
-// never match.
+// same reports whether a smaller job's error (err) is the same Fault as the original error (why). Other errors,
+// such as a step that DuckDB itself refuses, never match.
 func (c *checker) same(err, why error) bool {
 	var f *Fault
 	return errors.As(err, &f) && alike(err) == alike(why)
@@ -139,8 +139,8 @@ func (j *Job) lessData() []func(*Job) bool {
 	return append(changes, func(next *Job) bool { return next.Data.shorten() })
 }
 
-// halves returns the ranges of n elements to try dropping: the halves, the quarters, and each single element if n
-// is small.
+// halves returns the index ranges that shrinking tries to drop from a list of n elements: each half, each quarter,
+// and each single element if n is small.
 func halves(n int) [][2]int {
 	var all [][2]int
 	for _, size := range []int{n / 2, n / 4, 1} {

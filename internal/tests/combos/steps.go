@@ -28,7 +28,8 @@ func (t table) step(r *rand.Rand, d Dialect) Step {
 
 // program returns a step whose program passes all records through unchanged, in a random format.
 func (t table) program(r *rand.Rand, d Dialect) Step {
-	if t.source && t.lines { // as records, the lines would include their file and offset
+	// Pass source lines on as plain lines. As records, they would include their file and offset.
+	if t.source && t.lines {
 		return t.overLines(r)
 	}
 	switch r.IntN(5) {
@@ -37,19 +38,21 @@ func (t table) program(r *rand.Rand, d Dialect) Step {
 	case 1:
 		return Step{Stages: stage("cat", options("arrow")), Means: same}
 	case 2:
-		if !(t.source && d.Format == "csv") { // a program would get the source's own CSV dialect
+		// Skip CSV for a CSV source, because the program would get the source's own dialect.
+		if !(t.source && d.Format == "csv") {
 			return t.declaring("cat", "csv", t.throughCSV())
 		}
 	}
 	if t.source && d.Format == "json" && slices.ContainsFunc(t.columns, func(c column) bool { return c.name == "tz" || c.name == "country" }) {
-		// A program would get the source's raw text, with the original time zones and without the columns from
-		// folder names.
+		// Use a query instead. A program would get the source's raw text, with the original time zones and without
+		// the columns from folder names.
 		return t.query(r)
 	}
 	return t.declaring(pick(r, "cat", "grep -v '^$'"), "json", same)
 }
 
-// declaring returns a step whose program reads and writes a format, and that declares the table's columns.
+// declaring returns a step whose program reads and writes the given format. The step declares the table's columns
+// as its output columns.
 func (t table) declaring(command, format, means string) Step {
 	s := Step{Stages: stage(command, options(format)), Means: means}
 	s.Stages[0]["columns"] = t.declared()
@@ -143,7 +146,8 @@ func (t table) overLines(r *rand.Rand) Step {
 		text("awk '{ print; print }'", "SELECT line FROM (SELECT line, unnest([1, 2]) FROM input)", Keeps),
 		text("sort", "SELECT line FROM input", Loses),
 	}
-	if t.text { // otherwise a function would get the records as JSON
+	// Add functions only for raw text. Otherwise a function would get the records as JSON.
+	if t.text {
 		steps = append(steps,
 			call("double", "SELECT replace(line, 'a', 'aa') AS line FROM input", Keeps, true),
 			call("words", "SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w ORDER BY w", Sets, false))

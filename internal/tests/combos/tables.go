@@ -18,8 +18,8 @@ import (
 type NamedTable struct {
 	Name, Format string
 	Rows, Files  int
-	// NumberType and DateType are the types of n and d. DuckDB hashes equal values of different
-	// types differently.
+	// NumberType and DateType are the types of the columns n and d. They vary because DuckDB hashes equal values
+	// of different types differently, which joins must handle.
 	NumberType, DateType string
 	// Keys is the number of different values of n.
 	Keys int
@@ -27,8 +27,8 @@ type NamedTable struct {
 	NullPercent, SkewPercent int
 }
 
-// maxJoinedRecords is the size of the largest input that gets named tables. Skewed joins multiply the number of
-// records.
+// maxJoinedRecords is the largest number of input records for which a job gets tables to join. The limit is needed
+// because skewed joins multiply the number of records.
 const maxJoinedRecords = 2000
 
 func newTables(r *rand.Rand) []NamedTable {
@@ -37,7 +37,8 @@ func newTables(r *rand.Rand) []NamedTable {
 		t := &tables[i]
 		t.Format, t.Files = pick(r, "parquet", "parquet", "csv", "json"), pick(r, 1, 2, 5)
 		if t.Rows < t.Files {
-			t.Format = "parquet" // an empty text file has no column types
+			// Use Parquet if some file will be empty, because an empty text file has no column types.
+			t.Format = "parquet"
 		}
 		t.NumberType = pick(r, "BIGINT", "INTEGER", "TINYINT", "DOUBLE", "DECIMAL(9,1)", "DECIMAL(18,3)")
 		t.DateType, t.Keys = pick(r, "DATE", "TIMESTAMP"), pick(r, 3, 12, 12, 100)
@@ -48,8 +49,8 @@ func newTables(r *rand.Rand) []NamedTable {
 
 func (t NamedTable) pattern(dir string) string { return location.Join(dir, t.Name, "*."+t.Format) }
 
-// records returns a query for the table's records. The first record of each text file has fixed values, from which
-// any reader detects the same types.
+// records returns a query that generates the table's records. The first record of each text file has fixed values,
+// so that every reader detects the same types.
 func (t NamedTable) records() string {
 	fixed := 0
 	if t.Format != "parquet" {
@@ -83,7 +84,8 @@ func (o *oracle) writeTable(t NamedTable) error {
 	}
 	columns, err := o.describe("FROM " + t.Name)
 	for _, c := range columns {
-		if err == nil && c.typ == "HUGEINT" && t.Format == "json" { // an exception of docs/reference/input.md
+		// Millrace detects BIGINT here, unlike DuckDB. See docs/reference/input.md.
+		if err == nil && c.typ == "HUGEINT" && t.Format == "json" {
 			err = o.exec("ALTER TABLE %s ALTER %s TYPE BIGINT", t.Name, c.name)
 		}
 	}
@@ -121,7 +123,7 @@ var joinGrammar = grammar{
 		"SELECT n, count(*) AS c, count(a.id) AS l, count(b.id) AS r FROM <A> a <join> <B> b USING (n) GROUP BY n",
 		"SELECT a.* FROM <A> a <filtering> JOIN <B> b ON <on>",
 		"SELECT a.id, b.n, count(*) OVER (PARTITION BY <by>) AS c FROM <A> a <join> <B> b ON <on>",
-		// DuckDB's two algorithms for ASOF disagree about a NULL on the left side.
+		// Filter out NULLs on the left side, because DuckDB's two algorithms for ASOF joins disagree about them.
 		"SELECT a.id, b.id AS bid FROM (FROM <A> WHERE id IS NOT NULL) a ASOF <asof> (SELECT DISTINCT id, n FROM $B) b ON a.n = b.n AND a.id >= b.id",
 		"SELECT a.*, t FROM <A> a, LATERAL (SELECT count(*) + max(b.id) AS t FROM <B> b WHERE <equal>)",
 		"SELECT count(*) AS c, max(a.n + b.n) AS m FROM <A> a CROSS JOIN <B> b",
@@ -218,7 +220,8 @@ func (t table) keyed(r *rand.Rand) string {
 func (t table) join(r *rand.Rand, tables []NamedTable) Step {
 	query := joinGrammar.expand(r, "<query>")
 	relations := []string{t.keyed(r), tables[0].Name, tables[1].Name}
-	used := 1 // the input must be among the relations that the query uses
+	// Shuffle only the relations that the query uses, so that the input is always among them.
+	used := 1
 	if strings.Contains(query, "$C") {
 		used = 3
 	} else if strings.Contains(query, "$B") {

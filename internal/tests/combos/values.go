@@ -25,7 +25,8 @@ type kind struct {
 	formats string
 }
 
-// kinds has the kinds by name. The floats are chosen to add up exactly in any order, so that sums can be compared.
+// kinds maps the name of each kind of column to its description. The floats are chosen to add up exactly in any
+// order, so that sums can be compared.
 var kinds = map[string]kind{
 	"id":    {duck: "BIGINT", bare: true, make: func(_ *rand.Rand, n int) string { return strconv.Itoa(n) }},
 	"k":     {duck: "VARCHAR", make: oneOf("x", "y", "Zürich", "a b", "NULL", "true", "semi;colon", "com,ma", `quo"te`, "it's", `back\slash`, "tab\there")},
@@ -73,7 +74,7 @@ func prose(r *rand.Rand, n int) string {
 	return s
 }
 
-// phrase returns a few random pieces on one line.
+// phrase returns one line of a few random words.
 func phrase(r *rand.Rand, _ int) string {
 	all := make([]string, r.IntN(6))
 	for i := range all {

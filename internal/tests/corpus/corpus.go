@@ -11,8 +11,8 @@ import (
 
 const variable = "TEST_CORPUS"
 
-// Files returns the paths that match a pattern within the corpus. The test is skipped if there is
-// no corpus, and fails if there is one and nothing matches.
+// Files returns the paths that match a pattern within the corpus. It skips the test if there is no corpus, and
+// fails the test if no path matches.
 func Files(t testing.TB, pattern string) []string {
 	t.Helper()
 	folder := os.Getenv(variable)

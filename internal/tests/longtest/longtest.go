@@ -1,6 +1,6 @@
-// Package longtest decides which tests `go test ./...` leaves to `make long`. Long tests are the tests that build
-// programs or start servers, slow tests, and the large sizes of other tests. The variable LONG_TESTS=1 turns them
-// on.
+// Package longtest decides which tests run only in `make long`, and not in `go test ./...`. These are tests that
+// build programs or start servers, slow tests, and the large sizes of other tests. The variable LONG_TESTS=1 turns
+// them on.
 package longtest
 
 import (
@@ -29,8 +29,8 @@ func SkipUnlessNamed(t testing.TB) {
 	}
 }
 
-// Full reports whether tests should use their large sizes. With -short they don't, which
-// lets the race detector run the long tests at small sizes.
+// Full reports whether tests should use their large sizes. It is false with -short, so that the race detector can
+// run the long tests at small sizes.
 func Full() bool { return Enabled() && !testing.Short() }
 
 // Size returns the large size if Full is true, and otherwise the small one.

@@ -24,9 +24,9 @@ import (
 type stop struct {
 	name         string
 	needsCluster bool
-	// usesWire makes the tripwire trigger the stop, just before an operation on the output. Otherwise the service
-	// holds calls back, and the stop comes once the batches of all answered calls have finished. In that case no
-	// answer may be lost.
+	// usesWire means that the stop comes just before an operation on the output, triggered by the tripwire.
+	// Otherwise the test service stops answering the job's calls, and the stop comes once the batches of all
+	// answered calls have finished. In that case the job must not lose any answer.
 	usesWire bool
 	strike   func(*trial)
 	after    int // the number of calls or operations before the stop
@@ -50,7 +50,7 @@ type result struct {
 	stderr     string
 	summary    *pb.Summary
 	calls      int
-	hadTrouble bool // the test has given it a reason to fail
+	hadTrouble bool // the test has given the attempt a reason to fail
 }
 
 func (r result) refusal() *pb.Note { return r.summary.GetRefusal() }
@@ -79,13 +79,14 @@ func (s *story) attempt(args []string, planned *stop) result {
 	if hasStruck := planned != t.planned; hasStruck && !s.isLocal && !api.Ended(t.job.GetState()) {
 		t.endAbandonedJob()
 	}
-	if t.job.GetState() == pb.JobState_JOB_STATE_FAILED || s.isHasty() { // a failure stops the other batches
+	// A failure stops the job's other batches, so their calls may be repeated.
+	if t.job.GetState() == pb.JobState_JOB_STATE_FAILED || s.isHasty() {
 		t.excuseUnfinished()
 	}
 	return t.result
 }
 
-// restart replaces the worker. The service answers the new one.
+// restart replaces the worker, and makes the test service answer calls again.
 func (t *trial) restart(replace func()) {
 	replace()
 	t.held, t.holds = nil, false
@@ -124,7 +125,8 @@ func (t *trial) follow(args []string) {
 			}
 		case <-tripped:
 			t.lab.wire.disarm()
-			t.isCutOff, t.holds = true, t.isLocal // a dead run gets no answers
+			// A local run has just been killed, so don't answer its remaining calls.
+			t.isCutOff, t.holds = true, t.isLocal
 			t.excuseUnfinished()
 			t.strike()
 		case <-timeout:
@@ -144,7 +146,7 @@ func (t *trial) observe(event *pb.Event) {
 	t.id = cmp.Or(t.id, t.job.GetId())
 }
 
-// take answers a call, or holds it back for the planned stop.
+// take answers a call from the job. If a planned stop is due, it leaves the call unanswered instead.
 func (t *trial) take(c call) {
 	if isOrphan := c.process != cmp.Or(t.lab.worker, t.client).number; isOrphan {
 		return
@@ -171,7 +173,8 @@ func (t *trial) strike() {
 	planned.strike(t)
 }
 
-// unfinished returns the number of answered records whose batches the job has not reported as finished.
+// unfinished counts the records that the test service has answered, but that the job has not yet reported in a
+// finished batch.
 func (t *trial) unfinished() int {
 	return len(t.answers) - int(t.job.GetStats().GetCounters().GetRecordsOut())
 }
@@ -182,7 +185,8 @@ func (t *trial) excuseUnfinished() {
 	t.Logf("%d calls may be repeated", t.mayRepeat)
 }
 
-// endAbandonedJob cancels a cluster's job whose client has gone, or lets it run to its end.
+// endAbandonedJob handles a job that is still running on the cluster after its client has gone. It either cancels
+// the job, or lets it run to its end.
 func (t *trial) endAbandonedJob() {
 	defer func(first result) { t.result = first }(t.result)
 	if t.holds && chance(t.T, 60) {
@@ -198,7 +202,7 @@ func (t *trial) endAbandonedJob() {
 	t.follow([]string{"get", "--watch", t.id})
 }
 
-// hostVariable gives the program a host name.
+// hostVariable is the environment variable that gives the started program a different host name.
 const hostVariable = "SEQUENCES_HOST"
 
 var canRenameHost = sync.OnceValue(func() bool { return exec.Command("unshare", "-ru", "hostname", "other").Run() == nil })

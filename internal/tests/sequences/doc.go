@@ -2,34 +2,33 @@
 // of steps with the real program, and compares the destination with a model after each step. It also runs the
 // matrix of all inputs, steps, outputs and modes.
 //
-// The rule: after a write has ended, every reader sees exactly the rows that the user meant. Otherwise the
-// write is refused, and changes nothing.
+// The rule for a sequence: either a write is refused and changes nothing, or every reader afterwards sees
+// exactly the rows that the user intended.
 //
-//   - model_test.go says which rows a write means, and which writes must be accepted or refused.
-//   - steps_test.go has the table of steps. A new kind of step is a row there.
-//   - generate_test.go draws columns, values and flags.
+//   - model_test.go says which rows a write should produce, and which writes must be accepted or refused.
+//   - steps_test.go has the table of steps. To add a kind of step, add a row there.
+//   - generate_test.go generates random columns, values and flags.
 //   - folder_test.go and table_test.go are the destinations.
 //   - lab_test.go runs the processes, and tripwire_test.go kills them.
-//   - matrix_test.go has the matrix, and the list of its allowed refusals.
+//   - matrix_test.go has the matrix, and lists the combinations that may be refused.
 //
 // A story is a sequence about one job. The job fails, is interrupted or is killed, and is continued by `retry`
-// or by its key. The rule: the final output has every record once, and only calls of unfinished batches are
-// repeated.
+// or by its key. For each record, the job calls a test service. The rule for a story: the final output has
+// every record once, and only the calls of unfinished batches are repeated.
 //
 //   - story_test.go has the steps, and checks the output.
-//   - user_test.go draws the commands, and the changes between them.
+//   - user_test.go generates the commands, and the changes between them.
 //   - service_test.go answers and counts the job's calls, and has the table of faults.
 //   - attempt_test.go runs one command, and has the table of ways to stop it.
 //
-// A routine is a sequence of --incremental runs. The rule: the output equals DuckDB's answer over all records
-// that the runs have found. Otherwise the run is refused and changes nothing, and following its advice makes
-// the output right again.
+// A routine is a sequence of --incremental runs. The rule for a routine: after a run, the output equals DuckDB's
+// answer over all records that the runs have found. A run may instead be refused. It must then change nothing,
+// and following its advice must make the output right again.
 //
 //   - routine_test.go has the table of jobs, runs them, and checks the output.
 //   - events_test.go has the tables of what happens between two runs.
 //   - inbox_test.go says which records are new.
 //
-// `make sequences routines` runs the full size. A failure prints its commands, and the -rapid.seed that repeats
-// it.
-// The tests need Linux.
+// `make sequences routines` runs the tests at full size. A failure prints its commands, and the -rapid.seed that
+// reproduces it. The tests need Linux.
 package sequences

@@ -48,7 +48,7 @@ var (
 	}
 )
 
-// happen draws one of the possible events.
+// happen picks a random event among those that are possible now, and carries it out.
 func (r *routine) happen(events []event) {
 	e := pick(r.T, slices.DeleteFunc(slices.Clone(events), func(e event) bool { return e.isPossible != nil && !e.isPossible(r) })...)
 	r.Log(e.name)
@@ -129,7 +129,8 @@ func (d *delivery) finishLine() {
 	}
 }
 
-// keepWriting keeps files with unfinished lines looking recently modified, however slow the test is.
+// keepWriting updates the modification time of files with an unfinished last line. They must look as if they were
+// still being written, however slow the test is.
 func (r *routine) keepWriting() {
 	for name, d := range r.files {
 		if d.unfinished != nil {
@@ -168,8 +169,8 @@ func (r *routine) replace() {
 	r.write(name, &delivery{sales: sales})
 }
 
-// deliverCopy adds a file that begins with the records of an existing file. That file must still have the name
-// that the last run saw.
+// deliverCopy adds a file that begins with the records of an existing file. It does nothing unless the last run
+// saw the existing file under its current name.
 func (r *routine) deliverCopy() {
 	if name := r.anyFile(); r.known[name] == r.files[name] {
 		r.write(r.fileName(), &delivery{sales: slices.Concat(r.files[name].sales, r.drawSales())})
@@ -178,7 +179,7 @@ func (r *routine) deliverCopy() {
 
 func (r *routine) canMove() bool { return r.isLocal() && r.hasKnownFile() }
 
-// move continues the routine in a new folder, which the given program makes from the project's folder.
+// move copies or moves the project's folder with the given program, and continues the routine in the new folder.
 func (r *routine) move(program string, flags ...string) {
 	to := filepath.Join(r.dir, r.newName())
 	must(exec.Command(program, append(flags, r.project, to)...).Run())
@@ -203,7 +204,7 @@ func (r *routine) restore(name string) {
 	must(exec.Command("cp", "-a", filepath.Join(r.project, name), backup).Run())
 	r.add()
 	r.try(nil)
-	path := filepath.Join(r.project, name) // the project may have moved after a kill
+	path := filepath.Join(r.project, name) // compute the path again, as r.try may have moved the project after a kill
 	must(os.RemoveAll(path))
 	must(os.Rename(backup, path))
 	r.obstacles = []*note.Kind{note.BookmarkDiffers}
@@ -242,7 +243,8 @@ func (r *routine) emptyTable() {
 }
 
 func (r *routine) editQuery() {
-	if r.hasState() { // only a run with new input compares a query with its state
+	// Add input, because only a run with new input checks the query against the saved state.
+	if r.hasState() {
 		r.add()
 	}
 	r.query, r.obstacles = strings.Replace(r.query, anyID, anyID+" - 1", 1), []*note.Kind{note.QueryChanged}

@@ -17,7 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// lake is the parent of a sequence's output folder. A commit also changes files next to the output folder.
+// lake is the name of the folder that contains a sequence's output folder. The tests watch this parent, because a
+// commit also changes files next to the output folder.
 const lake = "the lake"
 
 // folder is a destination on disk or in a bucket.
@@ -51,7 +52,8 @@ func buckets(l *lab) func(*rapid.T, string) destination {
 	return func(_ *rapid.T, name string) destination { return l.inBucket(b, name) }
 }
 
-// startWiredBucket starts a bucket whose modifying requests pass through the tripwire.
+// startWiredBucket starts a bucket in which each write, copy or deletion counts as an operation for the tripwire,
+// which may kill the job at that point.
 func (l *lab) startWiredBucket() *storetest.Bucket {
 	b := l.startBucket()
 	changes := storetest.Is(storetest.Write, storetest.Copy, storetest.Delete)
@@ -81,7 +83,7 @@ func (l *lab) inBucket(b *storetest.Bucket, name string) *folder {
 	return &folder{lab: l, location: b.URL(prefix), commit: 12, files: files, put: func(name, content string) { b.Put(prefix+name, content) }}
 }
 
-// dataFile matches the names that another tool's pattern would find, also in hidden folders.
+// dataFile matches the names of the data files that another tool's glob would find, even inside hidden folders.
 var dataFile = regexp.MustCompile(`\.(parquet|arrow|csv|json|txt)[ls]?(\.gz|\.zst)?$`)
 
 // isStaged reports whether a file is private to a job, and invisible to other tools. Such a file may vanish at any
@@ -132,7 +134,8 @@ func (f *folder) read() (rows []seenRow, found layout, err error) {
 	return rows, found, err
 }
 
-// layoutOf describes a data file. Parquet without rows has no compression.
+// layoutOf returns the format, compression and partitioning of a data file. A Parquet file without rows has no
+// compression.
 func layoutOf(name, content string) layout {
 	var keys []string
 	for part := range strings.SplitSeq(filepath.Dir(name), "/") {

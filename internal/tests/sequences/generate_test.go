@@ -18,7 +18,7 @@ type column struct {
 	*domain
 }
 
-// domain is a type with some of its values.
+// domain is an SQL type with some sample values.
 type domain struct {
 	kind   string
 	values []string
@@ -32,12 +32,13 @@ var (
 	digits   = &domain{"VARCHAR", []string{"01234", "1234", "x"}}
 	cities   = &domain{"VARCHAR", []string{"New York", "Zürich", "a/b", null}}
 	signs    = &domain{"VARCHAR", []string{"a+b", "a b", "a%20b", "a=b:c", `it's "x", y`}}
-	blanks   = &domain{"VARCHAR", []string{"", "null", "x", null}} // other tools take these for NULL in a folder's name
+	// Other tools read these texts as NULL when they appear in a partition folder's name.
+	blanks   = &domain{"VARCHAR", []string{"", "null", "x", null}}
 	dates    = &domain{"DATE", []string{"2026-01-06", "2026-01-07", null}}
 	times    = &domain{"TIMESTAMP", []string{"2026-01-06 10:00:00", "2026-01-06 10:00:01", null}}
 	booleans = &domain{"BOOLEAN", []string{"true", "false", null}}
 
-	// families groups the domains that the same column may have in different writes.
+	// families lists groups of domains. In different writes, a column may have any domain of its group.
 	families = [][]*domain{
 		{integers, doubles, decimals, small}, {cities, signs}, {digits, integers}, {times, dates}, {cities, blanks}, {booleans, doubles, cities},
 	}
@@ -53,17 +54,17 @@ type write struct {
 	columns []column
 	rows    []row
 	sorts   bool
-	flags   []string // these don't change the rows
+	flags   []string // extra flags, which don't change the rows
 	isLocal bool     // it uses millrace run instead of millrace submit
-	locked  []row    // the job sets these rows aside, until a retry
+	locked  []row    // rows that fail and become dead letters, until a retry
 
-	number  int         // in its sequence
-	name    string      // of its input and other files
-	summary *pb.Summary // of its latest command
+	number  int         // the write's position in its sequence
+	name    string      // the base name of its input file and other files
+	summary *pb.Summary // the summary of its latest command
 	notes   []*pb.Note
 }
 
-// query returns the write's SQL. Its input has only the IDs.
+// query returns the write's SQL. The input has only the IDs, and the query computes all other values from them.
 func (w *write) query() string {
 	var selected []string
 	for _, c := range w.columns {
@@ -82,7 +83,7 @@ func (w *write) query() string {
 	return query
 }
 
-// standalone returns the query with its input, for other tools.
+// standalone returns the write's query with its input inlined, so that other tools can run it.
 func (w *write) standalone() string {
 	ids := "(0)"
 	for _, r := range w.rows {
@@ -91,12 +92,13 @@ func (w *write) standalone() string {
 	return "WITH input(id) AS (VALUES " + ids + ") " + w.query()
 }
 
-// options returns the flags that the model knows, by name.
+// options maps the names of the flags that the model understands to the fields of w that hold their values.
 func (w *write) options() map[string]*string {
 	return map[string]*string{"output-format": &w.format, "compression": &w.compression, "partition-by": &w.partitionBy}
 }
 
-// excuses reports whether a note has told the user that a value changes.
+// excuses reports whether a changed value is acceptable, because one of the job's notes has warned the user about
+// that change.
 func (w *write) excuses(column, want, got string) bool {
 	return slices.ContainsFunc(w.notes, func(n *pb.Note) bool {
 		isOfEmptyTexts := strings.Contains(n.GetValues()["change"], "empty texts")
@@ -104,7 +106,8 @@ func (w *write) excuses(column, want, got string) bool {
 	})
 }
 
-// evenly draws numbers below 1024 with equal chances, whereas rapid's integers favour the ends.
+// evenly generates uniformly distributed numbers below 1024. Rapid's own integer generators favour the ends of
+// their range.
 var evenly = rapid.Custom(func(t *rapid.T) (n int) {
 	for _, bit := range rapid.SliceOfN(rapid.Bool(), 10, 10).Draw(t, "bits") {
 		if n *= 2; bit {
@@ -118,7 +121,8 @@ func below(t *rapid.T, n int) int         { return evenly.Draw(t, "n") * n / 102
 func chance(t *rapid.T, percent int) bool { return below(t, 100) >= 100-percent }
 func pick[T any](t *rapid.T, from ...T) T { return from[below(t, len(from))] }
 
-// drawWrite draws a write. Most writes suit the destination, so that sequences make progress.
+// drawWrite generates a random write. Most writes are compatible with the destination, so that sequences make
+// progress.
 func (s *sequence) drawWrite(how mode, rows int) *write {
 	s.writes++
 	w := &write{number: s.writes, name: fmt.Sprint("job", s.writes), mode: how, columns: s.drawColumns(), sorts: chance(s.T, 10), isLocal: chance(s.T, 20)}
@@ -158,7 +162,9 @@ func (s *sequence) drawColumns() []column {
 		columns = append(columns, drawn(name))
 	case chance(s.T, 15):
 		slices.Reverse(columns)
-	case name != "k" && !s.hasKey && chance(s.T, 25): // an update by key keeps the other columns
+	// Drop a column only if the destination has no key, because an update by key would keep that column's old
+	// values.
+	case name != "k" && !s.hasKey && chance(s.T, 25):
 		columns = slices.Delete(columns, at, at+1)
 	default:
 		columns[at] = drawn(name)

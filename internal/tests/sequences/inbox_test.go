@@ -21,7 +21,7 @@ func (s sale) time() string { return fmt.Sprintf("2026-01-31 %02d:%02d:00", s.n%
 // delivery is an input file. It keeps its identity when it grows or is renamed.
 type delivery struct {
 	sales      []sale
-	unfinished *sale // only the first half of its line is written
+	unfinished *sale // a last sale of which only half the line is written so far; may be nil
 	isPacked   bool
 	read       int // how many of the sales earlier runs have processed
 }
@@ -49,11 +49,12 @@ func (d *delivery) content(format string) string {
 	return packed.String()
 }
 
-// inbox is the model of a routine: its input files, and the records that its output stands for.
+// inbox is the model of a routine (a series of --incremental runs). It has the input files, and the records that
+// the output should reflect.
 type inbox struct {
-	files map[string]*delivery // by name
-	known map[string]*delivery // by the name that the last run saw
-	taken map[string][]sale    // by the name of their file at the time
+	files map[string]*delivery // the current input files, by name
+	known map[string]*delivery // the files that the last run saw, by their name at that time
+	taken map[string][]sale    // the processed records, by the name that their file had at the time
 }
 
 func (b *inbox) names() []string { return slices.Sorted(maps.Keys(b.files)) }
@@ -66,8 +67,8 @@ func (b *inbox) forget() {
 	}
 }
 
-// changed returns the known file names whose content was replaced. It skips a name whose earlier file still exists
-// under another name.
+// changed returns the names of the files whose content was replaced since the last run. It skips a name if the
+// earlier file was only renamed, and still exists.
 func (b *inbox) changed() []string {
 	present := slices.Collect(maps.Values(b.files))
 	return slices.DeleteFunc(b.names(), func(name string) bool {
@@ -90,11 +91,11 @@ const (
 	leavesOut policy = iota
 	skips
 	adds
-	upserts  // by the sale's ID
-	replaces // each name has an output file of its own
+	upserts  // a new sale replaces the sale with the same ID
+	replaces // each input file has its own output file, which is replaced
 )
 
-// take models the effect of a run.
+// take updates the model for a successful run, which processes the new records.
 func (b *inbox) take(p policy) {
 	changed := b.changed()
 	for name, d := range b.files {
@@ -123,7 +124,7 @@ func (b *inbox) drop(sales []sale) {
 	}
 }
 
-// overAll returns a query that reads all taken records as its input.
+// overAll wraps a query so that its input is all records that the runs have processed.
 func (b *inbox) overAll(query string) string {
 	var rows []string
 	for _, s := range slices.Concat(slices.Collect(maps.Values(b.taken))...) {

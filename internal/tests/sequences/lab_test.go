@@ -31,12 +31,14 @@ const (
 	patience = 3 * time.Minute
 	// processVariable is the environment variable with the number of a process. The process's programs inherit it.
 	processVariable = "SEQUENCES_PROCESS"
-	// commandsPerShell bounds a shell's memory, because each command leaves its flags behind.
+	// commandsPerShell is how many commands a shell process runs before it is replaced. This bounds its memory,
+	// because each command leaks its flags.
 	commandsPerShell = 100
 )
 
-// lab has the long-lived processes of one lane: a coordinator, a worker, a shell and Python. Thanks to them, most
-// commands don't need to start a process. A lab runs one command at a time.
+// lab has the long-lived processes of one parallel subtest: a coordinator, a worker, Python, and a "shell" that
+// runs millrace commands in its own process. Thanks to these processes, most commands don't need to start a new
+// one. A lab runs one command at a time.
 type lab struct {
 	t                  *testing.T
 	root               string
@@ -45,7 +47,7 @@ type lab struct {
 	wire               tripwire
 	folders, processes int // how many have been created so far
 
-	listen, gossip, store              string // of the coordinator
+	listen, gossip, store              string // the coordinator's addresses and store
 	coordinator, worker, shell, python *process
 }
 
@@ -80,7 +82,7 @@ func (l *lab) newProcess(role, program string, args ...string) *process {
 	return &process{Cmd: cmd, number: l.processes, in: sure(cmd.StdinPipe()), out: bufio.NewReader(sure(cmd.StdoutPipe()))}
 }
 
-// start starts the test's own binary in a role.
+// start starts the test's own binary as the program or as a shell. See roleVariable.
 func (l *lab) start(role string, args ...string) *process {
 	p := l.newProcess(role, sure(os.Executable()), args...)
 	must(l.wire.start(p.Cmd))
@@ -99,7 +101,7 @@ func (p *process) stop() {
 	}
 }
 
-// await returns the rest of the next line that begins with a word.
+// await reads the process's output until a line begins with the given word, and returns the rest of that line.
 func (p *process) await(word string) string {
 	for {
 		if rest, found := strings.CutPrefix(sure(p.out.ReadString('\n')), word+" "); found {
@@ -108,7 +110,7 @@ func (p *process) await(word string) string {
 	}
 }
 
-// call sends a line of JSON, and reads one.
+// call sends a request to the process as a line of JSON, and decodes the line that it answers with.
 func (p *process) call(request, reply any) error {
 	p.calls++
 	defer time.AfterFunc(patience, p.kill).Stop()
@@ -183,8 +185,9 @@ func (p *process) run(c command) (o outcome) {
 	return o
 }
 
-// runOverWire starts a command, and kills the victim before the nth operation, if the command gets that far.
-// Only the file operations below the folder count.
+// runOverWire starts a command with the tripwire armed. If the command reaches its nth operation on the
+// destination, the victim process is killed just before that operation. File operations count only below the given
+// folder.
 func (l *lab) runOverWire(shell *process, c command, victim *process, n int, folder string) (killed bool, ended chan outcome) {
 	tripped, ended := make(chan struct{}), make(chan outcome, 1)
 	l.wire.arm(n, folder, func() { victim.kill(); close(tripped) })
@@ -197,7 +200,8 @@ func (l *lab) runOverWire(shell *process, c command, victim *process, n int, fol
 	return l.wire.disarm(), ended
 }
 
-// serveCommands is the shell: it runs the commands from standard input in this process.
+// serveCommands is the main loop of a shell process. It reads millrace commands from standard input, and runs them
+// in this process.
 func serveCommands(functions []worker.Function) {
 	requests, replies := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	commands := make(chan command)
@@ -205,7 +209,7 @@ func serveCommands(functions []worker.Function) {
 		for c := (command{}); requests.Decode(&c) == nil; c = (command{}) {
 			commands <- c
 		}
-		os.Exit(1) // the test has ended, so a running command could wait forever
+		os.Exit(1) // exit at once: the test has ended, so a running command could wait forever
 	}()
 	for c := range commands {
 		must(os.Chdir(c.Dir))

@@ -27,14 +27,16 @@ import (
 
 var lanes = flag.Int("lanes", 1, "run this many clusters side by side, each with -rapid.checks sequences")
 
-// roleVariable makes the test's binary act as the program, or as a shell that runs many of its commands.
+// roleVariable is the environment variable that makes the test's binary act as the millrace program, or as a shell
+// that runs many millrace commands.
 const roleVariable = "SEQUENCES_ROLE"
 
 func TestMain(m *testing.M) {
 	functions := []worker.Function{worker.Map("gate", gate)}
 	switch os.Getenv(roleVariable) {
 	case "program":
-		if !supervisor.IsChild() { // end with the test, even if that is killed
+		// Exit when standard input closes, so that this process ends with the test even if the test is killed.
+		if !supervisor.IsChild() {
 			go func() { io.Copy(io.Discard, os.Stdin); os.Exit(1) }()
 		}
 		if host := os.Getenv(hostVariable); host != "" {
@@ -50,7 +52,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// gated is a record of a job's input.
+// gated is an input record for the function gate.
 type gated struct {
 	ID   int64  `json:"id"`
 	Lock string `json:"lock"`
@@ -84,7 +86,8 @@ func runSequences(t *testing.T, prepare site) {
 	})
 }
 
-// inLanes prepares a lab for each lane, and runs sequences there, each in a new directory.
+// inLanes runs random sequences in several parallel subtests (lanes). Each lane has its own lab, and each sequence
+// gets a new directory.
 func inLanes(t *testing.T, prepare func(*lab, *tally) func(t *rapid.T, dir string)) {
 	longtest.Skip(t)
 	t.Parallel()

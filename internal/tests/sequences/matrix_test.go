@@ -30,15 +30,16 @@ import (
 
 var allCells = flag.Bool("all-cells", false, "run the whole matrix, and not a sample")
 
-// refusal is a reason why some cells of the matrix don't run.
+// refusal describes unsupported combinations (cells) of input, step, output and mode, and the error with which
+// they are refused.
 type refusal struct {
 	cells   string // a regular expression for "input step output mode"
 	message string // a regular expression
 	reason  string
 }
 
-// allowedRefusals lists all combinations that Millrace doesn't support. A cell that matches any entries must be
-// refused with the message of one of them. Every other cell must give the right rows.
+// allowedRefusals lists all combinations that Millrace doesn't support. If a combination matches any entries, it
+// must be refused with the message of one of those entries. Every other combination must give the right rows.
 var allowedRefusals = []refusal{
 	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
 	{`^list (filter|group|top|python) .* incremental$`, `--incremental`, "only a program's values are remembered"},
@@ -68,7 +69,7 @@ var matrixInputs = map[string]func(*matrix) []string{
 	"topic":      func(m *matrix) []string { return []string{"kafka://" + m.broker + "/in"} },
 }
 
-// matrixSteps are stages of a job file, with their results. All give the columns id and k.
+// matrixSteps are stages of a job file, each with its expected result. Every stage outputs the columns id and k.
 var matrixSteps = map[string]struct{ stage, want string }{
 	"filter":  {"sql: 'SELECT id, k FROM input WHERE id > 1'", "2b 3a 4c"},
 	"group":   {"sql: 'SELECT sum(id)::BIGINT AS id, k FROM input GROUP BY k'", "2b 4a 4c"},
@@ -124,14 +125,14 @@ var matrixModes = map[string][]string{
 	"incremental": {"run", "--incremental", "--store=store", "--key=k"},
 }
 
-// cell is one combination.
+// cell is one combination of input, step, output and mode in the test matrix.
 type cell struct{ input, step, output, mode string }
 
 func (c cell) names() []string { return []string{c.input, c.step, c.output, c.mode} }
 func (c cell) String() string  { return strings.Join(c.names(), " ") }
 
-// isEndless reports whether the cell's job would never end, unless it is a dry run. A dry run doesn't write to
-// some outputs, so those outputs are tested with a stream from a pipe.
+// isEndless reports whether the cell's job is a stream that never ends by itself. Such a job is tested as a dry
+// run. A dry run doesn't write to some outputs, so those outputs are tested with a stream from a pipe.
 func (c cell) isEndless() bool { return c.mode == "follow" && c.input != "pipe" }
 
 func (c cell) refusals() []refusal {
@@ -153,8 +154,8 @@ func cells() (all []cell) {
 	return all
 }
 
-// sample returns a subset of the cells that run. It covers each input, step and mode, and each output both on one
-// machine and on a cluster. It adds one cell for each allowed refusal.
+// sample returns a small subset of the cells. Its supported cells cover each input, step and mode, and each output
+// both on one machine and on a cluster. It also has one cell for each allowed refusal.
 func sample(all []cell) []cell {
 	rand.New(rand.NewPCG(1, 1)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	covered := map[string]bool{}
@@ -191,7 +192,7 @@ func TestMatrix(t *testing.T) {
 	}
 }
 
-// matrix has the servers and the inputs.
+// matrix holds the servers and the input data that all cells of the test matrix share.
 type matrix struct {
 	*lab
 	counts                *tally
@@ -224,11 +225,13 @@ func newMatrix(t *testing.T) *matrix {
 	return m
 }
 
-// job returns the cell's job file, without a sink. An input on the command line replaces its source.
+// job returns the cell's job file, without a sink. Its source is a dummy, which the input on the command line
+// replaces.
 func (c cell) job() string {
 	stage := matrixSteps[c.step].stage
 	if c.input == "list" {
-		stage = strings.NewReplacer("cat", "echo", "input_format: json, ", "").Replace(stage) // the values are arguments
+		// A list's values reach the program as arguments, so use echo instead of cat.
+		stage = strings.NewReplacer("cat", "echo", "input_format: json, ", "").Replace(stage)
 		stage = strings.Replace(stage, "FROM input", `FROM (SELECT ("1"->>$$id$$)::BIGINT AS id, "1"->>$$k$$ AS k FROM input)`, 1)
 	}
 	return fmt.Sprintf("source: {files: [none]}\nstages: [{%s}]\n", stage)
@@ -277,7 +280,8 @@ func (m *matrix) try(t *testing.T, c cell) {
 	m.counts.add(result)
 }
 
-// webhook starts a receiver, which only a job file can name.
+// webhook starts an HTTP server that receives the job's alerts. It adds the server to the job file, because no
+// flag can name a webhook.
 func (m *matrix) webhook(name string) ([]string, reader) {
 	bodies := make(chan string, 100)
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { bodies <- string(sure(io.ReadAll(r.Body))) }))
@@ -309,7 +313,8 @@ func (m *matrix) produce(topic string, messages ...string) {
 	}
 }
 
-// consume returns a topic's committed messages. It adds a last message, to know where they end.
+// consume returns a topic's committed messages. It first produces a sentinel message, to know where the messages
+// end.
 func (m *matrix) consume(topic string) ([]seenRow, error) {
 	const last = "the end"
 	m.produce(topic, last)

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// null stands for NULL among the texts of values.
+// null is the text that stands for a NULL value in the model.
 const null = "<NULL>"
 
 // row is a row that the user has written. Each value has one spelling, whatever its type: 1, and never 1.0.
@@ -29,14 +29,15 @@ const (
 	replacePartitions mode = "overwrite-partitions"
 )
 
-// layout describes a folder's files. In a write, an empty field is an option that the user has left out.
+// layout describes the format and partitioning of a folder's files. In a write's layout, an empty field means that
+// the user has left out that option.
 type layout struct {
-	format      string // with the compression of text, as in csv.gz
-	compression string // of Parquet
+	format      string // includes the compression of a text format, as in csv.gz
+	compression string // for Parquet only
 	partitionBy string
 }
 
-// admits reports whether each option that is given agrees with a layout.
+// admits reports whether each non-empty field of l equals the same field of other.
 func (l layout) admits(other layout) bool {
 	return cmp.Or(l.format, other.format) == other.format &&
 		cmp.Or(l.compression, other.compression) == other.compression &&
@@ -83,8 +84,8 @@ func (m *model) judge(w *write) verdict {
 	return mustAccept
 }
 
-// judgeRetry says whether a retry must be accepted. It must be accepted as long as all of the job's output still
-// exists, and can be distinguished from other rows.
+// judgeRetry says whether a retry must be accepted. That is the case as long as all of the job's rows are still in
+// the output, and can be distinguished from other rows.
 func (m *model) judgeRetry(w *write) verdict {
 	own := len(slices.DeleteFunc(slices.Clone(m.rows), func(r row) bool { return r.by != w }))
 	isIntact := own == len(w.rows)-len(w.locked)
@@ -96,7 +97,8 @@ func (m *model) judgeRetry(w *write) verdict {
 	return mustAccept
 }
 
-// conflicts reports whether options contradict the folder. The format csv says nothing about compression.
+// conflicts reports whether a write's options contradict the layout of the folder's files. The format csv matches
+// any compression, such as csv.gz.
 func (m *model) conflicts(options layout) bool {
 	if strings.HasPrefix(m.layout.format, options.format) {
 		options.format = ""
@@ -137,14 +139,14 @@ func (m model) after(w *write, how mode, rows []row) model {
 	return m
 }
 
-// afterRetry returns the model after a retry has added the rows that were set aside. In a job that replaces
-// partitions, they replace only rows that are older than the job.
+// afterRetry returns the model after a retry has added the rows that had failed. If the job replaces partitions,
+// the added rows replace only rows from earlier jobs.
 func (m model) afterRetry(w *write) model {
 	m.rows = slices.DeleteFunc(slices.Clone(m.rows), func(r row) bool { return m.competes(r, w) && r.by.number < w.number })
 	return m.after(w, add, w.locked)
 }
 
-// competes reports whether a row lies in a partition that a retry is to replace.
+// competes reports whether a row lies in a partition that the retry of w will replace.
 func (m *model) competes(r row, w *write) bool {
 	return w.mode == replacePartitions && r.agrees(w.locked[0], m.layout.partitionBy)
 }
@@ -154,7 +156,7 @@ func (r row) agrees(other row, columns string) bool {
 	return !slices.ContainsFunc(strings.Split(columns, ","), func(name string) bool { return r.values[name] != other.values[name] })
 }
 
-// seenRow is a row as a reader gives it, with each value as text, or nil.
+// seenRow is a row as a reader returns it. Each value is a string, or nil for NULL.
 type seenRow map[string]any
 
 // isSeenIn reports whether a reader has given exactly the model's rows.
@@ -181,7 +183,8 @@ func (r row) isSeenAs(seen seenRow) bool {
 	return true
 }
 
-// equal compares a value with a reader's text. The reader may have a wider type.
+// equal compares an expected value with the text that a reader has returned. It allows for the reader using a
+// wider type, such as 1.0 for 1.
 func (c column) equal(want, got string) bool {
 	if want == got || c.kind == "VARCHAR" {
 		return want == got

@@ -39,12 +39,12 @@ func TestRoutinesOnACluster(t *testing.T) {
 	})
 }
 
-// chore is a job that a routine repeats.
+// chore is a job that is run again and again with --incremental.
 type chore struct {
 	name    string
 	query   string
 	program string // if set, it replaces the query and does the same work on JSON
-	key     string // of an output table
+	key     string // the key of the output, if that is a table
 	policy  policy
 	flags   []string
 }
@@ -53,7 +53,8 @@ func (c chore) hasState() bool {
 	return strings.Contains(c.query, "GROUP BY") || strings.Contains(c.query, "DISTINCT")
 }
 
-// anyID is a condition in each query, which the user can edit without changing the answer.
+// anyID is a condition that every query contains. The test edits it to change a query's text without changing the
+// answer.
 const anyID = "id > 0"
 
 var chores = []chore{
@@ -82,13 +83,13 @@ type routine struct {
 	database string
 
 	project      string // the folder with a local routine's input and output
-	store        string // relative to the project; empty for the user's own
+	store        string // the --store, relative to the project; empty for the user's state folder
 	bookmark     string // the value of --key
-	format       string // of the input
+	format       string // the input's format
 	outputFormat string
 	outputName   string
 	toTable      bool
-	serial       int          // the last number in a name or an ID
+	serial       int          // the last number that was used for a unique name or ID
 	obstacles    []*note.Kind // the next run must be refused with one of these kinds of notes
 }
 
@@ -142,7 +143,7 @@ func (r *routine) destination() destination {
 	return &folder{lab: r.lab, commit: 30, files: func() map[string]string { return filesBelow(path) }}
 }
 
-// command returns the routine's command, in a random one of its equivalent spellings.
+// command returns the routine's command line. It picks at random among equivalent ways to spell the paths.
 func (r *routine) command(flags []string) command {
 	c := command{Dir: pick(r.T, r.project, r.project, r.dir, filepath.Join(r.project, "in"))}
 	link := filepath.Join(r.dir, r.newName())
@@ -173,7 +174,8 @@ func (r *routine) command(flags []string) command {
 		output += "&key=" + r.key
 	}
 	inputs := []string{input + pick(r.T, "", "/", "/*", "/**")}
-	if chance(r.T, 20) { // the shell has expanded a pattern
+	// Sometimes list each file, as if the shell had expanded a pattern.
+	if chance(r.T, 20) {
 		inputs = nil
 		for _, name := range r.names() {
 			inputs = append(inputs, input+"/"+name)
@@ -184,7 +186,8 @@ func (r *routine) command(flags []string) command {
 	return c
 }
 
-// catchUp runs the job, and follows its advice until it succeeds. Changed files may also be left for later.
+// catchUp runs the job, and follows the advice in its errors until it succeeds. Sometimes it stops early, and
+// leaves changed files for a later run.
 func (r *routine) catchUp() {
 	var flags, followed []string
 	for advice := r.try(nil); advice != nil; advice = r.try(flags) {
@@ -198,7 +201,7 @@ func (r *routine) catchUp() {
 	}
 }
 
-// follow applies one remedy of a note, and returns the flags for one run.
+// follow applies one of the remedies that a note suggests, and returns the extra flags for the next run.
 func (r *routine) follow(n *pb.Note) []string {
 	remedy := pick(r.T, n.GetRemedies()...)
 	r.counts.add("advice", n.GetKind(), remedy.GetText())
@@ -206,10 +209,12 @@ func (r *routine) follow(n *pb.Note) []string {
 	case remedy.GetDeletesData():
 		r.forget()
 	case !remedy.GetNeedsValue():
-		if n.GetKind() == note.QueryChanged.Name && r.hasState() { // the state was computed with the old condition
+		// Expect another refusal, because the saved state was computed with the old query.
+		if n.GetKind() == note.QueryChanged.Name && r.hasState() {
 			r.obstacles = []*note.Kind{note.CarriedDiffers}
 		}
-	default: // another output or key; a key belongs to its output
+	// Switch to a new output. A key belongs to its output, so use a new key too.
+	default:
 		if r.outputName = r.newName(); r.bookmark != "" {
 			r.bookmark = r.newName()
 		}
@@ -246,7 +251,8 @@ func (r *routine) try(flags []string) *pb.Note {
 	return waiting
 }
 
-// tryInVain checks that the job is refused, even with --append, and changes nothing.
+// tryInVain runs the job, and checks that it is refused and changes nothing. Adding --append must make no
+// difference.
 func (r *routine) tryInVain(flags []string) *pb.Note {
 	before := r.destination().snapshot()
 	o := r.execute(append(pick(r.T, nil, []string{"--append"}), flags...))
@@ -280,7 +286,7 @@ func (o outcome) note(kinds ...*note.Kind) *pb.Note {
 }
 
 // kill kills a run, or its worker, before an operation on the output or the store. The model can't tell whether
-// that run has committed, so kill continues only with events for which this doesn't matter.
+// that run has committed. So until the next run, only events whose effect is the same in both cases may happen.
 func (r *routine) kill(flags []string) {
 	r.keepWriting()
 	c, n, shell := r.command(flags), 1+below(r.T, 3*r.destination().operations()/2), r.lab.readyShell()
@@ -322,7 +328,7 @@ func (r *routine) runTwice(flags []string) {
 	r.counts.add("two runs at once", fmt.Sprint("status ", min(a.Status, b.Status), " and ", max(a.Status, b.Status)))
 }
 
-// check compares the output with DuckDB's answer over all records that were taken.
+// check compares the output with DuckDB's answer over all records that the runs have processed.
 func (r *routine) check() {
 	text := func(rows []seenRow) string {
 		var lines []string

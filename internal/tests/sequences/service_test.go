@@ -12,13 +12,14 @@ import (
 	"time"
 )
 
-// service answers the calls of a story's job. It therefore knows which calls were made, independently of what
-// Millrace reports.
+// service is a test server that the job calls once for each record. It therefore knows which calls were made,
+// independently of what Millrace reports.
 type service struct {
-	answers map[int][]string // by record
-	serial  int              // the latest answer
-	faults  map[int]*fault   // by record
-	// mayRepeat is how many of the answers may have been lost with an unfinished batch.
+	answers map[int][]string // the answers given so far, by record ID
+	serial  int              // the latest answer; each answer is a new number
+	faults  map[int]*fault   // by record ID
+	// mayRepeat is how many calls the job may repeat, because their answers may have been lost with an unfinished
+	// batch.
 	mayRepeat int
 }
 
@@ -47,7 +48,8 @@ func (s *story) addFault(id int, f *fault) {
 	}
 }
 
-// cureFaults removes all faults, or most of them. A slow record stays slow.
+// cureFaults removes the causes of all faults, or of a random majority of them. A slow record stays slow, but no
+// longer times out.
 func (s *story) cureFaults(all bool) {
 	for _, id := range slices.Sorted(maps.Keys(s.faults)) {
 		if f := s.faults[id]; all || chance(s.T, 70) {
@@ -58,19 +60,21 @@ func (s *story) cureFaults(all bool) {
 	}
 }
 
-// isHasty reports whether the job has the short timeout. On a busy machine, any call may exceed that.
+// isHasty reports whether the job runs with shortTimeout. On a busy machine, any call may then time out.
 func (s *story) isHasty() bool { return s.limits["timeout"] == shortTimeout.String() }
 
-// call is a request that waits for its answer. It fails if its connection is closed.
+// call is a request from the job to the test service, which waits for its answer. Closing its connection makes the
+// call fail.
 type call struct {
 	net.Conn
 	id, version, ticket int
-	process             int // the number of the process that has started the caller
+	process             int // the number of the millrace process whose program makes the call
 }
 
 func (s *story) portFile() string { return filepath.Join(s.dir, "port") }
 
-// listen returns the calls until the context ends. The port is new, so calls of a cancelled job don't arrive.
+// listen opens a port for the job's calls, and returns a channel of the calls that arrive until ctx ends. Each
+// attempt gets a new port, so late calls of a cancelled job don't arrive.
 func (s *story) listen(ctx context.Context) <-chan call {
 	listener, calls := sure(net.Listen("tcp", "127.0.0.1:0")), make(chan call)
 	context.AfterFunc(ctx, func() { listener.Close() })
@@ -92,7 +96,8 @@ func (s *story) listen(ctx context.Context) <-chan call {
 	return calls
 }
 
-// answer checks a call, and reports whether it succeeds.
+// answer checks a call from the job, and answers it unless its record has a fault. It reports whether the call
+// succeeds.
 func (s *story) answer(c call) bool {
 	s.Logf("a call for record %d", c.id)
 	if c.version != s.version || c.ticket != s.ticket {

@@ -43,12 +43,13 @@ type sequence struct {
 	to     destination
 	counts *tally
 
-	families map[string][]*domain // by column
+	families map[string][]*domain // the domains that each column may have, by column name
 	writes   int
 	partial  *write // the latest job that has set records aside, until its retry
 }
 
-// steps lists the kinds of steps. A step is drawn by its weight, among those that are possible.
+// steps lists the kinds of steps. Each step of a sequence is picked at random from the kinds that are possible,
+// according to their weights.
 var steps = []struct {
 	weight     int
 	isPossible func(*sequence) bool
@@ -79,7 +80,8 @@ func (s *sequence) run() {
 	}
 }
 
-// writing returns the step that writes in a mode. If the write is refused, the step follows the advice.
+// writing returns a step that writes in the given mode. If the write is refused, the step follows the advice in
+// the error, and tries again.
 func writing(how mode) func(*sequence) {
 	return func(s *sequence) {
 		w := s.drawWrite(how, pick(s.T, 1, 2, 2, 3, 3, 3, 4, 4, 4, 5, 5, 0))
@@ -174,21 +176,21 @@ func (s *sequence) followAdvice(w *write) bool {
 			*option = value
 		case how == add, remedy.GetDeletesData() && (how == overwrite || how == replacePartitions):
 			w.mode = how
-		default: // the flag must leave the rows as they are
+		default: // any other suggested flag must not change which rows are written
 			w.flags = append(w.flags, flag)
 		}
 	}
 	return true
 }
 
-// retry lets the job that has set a record aside complete its output.
+// retry retries the latest job that has a dead letter, after removing the cause of the failure.
 func (s *sequence) retry() {
 	w := s.partial
 	s.partial = nil
 	must(os.Remove(filepath.Join(s.dir, w.name+".lock")))
 	a := attempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, verdict: s.judgeRetry(w), want: s.afterRetry(w)}
 	if s.hasKey && a.verdict != mustAccept {
-		return // two jobs have written the same key, and it is undefined which one wins
+		return // skip the retry: two jobs have written the same key, and either may win
 	}
 	a.kills = a.verdict == mustAccept && chance(s.T, 2*killPercent)
 	s.try(a)
@@ -197,7 +199,7 @@ func (s *sequence) retry() {
 func (s *sequence) writeWithAnotherTool() {
 	w := s.drawWrite(add, 2+below(s.T, 3))
 	w.layout = cmp.Or(s.layout, w.layout)
-	// Other tools don't look at the destination, so they get only writes that suit it.
+	// Other tools don't check the destination's columns, so give them only compatible writes.
 	differs := func(earlier *write) bool { return !slices.Equal(earlier.columns, w.columns) }
 	if slices.ContainsFunc(s.shapers, differs) || slices.ContainsFunc(w.columns, func(c column) bool { return c.domain == blanks }) {
 		return
@@ -209,7 +211,8 @@ func (s *sequence) writeWithAnotherTool() {
 	s.counts.add("written by " + tool)
 }
 
-// killPercent is the percentage of writes that are killed. A kill takes as long as five other steps.
+// killPercent is the percentage of writes that are killed. It is low, because a kill takes as long as five other
+// steps.
 const killPercent = 10
 
 // attempt is a command, with the model that should result from it.
@@ -238,7 +241,9 @@ func (s *sequence) try(a attempt) bool {
 	accepted := o.Status == 0 || isPartial
 	switch {
 	case o.Status < 0, accepted && a.verdict == mustRefuse, !accepted && a.verdict == mustAccept:
-		s.Log(o.Stderr) // log it separately: rapid can't shrink a failure whose message has IDs or times
+		// Log the output instead of adding it to the failure. Rapid can't shrink a failure whose message has IDs
+		// or times.
+		s.Log(o.Stderr)
 		s.Fatalf("%s %s, but has status %d", a.name, a.verdict, o.Status)
 	case accepted:
 		s.model = a.want
@@ -247,7 +252,8 @@ func (s *sequence) try(a attempt) bool {
 	case !maps.Equal(before, s.to.snapshot()):
 		s.Fatalf("%s was refused, but has changed the destination", a.name)
 	default:
-		if a.verdict == mayRefuse { // the job may have staged files
+		// The job may have staged files before it was refused, so check that readers don't see them.
+		if a.verdict == mayRefuse {
 			s.check()
 		}
 		s.counts.add(a.name, string(a.verdict), "refused")
@@ -255,8 +261,8 @@ func (s *sequence) try(a attempt) bool {
 	return accepted
 }
 
-// killAndResume kills the process that commits, reads the destination, and lets the job finish. Some local runs
-// are abandoned instead: the attempt then becomes a new job that overwrites the destination.
+// killAndResume kills the process that commits, reads the destination, and lets the job finish. Sometimes a killed
+// local run is abandoned instead, and a is changed to a new job that overwrites the destination.
 func (s *sequence) killAndResume(a *attempt) outcome {
 	n, shell := 1+below(s.T, s.to.operations()), s.lab.readyShell()
 	victim := s.lab.worker
@@ -269,7 +275,7 @@ func (s *sequence) killAndResume(a *attempt) outcome {
 		s.counts.add("kill", "the job had ended")
 		return <-ended
 	}
-	s.lab.shell = nil // it is dead, or waits for the job
+	s.lab.shell = nil // don't reuse the shell, which is dead or still waits for the job
 	defer shell.stop()
 	fault := s.checkUnfinished(a.want)
 	if !a.write.isLocal {
@@ -311,7 +317,7 @@ func (s *sequence) checkUnfinished(want model) error {
 	return nil
 }
 
-// check compares the model with what the other tool and Millrace read.
+// check reads the destination with both another tool and Millrace, and compares the rows with the model.
 func (s *sequence) check() {
 	compare := func(reader string, seen []seenRow, err error) {
 		if err != nil || !s.isSeenIn(seen) {

@@ -17,7 +17,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The default seed draws only the first two targets, so the two tests list the targets in different orders.
+// With the default seed, only the first two kinds of output are picked. So this test and the next list them in
+// different orders, to cover all kinds.
 func TestStoriesOnOneMachine(t *testing.T) { runStories(t, true, toFile, toTable, toFolder) }
 func TestStoriesOnACluster(t *testing.T)   { runStories(t, false, toFolder, toFile, toTable) }
 
@@ -45,7 +46,7 @@ const (
 	toTable  target = "table"
 )
 
-// records is the size of a story's input. The records are the numbers from 1 to records.
+// records is the number of records in a story's input. The records are the consecutive numbers starting at 1.
 const records = 8
 
 // story is one job, from its first command until its output is complete.
@@ -61,7 +62,7 @@ type story struct {
 	to      target
 	table   *table
 
-	id         string // empty until a command has printed it
+	id         string // the job's ID; empty until a command has printed it
 	isComplete bool
 	wasStopped bool
 	isCutOff   bool // a kill may have left a commit unfinished
@@ -115,8 +116,8 @@ func (s *story) drawTrouble() *stop {
 	return &planned
 }
 
-// goOn starts or continues the job, and follows the advice of refusals. If no fault or stop is planned, the job
-// must then be complete.
+// goOn starts or continues the job. If a command is refused, it follows the advice in the error. If no fault or
+// stop is planned, the job must then be complete.
 func (s *story) goOn(planned *stop) {
 	name, args := s.nextCommand()
 	r := s.attempt(args, planned)
@@ -129,7 +130,8 @@ func (s *story) goOn(planned *stop) {
 		s.counts.add(name, "refused with "+kind)
 		name, args = "advice", s.advice(r)
 	}
-	// A retry first finishes a commit that was killed. The records that this commit lacks need another retry.
+	// After a kill during a commit, a retry only finishes that commit. Any records that the commit lacks need a
+	// second retry.
 	onlyCommitted := s.isCutOff && r.summary.GetJob().GetState() == pb.JobState_JOB_STATE_PARTIAL
 	wasComplete := s.wasStopped && strings.Contains(r.stderr, "is complete")
 	if s.isComplete = r.status == 0 || wasComplete; !s.isComplete && !r.hadTrouble && !onlyCommitted {
@@ -152,7 +154,8 @@ func (s *story) advice(r result) []string {
 	return slices.Concat(remedy.GetCommand()[1:], remedy.GetFlags(), flagsOf(s.unsent))
 }
 
-// inVain runs a command that must make no call, and leave the output as it is.
+// inVain runs a command that must do nothing. It checks that the command makes no call to the test service, and
+// leaves the output as it is.
 func (s *story) inVain(name string, args []string) result {
 	before := fmt.Sprint(s.read())
 	r := s.attempt(args, nil)
@@ -188,7 +191,8 @@ func (s *story) misuseKey() {
 func (s *story) appendAnotherJob() {
 	s.strangers++
 	query := fmt.Sprintf("SELECT %d::BIGINT AS id, 0::BIGINT AS answer%s FROM input LIMIT 1", records+s.strangers, s.code.moreColumns)
-	s.workDir = s.lab.root // the story's job stays the newest of its directory
+	// Run in another directory, so that the story's job stays the newest job in its own directory.
+	s.workDir = s.lab.root
 	if r := s.attempt(slices.Concat(s.verb(), []string{query, s.spell("in.txt")}, s.outputFlags()), nil); r.status != 0 {
 		s.Fatalf("another job can't append")
 	}
@@ -197,7 +201,7 @@ func (s *story) appendAnotherJob() {
 	s.counts.add("another job appends")
 }
 
-// startOver completes the output with a new job. The first job is then stale.
+// startOver completes the output with a new job. It then checks that a retry of the first job is refused as stale.
 func (s *story) startOver() {
 	s.cureFaults(true)
 	_, stale := s.commandWithID()
@@ -229,11 +233,12 @@ func (s *story) read() (rows []seenRow) {
 	return rows
 }
 
-// checkOutput checks that no record appears twice, and that each record has an answer that the service gave for
-// it. The rows of other jobs must be present, and so must all records of a complete job.
+// checkOutput checks that no record appears twice in the output, and that each record has an answer that the test
+// service really gave. The rows of other jobs must be present. If the job is complete, all of its records must be
+// present too.
 func (s *story) checkOutput() {
 	if s.isCutOff = s.isCutOff && !s.isComplete; s.isCutOff && s.to == toFolder {
-		return // the folder is marked as unfinished, which TestFolder checks
+		return // skip a folder that is marked as unfinished; TestFolder covers that case
 	}
 	rows, expected := s.read(), 0
 	hour := fmt.Sprint(time.Unix(0, 0).In(sure(time.LoadLocation(s.firstZone))).Hour())
@@ -263,7 +268,7 @@ func allRecords() (ids []int) {
 	return ids
 }
 
-// begin draws the job, and writes its files.
+// begin generates a random job, and writes its files.
 func (s *story) begin() {
 	s.service = service{answers: map[int][]string{}, faults: map[int]*fault{}}
 	s.drawUser()

@@ -28,7 +28,8 @@ func tables(l *lab) func(*rapid.T, string) destination {
 	return func(t *rapid.T, name string) destination { return &table{conn, address, name, chance(t, 40)} }
 }
 
-// startPostgres returns a connection, and an address for jobs that passes through the tripwire.
+// startPostgres starts a database. It returns a direct connection for the test, and an address for jobs whose
+// traffic passes through the tripwire.
 func (l *lab) startPostgres() (*pgx.Conn, string) {
 	address := startServer(l.t, testservers.Postgres)
 	conn := sure(pgx.Connect(l.t.Context(), databaseURL(address)+"&default_query_exec_mode=simple_protocol"))
@@ -91,7 +92,8 @@ func (t *table) read() ([]seenRow, layout, error) {
 	return rows, layout{}, err
 }
 
-// writeWith writes with SQL. In a new table, the name of a column may differ in case.
+// writeWith adds a write's rows with plain SQL instead of Millrace. If it creates the table, it may spell a
+// column's name in upper case.
 func (t *table) writeWith(draw *rapid.T, w *write) string {
 	query := strings.ReplaceAll(w.standalone(), "DOUBLE", "DOUBLE PRECISION")
 	statement := "INSERT INTO " + t.name + " " + query

@@ -18,8 +18,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tripwire kills a process just before its nth operation on the destination. An operation is a change of a name on
-// disk, a request that changes a bucket, or a packet for PostgreSQL. The program is unaware of the tripwire.
+// tripwire kills a process just before its nth operation on the destination. An operation is a rename, link or
+// unlink on disk, a request that changes a bucket, or a packet sent to PostgreSQL. The program is unaware of the
+// tripwire.
 type tripwire struct {
 	// watchesFiles makes the kernel report the file operations of processes that start from now on.
 	watchesFiles bool
@@ -27,7 +28,7 @@ type tripwire struct {
 	mu     sync.Mutex
 	kill   func() // nil unless the wire is armed
 	left   int    // operations until the kill
-	folder string // only the file operations below it count
+	folder string // only file operations below this folder count
 }
 
 func (w *tripwire) arm(n int, folder string, kill func()) {
@@ -57,8 +58,8 @@ func (w *tripwire) allows() bool {
 	return w.left > 0
 }
 
-// start starts a process. With watchesFiles, the process inherits a seccomp filter from a dedicated thread. That
-// thread serves the process's file operations, and ends with the process.
+// start starts a process. If w.watchesFiles is set, the process inherits a seccomp filter from a dedicated thread.
+// That thread approves each of the process's file operations, and ends with the process.
 func (w *tripwire) start(cmd *exec.Cmd) error {
 	if !w.watchesFiles {
 		return cmd.Start()
@@ -83,8 +84,8 @@ func (w *tripwire) start(cmd *exec.Cmd) error {
 	return <-started
 }
 
-// interceptCalls makes system calls of this thread and its children wait for an answer through the returned
-// file. See seccomp_unotify(2).
+// interceptCalls installs a seccomp filter on this thread and its future children. Each of the given system calls
+// then blocks until it is approved through the returned file descriptor. See seccomp_unotify(2).
 func interceptCalls(numbers ...uint32) (int, error) {
 	filter := []unix.SockFilter{{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}}
 	for _, number := range numbers {
@@ -119,7 +120,8 @@ type callAnswer struct {
 	flags uint32
 }
 
-// serveCalls lets system calls continue, until the child has ended.
+// serveCalls approves the child's intercepted system calls, unless the tripwire fires. It returns when the child
+// has ended.
 func (w *tripwire) serveCalls(listener, child int) {
 	events := []unix.PollFd{{Fd: int32(listener), Events: unix.POLLIN}, {Fd: int32(child), Events: unix.POLLIN}}
 	for events[1].Revents == 0 {
@@ -148,7 +150,7 @@ func (w *tripwire) concerns(call systemCall) bool {
 	}
 	defer memory.Close()
 	text := make([]byte, unix.PathMax)
-	memory.ReadAt(text, call.path) // a short read still has the path
+	memory.ReadAt(text, call.path) // ignore the error, because even a short read includes the path
 	path := unix.ByteSliceToString(text)
 	if !filepath.IsAbs(path) {
 		link := fmt.Sprint("fd/", call.folder)
@@ -162,7 +164,8 @@ func (w *tripwire) concerns(call systemCall) bool {
 	return err == nil && strings.HasPrefix(path, w.folder)
 }
 
-// proxy returns an address that leads to a server. Each packet from a client is an operation.
+// proxy returns the address of a TCP proxy for a server. Each packet from a client counts as one operation for the
+// tripwire.
 func (w *tripwire) proxy(t *testing.T, server string) string {
 	listener := sure(net.Listen("tcp", "127.0.0.1:0"))
 	t.Cleanup(func() { listener.Close() })

@@ -20,14 +20,15 @@ type user struct {
 	hasStore, uploads, overwrites bool
 	hasStarted                    bool
 
-	limits          map[string]string // by flag
-	unsent          map[string]string // the limits that the job may not have yet
+	limits          map[string]string // the values of the limit flags, by flag name
+	unsent          map[string]string // the changed limits that may not have reached the job yet
 	version, ticket int               // the version of the code, and the value of an environment variable
 
 	workDir, zone, firstZone, host string
 }
 
-// code is a way to call the service for each record.
+// code is one kind of user code, such as a script or a Python function, that calls the test service for each
+// record.
 type code struct {
 	name, file  string
 	moreColumns string // SQL for the columns after id and answer
@@ -54,8 +55,8 @@ var codes = []code{
 	}},
 }
 
-// script returns the job's command. Commands are compared as text, so a different spelling would make a different
-// job.
+// script returns the job's command. It always spells the path the same way, because commands are compared as text
+// and another spelling would make a different job.
 func (s *story) script() string {
 	if s.uploads {
 		return "./call.sh {}"
@@ -127,17 +128,18 @@ func (s *story) changeSurroundings() {
 	}
 }
 
-// spell draws a path for a file in the story's directory.
+// spell returns a path for a file in the story's directory, picked at random from equivalent spellings.
 func (s *story) spell(name string) string {
 	relative := sure(filepath.Rel(sure(filepath.EvalSymlinks(s.workDir)), s.dir)) + "/"
 	folder := pick(s.T, strings.TrimPrefix(relative, "./"), relative, s.dir+"/", relative+"link/", relative+"elsewhere/../")
-	if !s.isLocal && strings.Contains(folder, "..") { // a worker refuses such a path
+	if !s.isLocal && strings.Contains(folder, "..") { // avoid "..", because a cluster's worker refuses such a path
 		folder = s.dir + "/link/"
 	}
 	return folder + name
 }
 
-// nextCommand draws a command that starts or continues the job, and returns it with a name.
+// nextCommand picks a random command that starts or continues the job. It returns a label for the test's
+// statistics, and the command's arguments.
 func (s *story) nextCommand() (name string, args []string) {
 	switch {
 	case !s.hasStarted:

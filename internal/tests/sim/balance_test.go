@@ -93,8 +93,8 @@ func TestCallsAreBalanced(t *testing.T) {
 	}
 }
 
-// While the first record is slow, the job can't end. Calls for later records are useless once there are enough
-// results for the LIMIT, or once one of these calls has failed.
+// A job with a LIMIT can't end while its first record is still running. Meanwhile, the calls for later records
+// must stop once there are enough results for the LIMIT, or once one of these calls has failed.
 func TestLimitStopsCallsBehindSlowRecord(t *testing.T) {
 	for _, s := range []scenario{{limit: proto.Int64(20)}, {limit: proto.Int64(5000), bad: map[int]bool{3: true}}} {
 		s.records, s.each, s.slow = 10_000, 100*time.Millisecond, slowFrom(0, 1, time.Minute)

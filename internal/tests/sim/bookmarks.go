@@ -8,7 +8,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// makeIncremental replaces the jobs by runs of one bookmark. Most of them count as the same job.
+// makeIncremental replaces the world's jobs with four incremental jobs that share one bookmark. The first three
+// have the same query, so they count as the same job.
 func (w *world) makeIncremental() {
 	w.clients = nil
 	for n := 0; n < 4; {
@@ -23,8 +24,8 @@ func (w *world) makeIncremental() {
 	}
 }
 
-// checkOnlyRun checks that when a job finishes a range, no other job of the bookmark is running, or can still be
-// resumed.
+// checkOnlyRun is called when a job has finished a range. It checks that no other job with the same bookmark is
+// running or can still be resumed.
 func (b *checker) checkOnlyRun(id plan.JobID) {
 	for _, other := range b.durable.Jobs {
 		works := !other.Phase.Over() && other.Settings.Earlier != uint64(id)
@@ -44,8 +45,8 @@ func (b *checker) endsWithPartner(job *state.Job) bool {
 	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled
 }
 
-// reopenedToAdd is the variant of checker.reopened for an incremental job that is done. Only the set-aside records
-// may reach the retry's commit.
+// reopenedToAdd is like checker.reopened, for the retry of an incremental job that has succeeded. Such a retry
+// must commit only the records that were set aside.
 func (b *checker) reopenedToAdd(j *jobModel) {
 	b.w.note("retry that adds")
 	old, first := j.stages, 1+slices.IndexFunc(j.stages, stageModel.hasAside)

@@ -36,7 +36,8 @@ func plantedBugs(t *testing.T) (list []bug) {
 	return list
 }
 
-// plant writes the faulty file, and returns an overlay that puts it in place.
+// plant writes a copy of the source file with the bug. It returns an overlay for the go command, which replaces
+// the original with that copy.
 func (b *bug) plant(t *testing.T) string {
 	source, err := os.ReadFile(b.file)
 	if err != nil {
@@ -64,8 +65,8 @@ func (b *bug) plant(t *testing.T) string {
 	return overlay
 }
 
-// TestPlantedBugs tests the checker: with -planted, 300 seeds must find each bug. Without the flag,
-// it checks only that the edits apply.
+// TestPlantedBugs tests the checker. With -planted, the checker must find each deliberate bug within 300 seeds.
+// Without the flag, the test checks only that each bug's edit still applies to the source.
 func TestPlantedBugs(t *testing.T) {
 	if *planted != "" {
 		if out, err := runSeeds(); err != nil {

@@ -13,26 +13,27 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file draws and runs stages that make calls. A job has at most one such stage: either its scan, or a stage
-// over the scan's records. Only a pipeline may have two.
+// This file generates and runs stages of calls, which call the user's code for each record. A pipeline may have
+// two such stages. Any other job has at most one: either its scan, or a stage that reads the scan's records.
 
 // function is a function that all workers have.
 const function = "function:f"
 
 // callsDef defines the calls of a job. Records are numbered within their stage.
 type callsDef struct {
-	slow     map[int]time.Duration // the call times of the records that differ from jobDef.perRecord
+	slow     map[int]time.Duration // call durations, for the records that don't take jobDef.perRecord
 	bad      map[int]bool          // the records whose calls fail until the job is fixed
 	flaky    map[int]uint32        // for each flaky record, how many of its first calls fail
 	perBatch time.Duration         // the time that a batch takes after its calls
 	failed   map[int]bool          // the records that have failed so far, for any reason
 }
 
-// addCalls gives a chain of stages a stage of calls.
+// addCalls gives a job with a linear plan a stage that calls the user's code for each record.
 func (w *world) addCalls(d *jobDef) {
 	d.calls = callsDef{slow: map[int]time.Duration{}, bad: map[int]bool{}, flaky: map[int]uint32{}, failed: map[int]bool{}, perBatch: w.maybeDuration(0.1, 300*time.Millisecond)}
 	d.perRecord = one(w, []time.Duration{time.Microsecond, time.Millisecond, d.perRecord})
-	if w.chance(0.6) { // only its calls can fail
+	// Often remove the job's other faults, so that only its calls can fail.
+	if w.chance(0.6) {
 		d.flaws, d.flaky, d.memory, d.bad, d.hidden = nil, 0, 0, 0, 0
 	}
 	s, width, records := d.plan.Stages[0], w.params.recordWidth, d.records
@@ -59,14 +60,15 @@ func (w *world) addCalls(d *jobDef) {
 	for range w.maybeNumber(0.6, 1, 6) {
 		d.calls.flaky[w.IntN(records)] = uint32(w.IntN(int(s.Calls.Retries) + 1))
 	}
-	if !d.hangs() { // otherwise the timeout would stop slow records too
+	// Add slow records only if no record hangs. The timeout for a hanging record would stop them too.
+	if !d.hangs() {
 		for range w.maybeNumber(0.6, 1, 4) {
 			d.calls.slow[w.IntN(records)] = w.between(0, one(w, []time.Duration{time.Second, 5 * time.Second, 10 * time.Second, 2 * time.Minute}))
 		}
 	}
 }
 
-// addOverRecords inserts a stage over the records of the scan, and returns it.
+// addOverRecords inserts a stage whose positions are the records that the scan outputs. It returns the new stage.
 func (w *world) addOverRecords(d *jobDef) *workpb.StagePlan {
 	scan := d.plan.Stages[0]
 	s := &workpb.StagePlan{
@@ -87,10 +89,11 @@ func overRecords(p *workpb.Plan, stage int) bool {
 	return stage > 0 && stage <= len(p.Stages) && p.Stages[stage-1].Input == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
-// hasRecords reports whether a stage's positions locate records.
+// hasRecords reports whether a stage's positions correspond to records: the stage scans files, or reads the scan's
+// records.
 func hasRecords(p *workpb.Plan, stage int) bool { return scans(p, stage) || overRecords(p, stage) }
 
-// calls describes an attempt's calls; nil if it makes none.
+// calls returns the call settings of an attempt's stage, or nil if the attempt makes no calls.
 func (a *attempt) calls() *workpb.Calls {
 	if a.Kind != plan.KindProcess {
 		return nil
@@ -111,7 +114,8 @@ func (a *attempt) positionOf(w *world, record int) int64 {
 	return int64(record)*w.params.recordWidth + int64(a.Range.From-a.start())
 }
 
-// makeCalls decides whether and where an attempt stops early, and returns how long the attempt takes.
+// makeCalls simulates an attempt's calls, and returns how long the attempt takes. If the attempt stops early,
+// makeCalls records the position in the attempt.
 func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	d, mayStop := a.def, a.calls().MayStop
 	from, to := a.records(k.w)
@@ -139,7 +143,8 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	return took + d.calls.perBatch
 }
 
-// lateAfter is how long an overdue attempt waits for its call before it releases the later records.
+// lateAfter is how long an attempt waits for a slow call after its time for calls is up. The attempt then gives up
+// the records that follow the slow call.
 const lateAfter = 100 * time.Millisecond
 
 // release gives up the records that follow an attempt's slow call.
@@ -151,8 +156,8 @@ func (k *worker) release(a *attempt) {
 	}
 }
 
-// postponed returns the retry that an attempt leaves to a later attempt, or nil if this attempt makes all calls
-// for the record.
+// postponed decides whether an attempt leaves the retry of a record's call to a later attempt. It returns that
+// retry, or nil if this attempt makes all calls for the record.
 func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.PostponedRetry {
 	failing := a.def.calls.flaky[record]
 	if alwaysFails {
@@ -165,7 +170,7 @@ func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.Pos
 	return &workpb.PostponedRetry{Number: a.FirstRetry + 1, Pause: durationpb.New(k.w.between(0, time.Second))}
 }
 
-// callOnRecords runs a batch of a stage over records.
+// callOnRecords runs a batch of a stage that makes a call for each record of the scan's output.
 func (k *worker) callOnRecords(a *attempt) *workpb.Outcome {
 	list, exists := k.read(a, a.Inputs)
 	if !exists {
@@ -178,7 +183,7 @@ func (k *worker) callOnRecords(a *attempt) *workpb.Outcome {
 	return o
 }
 
-// resultsIn returns a hash of each record in some outputs of the scan.
+// resultsIn returns one hash for each record in the given outputs of the scan.
 func (d *jobDef) resultsIn(list []piece) (results []uint64) {
 	for _, p := range list {
 		for n := d.passed[p.From]; n < d.passed[p.To]; n++ {

@@ -13,16 +13,17 @@ import (
 
 // This file has the checker's rules for stages of calls.
 
-// callsOnce reports whether a successful call must never be repeated, because neither the world nor the job gives
-// a reason to.
+// callsOnce reports whether a job must never repeat a successful call. This holds if neither the world's faults
+// nor the job's data and settings justify a repeat.
 func (b *checker) callsOnce(d *jobDef) bool {
 	p := &b.w.params
 	calm := p.steady && !p.onlyOutages || p.faultless && b.w.lost == 0
 	return calm && d.steady() && !d.settings.GetSpeculate()
 }
 
-// isDueRetry reports whether an attempt makes the retry that an earlier attempt has postponed (or a later retry),
-// after the required pause. It allows for some clock drift.
+// isDueRetry reports whether attempt a makes a retry that the attempt earlier has postponed, and has waited for
+// the required pause. A retry with a higher number counts too. The pause may be 10% short, to allow for clock
+// drift.
 func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 	p := earlier.retry
 	return p != nil && a.FirstRetry >= p.Number && b.w.now-earlier.ended >= p.Pause.AsDuration()*9/10
@@ -58,13 +59,14 @@ func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
 	}
 }
 
-// mayFailByCalls reports whether a job's failed calls are a reason to fail.
+// mayFailByCalls reports whether failed calls justify a job's failure.
 func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	stage, failed := int(job.Fault.Range.GetStage()), len(j.def.calls.failed)
 	if failed == 0 || !hasRecords(j.plan, stage) {
 		return false
 	}
-	if job.Fault.Class == plan.ClassUnavailable { // a record's last call met an outage, which the error must name
+	// A record's last call failed in an outage. The job's error must report that failure.
+	if job.Fault.Class == plan.ClassUnavailable {
 		return job.Fault.Detail.GetMessage() == "by chance"
 	}
 	t := &j.stages[stage-1]
@@ -82,8 +84,8 @@ func (j *jobModel) hasRuns() bool {
 	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Runs != nil })
 }
 
-// checkFailedRuns checks the bad records of a job that runs programs and has no limit. Each bad record must be a
-// failed run. If a later stage combines the results of the runs, the job must fail.
+// checkFailedRuns checks a job that runs programs and has no limit on bad records. Each bad record must come from
+// a failed run of a program. If a run has failed and a later stage combines the runs' results, the job must fail.
 func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
 	if bad > len(j.def.calls.failed) {
 		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, len(j.def.calls.failed))
@@ -96,17 +98,18 @@ func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
 	}
 }
 
-// place is a job's stage on a worker.
+// place identifies a worker and one stage of a job.
 type place struct {
 	worker plan.WorkerID
 	job    uint64
 	stage  uint32
 }
 
-// anchors holds the leases that occupy a slot, from when a leader learns of them until it gets their outcomes.
+// anchors holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
+// leader gets its outcome.
 type anchors map[plan.Fence]place
 
-// note follows the events in which workers report leases.
+// note updates h for an event in which a worker reports its leases.
 func (h anchors) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
@@ -122,7 +125,8 @@ func (h anchors) note(e ledger.Event) {
 	}
 }
 
-// checkGuest checks that a guest is granted only beside an anchor of its stage.
+// checkGuest checks the grant of a guest, which is a lease without a slot. The same worker must have an anchor (a
+// lease with a slot) for the same stage.
 func (b *checker) checkGuest(h anchors, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.Guest {

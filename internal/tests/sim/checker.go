@@ -24,49 +24,53 @@ import (
 // checker is an independent, simple model. It reads the log in the store and knows the data, but
 // none of the ledger's rules.
 type checker struct {
-	bounds map[uint64]uint64 // by attempt; see noteBounds
+	bounds map[uint64]uint64 // a hash of the input sizes, by attempt ID; see noteBounds
 
 	w         *world
 	fault     error
 	durable   *state.State // the state after all entries in the store
 	last      consensus.Number
 	entries   [][]byte
-	snapshots map[consensus.Number][]byte // encodings of durable, at entries that may get a snapshot
+	snapshots map[consensus.Number][]byte // the encoded state at each log entry that may get a snapshot
 	writer    string                      // the coordinator that began the last term
 	terms     []state.Term                // each term, with the number of facts at its start
 	workers   map[plan.WorkerID]bool      // the workers that have joined, and are not forgotten
 	jobs      map[plan.JobID]*jobModel
 	runs      map[plan.JobID][]*run
-	misses    map[plan.JobID]int // the attempts that could not reach a holder
+	misses    map[plan.JobID]int // for each job, the number of attempts that could not reach a holder
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
 	gpus      map[plan.Fence]uint64
 	preempted map[plan.Fence]bool               // leases that were revoked at a time when preemption was allowed
 	reports   map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
-	inputs    map[uint64][][]piece              // of each attempt, by read
+	inputs    map[uint64][][]piece              // by attempt ID: the pieces that each read of the stage has received
 }
 
 // jobModel is the checker's model of a job.
 type jobModel struct {
-	def        *jobDef
-	plan       *workpb.Plan
-	stages     []stageModel           // one for each stage of the plan
-	halves     map[plan.Position]bool // the positions among all files where failed batches were split
-	over       bool
-	done       bool // it succeeded
-	took       time.Duration
-	before     []stageModel // the stages before a retry of dead letters
-	suspended  *jobModel    // the job's state after a failed retry of dead letters, if the next retry continues it
+	def    *jobDef
+	plan   *workpb.Plan
+	stages []stageModel // one for each stage of the plan
+	// halves holds the positions at which failed batches were split. They count from the start of the plan's first
+	// file.
+	halves map[plan.Position]bool
+	over   bool
+	done   bool // it succeeded
+	took   time.Duration
+	before []stageModel // the stages as they were before a retry of dead letters
+	// suspended is the state that a failed retry of dead letters has left. It is set only if the next retry
+	// continues from there.
+	suspended  *jobModel
 	planBefore *workpb.Plan
 	restarted  bool // it has restarted with wider types
 	lostHolder bool
-	crashes    int       // the crashes that have counted against it
-	expires    plan.Time // the end of its keep time
+	crashes    int       // the number of worker crashes that were blamed on the job
+	expires    plan.Time // when the ended job may be deleted
 	removed    bool      // its client has asked to remove it
 	reading    bool      // its client has begun a slow read, and not finished it
 	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
 
-	causes []*pb.Note // the causes of its latest end
+	causes []*pb.Note // the notes that say why the job last ended
 
 	ended       plan.Time
 	continuedBy plan.JobID
@@ -84,7 +88,7 @@ type run struct {
 	plan.Range
 	fence plan.Fence
 	kind  plan.Kind
-	class plan.Class             // ClassExpired until its outcome is known
+	class plan.Class             // the outcome's class; ClassExpired until the outcome is known
 	read  int64                  // bytes read
 	retry *workpb.PostponedRetry // the retry that it leaves to a later attempt
 	hangs bool                   // its range has a record that hangs
@@ -96,14 +100,16 @@ type run struct {
 
 // stageModel holds the done ranges of a stage, sorted by position.
 type stageModel struct {
-	width     plan.Position
-	done      []doneRange
-	input     []uint64 // a hash of each record, if the stage is over records
-	held      bool     // some outputs were written to workers
-	growing   bool     // more records may come
-	rounds    uint32   // the rounds that the stage has completed
-	earlier   int      // how many ranges were done before the job's last retry
-	wasUndone bool     // a retry has undone set-aside ranges, which still count as finished batches
+	width   plan.Position
+	done    []doneRange
+	input   []uint64 // a hash of each input record, if the stage's positions are records
+	held    bool     // some outputs were written to workers
+	growing bool     // the previous stage may still add input records
+	rounds  uint32   // the rounds that the stage has completed
+	earlier int      // how many ranges were done before the job's last retry
+	// wasUndone means that a retry has reopened ranges that were set aside. These ranges still count as finished
+	// batches.
+	wasUndone bool
 }
 
 // doneRange is a done range and its output.
@@ -130,7 +136,7 @@ func (b *checker) fail(format string, args ...any) {
 	}
 }
 
-// checkEntry checks an entry that the store has just created.
+// checkEntry checks a log entry that was just written to the store.
 func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
@@ -138,7 +144,8 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 		b.fail("entry %d can't be read: %v", n, err)
 		return
 	case n <= b.last && (e.Kind == consensus.TermBegan || bytes.Equal(data, b.entries[n-1])):
-		return // a stale candidate's entry, or a repeated write
+		// Ignore an entry from a stale candidate, and an entry that is written twice.
+		return
 	case n != b.last+1:
 		b.fail("entry %d is written after entry %d", n, b.last)
 	}
@@ -154,7 +161,8 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 			b.checkFact(f)
 		}
 	}
-	if b.fault == nil { // after a fault, the model has skipped facts
+	// Skip this check after a fault, because the model has then skipped facts.
+	if b.fault == nil {
 		b.checkStored()
 	}
 	if e.Kind == consensus.StateKept {
@@ -170,8 +178,8 @@ func (b *checker) checkSnapshot(s *consensus.Snapshot) {
 	delete(b.snapshots, s.Number)
 }
 
-// checkLeaderState checks that a new leader's state equals the log's. It skips a leader that is
-// already deposed.
+// checkLeaderState checks that a new leader's state equals the state in the log. It skips a leader that is already
+// deposed.
 func (b *checker) checkLeaderState(c *coordinator) {
 	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.durable.Snapshot()) {
 		b.fail("%s leads from a state that differs from the log", c.name)
@@ -272,7 +280,8 @@ func (b *checker) checkWorkers() {
 	}
 }
 
-// checkDone checks that a range is done only once, by an attempt that read the winning inputs.
+// checkDone checks that a range is done only once. It also checks that the attempt's inputs were the winning
+// outputs: the outputs of the attempts that the log has accepted.
 func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	r := plan.RangeOf(f.Range)
 	if r.Stage == 0 {
@@ -345,11 +354,13 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	}
 }
 
-// checkOutage checks a good record that is set aside. If no batch succeeded while the record was failing, the
-// cause may be an outage, so the record must get another attempt after the next success. This doesn't apply to a
-// success that comes after the set-aside lease has started, because a LIMIT's later batches wait for that lease.
+// checkOutage checks a good record that is set aside. If no batch succeeded while the record was failing, an
+// outage may be the cause. The record must then get another attempt after the next batch succeeds. Successes are
+// ignored once the lease that sets the record aside has started, because under a LIMIT the later batches wait for
+// that lease.
 func (b *checker) checkOutage(r plan.Range) {
-	runs, delay := b.validRuns(r.Job), b.w.params.latency // the leader learns of an outcome up to delay later
+	// The leader learns of an outcome late, by at most this delay.
+	runs, delay := b.validRuns(r.Job), b.w.params.latency
 	first, last, aside := b.w.now, moment(0), moment(0)
 	for _, x := range runs {
 		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
@@ -383,7 +394,8 @@ func (b *checker) attempts(job plan.JobID) int {
 	return 4
 }
 
-// fileAt returns the file and the offset of a source position. The file is nil at the end.
+// fileAt returns the file that contains a source position, and the offset in that file. The file is nil if the
+// position is the end of the source.
 func (j *jobModel) fileAt(at plan.Position) (*workpb.Fragment, int64) {
 	for i := range j.plan.Fragments {
 		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
@@ -482,7 +494,9 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return j.crashes >= 3
 	}
 	if job.Fault.Class == plan.ClassNoRoom && b.w.lone != nil {
-		return true // `run` doesn't wait for room; checkUnrunnable has looked for another host
+		// `run` fails instead of waiting for room. checkUnrunnable has already checked that no other host has
+		// room.
+		return true
 	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
@@ -494,7 +508,8 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
 	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
-		return true // its batches can't be split
+		// The job's batches can't be split, so the failing record can't be isolated.
+		return true
 	}
 	switch {
 	case job.Fault.Detail.GetMessage() == "gone":
@@ -534,13 +549,14 @@ func (b *checker) validRuns(job plan.JobID) []*run {
 	return b.runs[job]
 }
 
-// void reports whether a lease depends on facts that were not durable when a later term began.
+// void reports whether a failover has invalidated a lease. This happens if the lease depends on facts that were
+// not durable when a later term began.
 func (b *checker) void(f plan.Fence) bool {
 	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
 }
 
-// spent returns the highest number of attempts used at any position. Lost attempts count only if there are more
-// than MaxLost.
+// spent returns how many attempts the most often tried position has used. It counts failed attempts. It counts
+// lost attempts too, if there are more than MaxLost of them.
 func spent(runs []*run, kind plan.Kind, l params) int {
 	lost := tries(runs, kind, func(c plan.Class) bool { return c == plan.ClassExpired })
 	failed := tries(runs, kind, failing)
@@ -550,12 +566,13 @@ func spent(runs []*run, kind plan.Kind, l params) int {
 	return failed
 }
 
-// failing reports whether a class is a failure of the attempt.
+// failing reports whether an outcome of class c counts as a failed attempt.
 func failing(c plan.Class) bool {
 	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired && c != plan.ClassCrashed
 }
 
-// tries returns the highest number of attempts at any one position, counting only attempts whose class matches.
+// tries counts, for each position, the attempts whose class satisfies the function ended. It returns the highest
+// count.
 func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) {
 	type edge struct {
 		stage, by int
@@ -578,7 +595,7 @@ func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) 
 	return most
 }
 
-// checkForgotten checks that a forgotten job had ended.
+// checkForgotten checks that the leader has forgotten a job only after the job has ended.
 func (b *checker) checkForgotten(c *client) {
 	j := b.jobs[c.id]
 	if j == nil || !j.over {
@@ -587,7 +604,7 @@ func (b *checker) checkForgotten(c *client) {
 	c.over = true
 }
 
-// checkResult checks that a client's result equals the winning outputs.
+// checkResult checks that the result that a client has read equals the outputs that the log has accepted.
 func (b *checker) checkResult(c *client) {
 	job := b.durable.Job(c.id)
 	if job == nil || job.Phase != state.PhaseDone || job.Result() == nil {

@@ -17,11 +17,11 @@ import (
 type client struct {
 	w           *world
 	def         *jobDef
-	id          plan.JobID // 0 before it is accepted
+	id          plan.JobID // 0 until the job is accepted
 	over        bool
 	resubmitted bool
 	retries     int
-	pending     bool // its retry, removal or second submission is not answered yet
+	pending     bool // a request to retry, remove or resubmit the job awaits its answer
 	readTo      plan.Position
 	result      []piece
 }
@@ -68,8 +68,8 @@ func (c *client) submit() {
 	c.request(e, c.submitted)
 }
 
-// replaces returns the job that this client's job replaces, or 0. A serial job replaces the newest serial job of
-// another client.
+// replaces returns the job that this client's job replaces, or 0. Only a serial job (a stream) replaces another:
+// it takes over from the newest serial job of another client.
 func (c *client) replaces() (old plan.JobID) {
 	for _, o := range c.w.clients {
 		if o != c && o.def.plan.Stages[0].Cut.GetSerial() && c.def.plan.Stages[0].Cut.GetSerial() {
@@ -82,7 +82,8 @@ func (c *client) replaces() (old plan.JobID) {
 // uploads reports whether the job waits for uploads.
 func (c *client) uploads() bool { return c.def.number%4 == 3 }
 
-// uploaded starts the job. It writes a stored spec first, as the coordinator does.
+// uploaded reports that the job's uploads are complete, which starts the job. If the spec has an overflow, it
+// first writes the spec to the store, as the coordinator does.
 func (c *client) uploaded() {
 	if c.def.settings.Overflow != nil {
 		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
@@ -145,14 +146,16 @@ func (c *client) pause(on bool) {
 	})
 }
 
-// poll checks the job until it ends, and reads its result. The client acts only on promised state.
+// poll polls the job until it ends, and reads its result. The client acts only on state that is durable in the
+// log.
 func (c *client) poll() {
 	if leader := c.w.leader(); leader != nil && !c.pending {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
 			leader.promise(func() { c.w.checker.checkForgotten(c) })
 		} else {
 			if j.Settings.Once && j.Read < c.readTo {
-				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo}) // repeated, because an earlier leader may have lost it
+				// Repeat the report of how far the client has read, because an earlier leader may have lost it.
+				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo})
 			}
 			c.read(leader, j)
 		}
@@ -221,7 +224,8 @@ func (c *client) finish() {
 		c.resubmitted = true
 		c.submit()
 	case c.def.number%2 == 0:
-		c.over = true // the world may settle meanwhile
+		// The client counts as finished, so the simulation may end during the slow read.
+		c.over = true
 		c.readSlowly(c.w.now+slowRead, nil)
 	default:
 		c.over = true
@@ -253,11 +257,11 @@ func (c *client) retry(j *state.Job) {
 	})
 }
 
-// slowRead is how long a slow reader takes. That is longer than the short keep times.
+// slowRead is how long a slow client takes to read a result. It exceeds the short keep times that some jobs have.
 const slowRead = 70 * time.Second
 
-// readSlowly keeps a reader open until a time, and resumes at each new leader. The parameter open is the leader
-// that has the reader now, or nil.
+// readSlowly keeps a reader of the job's result open until the given time. It reopens the reader at each new
+// leader. The parameter open is the leader at which the reader is open now, or nil.
 func (c *client) readSlowly(until moment, open *leader) {
 	model, at := c.w.checker.jobs[c.id], c.w.leader()
 	if c.w.now >= until {

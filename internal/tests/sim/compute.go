@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// start returns the position among all files at which an attempt's first split begins. A serial
-// stage has no splits.
+// start returns the position at which an attempt's first split begins, counted from the start of the plan's first
+// file. A serial stage has no splits, so start returns the beginning of the attempt's range.
 func (a *attempt) start() plan.Position {
 	if len(a.Splits) == 0 {
 		return a.Range.From
@@ -20,7 +20,8 @@ func (a *attempt) start() plan.Position {
 	return startOf(a.plan, a.Splits[0].Fragment) + plan.Position(a.Splits[0].From)
 }
 
-// records returns the records that begin in an attempt's range, before its stop.
+// records returns the records that begin in an attempt's range. If the attempt stops early, it leaves out the
+// records after that point.
 func (a *attempt) records(w *world) (from, to int) {
 	end := a.Range.To
 	if a.stop != nil {
@@ -64,7 +65,7 @@ func (k *worker) duration(a *attempt) time.Duration {
 	return lasts
 }
 
-// flaw returns the first record that breaks an attempt, nil for none.
+// flaw returns the first record that makes an attempt fail, or nil if there is none.
 func (a *attempt) flaw(w *world) *flaw {
 	if a.Kind != plan.KindProcess || !scans(a.plan, a.Range.Stage) {
 		return nil
@@ -205,7 +206,9 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 	}
 	if len(a.Inputs) > 0 { // the previous batch's checkpoint
 		before, exists := k.w.store.read(a.Inputs[0])
-		if !exists && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
+		// The missing checkpoint belonged to the job that this job replaces. That job has written a newer one
+		// since.
+		if !exists && a.Range.From == 0 {
 			return failure(plan.ClassRetryable, "the checkpoint is gone")
 		}
 		if !exists {
@@ -232,8 +235,8 @@ func (k *worker) read(a *attempt, outputs []*workpb.Output) (all []piece, _ bool
 	return all, true
 }
 
-// readInputs reads the outputs of other stages. It returns the hash that jobModel.inputHash
-// expects, and whether all outputs exist.
+// readInputs reads the outputs of other stages. It returns their hash, which the checker compares with
+// jobModel.inputHash. It also reports whether all outputs exist.
 func (k *worker) readInputs(a *attempt) (uint64, bool) {
 	h, tables := stageHash(a.plan, a.Range.Stage), a.Tables
 	var inputs [][]piece
@@ -307,7 +310,8 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 			out.Records += in.Records
 		}
 	}
-	sorted := a.Kind == plan.KindMerge && plan.Keyed(stage) // inline pieces would count as several outputs
+	// A merge by key always writes an object, because inline pieces would count as several outputs.
+	sorted := a.Kind == plan.KindMerge && plan.Keyed(stage)
 	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))

@@ -17,13 +17,13 @@ import (
 // ledger.
 type coordinator struct {
 	process
-	offset      time.Duration // of its clock
+	offset      time.Duration // its clock's offset from the true time
 	started     moment
 	log         *consensus.Machine
-	answers     []consensus.Answer // queued for the log
+	answers     []consensus.Answer // the store's answers that the log has yet to handle
 	steppingLog bool
-	replica     dispatch.Replica // follows the log while it doesn't lead
-	leader      *leader          // nil while it doesn't lead
+	replica     dispatch.Replica // follows the log while the coordinator is a standby
+	leader      *leader          // nil while the coordinator is a standby
 	led         consensus.Term
 	opinions    []ledger.Gossiped // gossip's opinion of each worker
 }
@@ -57,7 +57,7 @@ func (c *coordinator) kill() {
 	}
 }
 
-// stepLog steps the log with an answer, or with nil.
+// stepLog runs a step of the log's state machine, and passes it an answer from the store. The answer may be nil.
 func (c *coordinator) stepLog(a consensus.Answer) {
 	c.answers = append(c.answers, a)
 	if c.steppingLog {
@@ -127,8 +127,8 @@ func apply(b *checker, s *state.State, data []byte) state.Fact {
 	return f
 }
 
-// resign ends the term. The replica continues from the ledger's state, unless the log restores
-// another.
+// resign ends the coordinator's term as leader. Its replica takes over the ledger's state, unless the log restores
+// a different state.
 func (c *coordinator) resign() {
 	if c.leader == nil {
 		return

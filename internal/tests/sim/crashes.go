@@ -6,7 +6,8 @@ import (
 )
 
 // crashed records that a worker's attempts have ended in a crash. In a world without faults, the leader always
-// learns of the crash, so these attempts can't justify a job's failure. In other worlds they may count as lost.
+// learns of the crash, so these attempts can't justify a job's failure. In other worlds, the leader may count the
+// attempts as lost.
 func (b *checker) crashed(k *worker) {
 	for _, a := range k.attempts {
 		if b.w.params.faultless && a.run.class == plan.ClassExpired {
@@ -15,7 +16,7 @@ func (b *checker) crashed(k *worker) {
 	}
 }
 
-// checkCrash checks that a crash counts only against a job that can cause it.
+// checkCrash checks that a worker's crash is blamed only on a job that can crash workers.
 func (b *checker) checkCrash(id plan.JobID, f *facts.RangeCrashed) {
 	if !f.Alone {
 		return

@@ -44,13 +44,14 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	workers := l.ledger.Workers(0)
 	b.checkExpiry(l, workers)
 	b.checkIdle(l, workers)
-	if len(d.Facts) > 0 && l.ledger.State().Facts%8 == 0 { // a sample, for speed
+	// For speed, run this check on only a sample of the decisions.
+	if len(d.Facts) > 0 && l.ledger.State().Facts%8 == 0 {
 		b.checkWanted(l)
 	}
 }
 
-// checkExpiry checks that a silent worker has no leases. It skips a leader that has just thawed, because such a
-// leader extends the leases.
+// checkExpiry checks that a silent worker has no leases. It skips a leader that has just resumed after a freeze,
+// because such a leader extends the leases.
 func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
 	lease := b.w.params.ledger.Fleet.Lease
 	if b.w.now <= l.thawed+lease+skew {
@@ -63,8 +64,8 @@ func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
 	}
 }
 
-// checkReplacedLink checks that a process takes over another process's name only if the other process seems dead:
-// it is silent, or gossip reports it gone.
+// checkReplacedLink checks the case in which a new process attaches under an existing worker's name. The old
+// process must seem dead: either it is silent, or gossip reports it gone.
 func (b *checker) checkReplacedLink(l *leader, old *link) {
 	k := old.worker
 	gone := func(g ledger.Gossiped) bool {
@@ -76,8 +77,8 @@ func (b *checker) checkReplacedLink(l *leader, old *link) {
 	}
 }
 
-// timeOut counts a hanging attempt as timed out if the leader stops it. Its worker reports it only
-// as cancelled.
+// timeOut marks a hanging attempt as timed out if the leader revokes its lease. The outcome doesn't show this,
+// because the worker reports the attempt as cancelled.
 func (b *checker) timeOut(failed plan.Range, orders []ledger.Order) {
 	for _, r := range b.runs[failed.Job] {
 		revokes := func(o ledger.Order) bool { x, is := o.(ledger.Revoke); return is && x.Fence == r.fence }
@@ -106,8 +107,8 @@ func jobOf(f state.Fact) plan.JobID {
 	return 0
 }
 
-// checkRestart checks that a job restarts only once, and only if its client has no rows. The model forgets all of
-// the job's work here, so it is a fault if an old output counts later.
+// checkRestart checks that a job restarts only once, and only if its client has not received any rows. It drops
+// all of the job's work from the model, so the checker reports a fault if an old output is used later.
 func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0
@@ -129,10 +130,13 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 	}
 	j := l.ledger.State().Job(jobOf(f))
 	d, stage := b.w.defOf(j.Spec), int(f.Fault.Range.GetStage())
-	if class == plan.ClassNoRoom && d.runsOnce() { // it has no second attempt
+	// A job without retries can't try another worker, so it may fail.
+	if class == plan.ClassNoRoom && d.runsOnce() {
 		return
 	}
-	if j.InPipeline(stage) { // the job ends only when its earlier records have passed, and a worker may attach meanwhile
+	// A pipeline fails only after its earlier records have passed through. A suitable worker may attach meanwhile,
+	// so skip the check.
+	if j.InPipeline(stage) {
 		return
 	}
 	for _, k := range b.w.workers {
@@ -154,12 +158,14 @@ func (k *worker) canRun(d *jobDef) bool {
 	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d)
 }
 
-// checkIdle checks that no worker has a free slot while work that it could run waits. A busy worker
-// may get a lease in advance, but doesn't have to.
+// checkIdle checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
+// worker a lease in advance, but doesn't have to.
 func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	busy, details := 0, ""
 	for _, k := range workers {
-		mayPass := k.Free() == 0 || k.Until > 0 // a batch that fits by now is granted at the next heartbeat
+		// The leader may pass over a worker that is full, or that has a time limit. If a batch has come to fit
+		// that limit, it is granted only at the next heartbeat.
+		mayPass := k.Free() == 0 || k.Until > 0
 		if k.State == pb.WorkerState_WORKER_STATE_READY && mayPass && k.Credit > 0 {
 			busy++
 		}
@@ -191,8 +197,8 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	}
 }
 
-// checkGrant checks that a grant's range is not done, its job is not blocked, its inputs are within
-// their limit, and its worker may get leases.
+// checkGrant checks that a grant is allowed. Its range must not be done, and its job must not be blocked. Its
+// inputs must be within their limit, and its worker must be allowed to get leases.
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
@@ -216,7 +222,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		limit, running = int64(j.Settings.StepLimits[0].Concurrency), int64(l.leasesOfStage(r))
 	} else if j.InPipeline(r.Stage) {
 		running = int64(l.leasesOfStage(r))
-	} else if stepOf(j.Settings, 1) > 0 { // that step's leases have their own limit
+	} else if stepOf(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
 		running -= int64(l.leasesOfStage(plan.Range{Job: r.Job, Stage: 1}))
 	}
 	b.checkGuest(l.anchors, g, calls)
@@ -237,7 +243,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
-	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet
+	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet, so the log's done ranges are stale
 	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
 	}
@@ -268,22 +274,29 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	}
 }
 
-// checkStart records an attempt. It checks that a commit starts only when its inputs are in the log. In a steady
-// world, it also checks that only merges and preempted batches run twice, no matter how often the leader changes.
+// checkStart records the start of an attempt. It checks that a commit starts only when its inputs are in the log.
+// In a steady world (see params.steady), it also checks that only merges and preempted batches run twice, no
+// matter how often the leader changes.
 func (b *checker) checkStart(k *worker, a *attempt) {
-	if a.Kind == plan.KindExecute { // an executor isn't an attempt at a batch, so its failure excuses nothing
+	// Don't record an executor's lease. It isn't an attempt at a batch, so its failure can't justify the job's
+	// failure.
+	if a.Kind == plan.KindExecute {
 		a.run = &run{}
 		return
 	}
 	n, job := a.Range.Stage, a.Range.Job
 	logged := b.durable.Job(job)
-	before := logged != nil && a.Fence.Basis < logged.Basis // the job was reopened
+	// The lease dates from before the job was reopened.
+	before := logged != nil && a.Fence.Basis < logged.Basis
 	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
 	again := func(r *run) bool {
-		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
-		retried := r.fence.Basis < b.grants[a.Fence].basis                                                      // the retry may not be in the log yet
+		// The earlier attempt failed because the replaced job's checkpoint was gone.
+		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable
+		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
+		// the log yet.
+		retried := r.fence.Basis < b.grants[a.Fence].basis
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	lastCall := a.LastCall && !a.hasRuns()
@@ -295,7 +308,9 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
-	rerun := func(r *run) bool { // by any leader, in the same run of the job
+	// rerun reports whether this attempt repeats r, which has started since the job's last retry or restart. Any
+	// leader may have granted r.
+	rerun := func(r *run) bool {
 		started := r.class != plan.ClassInputGone && r.class != plan.ClassUnable
 		return again(r) && r.fence.Basis >= logged.Basis && started
 	}
@@ -305,7 +320,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	}
 	f := a.flaw(b.w)
 	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
-	if a.stop != nil { // later records get no call
+	// The records after the stop get no call, so leave them out of the attempt's range.
+	if a.stop != nil {
 		a.run.To, a.run.retry = plan.Position(max(a.stop.At, a.stop.FailedTo)), a.stop.Postponed
 	} else if a.releases > 0 {
 		a.run.To = plan.Position(a.releases)
@@ -325,7 +341,8 @@ func (d *jobDef) runsUsersCode() bool {
 	return slices.ContainsFunc(d.plan.Stages, func(s *workpb.StagePlan) bool { return len(s.Requires) > 0 })
 }
 
-// checkMissingInput reports a fault if a valid attempt finds its input deleted.
+// checkMissingInput is called when an attempt finds its input deleted. It reports a fault unless the attempt is
+// obsolete.
 func (b *checker) checkMissingInput(a *attempt, object string) {
 	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.Term() && !b.void(a.Fence) && b.durable.WhyObsolete(a.Kind, a.Range) == "" &&
 		a.Fence.Basis >= b.durable.Job(a.Range.Job).Basis {

@@ -33,14 +33,15 @@ func TestJobsShareByPriorityAndWeight(t *testing.T) {
 		}
 		for i, c := range w.clients[1:] {
 			want := all * c.def.settings.Weight / weights
-			if got := c.def.slotTime.Seconds(); math.Abs(got-want) > 0.1*want+8 { // an attempt counts only when it ends
+			// Allow some slack, because an attempt's time is counted only when the attempt ends.
+			if got := c.def.slotTime.Seconds(); math.Abs(got-want) > 0.1*want+8 {
 				t.Errorf("seed %d: job %d of weight %.1f got %.1f s, want %.1f s", seed, i+2, c.def.settings.Weight, got, want)
 			}
 		}
 	}
 }
 
-// A user with one light job gets as much time as a user with several heavy ones.
+// A user with one job of low weight gets as much slot time as a user with several jobs of high weight.
 func TestUsersShareEqually(t *testing.T) {
 	for seed := range uint64(10) {
 		w := saturatedWorld(seed)

@@ -28,7 +28,7 @@ func (w *world) begin() {
 	l := &w.params
 	w.repeat(l.cuts, func() {
 		if k := one(w, w.workers); k.link != nil && w.chance(0.3) {
-			k.link.broken = true // neither end is informed
+			k.link.broken = true // neither end learns that the link is broken
 		} else if k.link != nil {
 			k.link.cut()
 		}
@@ -64,7 +64,7 @@ func (w *world) begin() {
 	w.after(l.faultsEnd, w.endFaults)
 }
 
-// repeat repeats a fault at random intervals, until the faults end.
+// repeat injects a fault at random intervals, until the period of faults ends.
 func (w *world) repeat(mean time.Duration, do func()) {
 	if mean == 0 {
 		return
@@ -77,7 +77,7 @@ func (w *world) repeat(mean time.Duration, do func()) {
 	})
 }
 
-// endFaults ends the faults.
+// endFaults stops injecting faults, and lets the processes recover.
 func (w *world) endFaults() {
 	w.faulty, w.down = false, false
 	w.note("calm")
@@ -164,7 +164,8 @@ func (w *world) freezeLeader() {
 	}
 	c.freeze()
 	lasts, l := w.between(0, 20*time.Second), &w.params.ledger
-	if w.params.steady && lasts > l.Fleet.Lease/2 { // a leader that thaws just as a lease ends can't detect the freeze
+	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
+	if w.params.steady && lasts > l.Fleet.Lease/2 {
 		lasts += l.Fleet.Lease/2 + 2*l.StandStill
 	}
 	w.after(lasts, func() {
@@ -207,7 +208,8 @@ func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
 		c.later(w.between(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < plan.Term(e.Term) {
-				c.promise(func() {}) // the failed write deposes the old leader
+				// Make the old leader write to the log. The write fails, which deposes it.
+				c.promise(func() {})
 			}
 		})
 	}

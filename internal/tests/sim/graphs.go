@@ -10,10 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file draws plans that are graphs. Their scans divide the job's files, so each record is
-// still read once.
+// This file generates random plans whose stages form a graph instead of a chain. The job's files are divided among
+// the plan's scans, so each record is still read once.
 
-// maxStages limits a plan that grows by replanning.
+// maxStages limits the number of stages in a plan that grows by replanning.
 const maxStages = 16
 
 // makeGraph turns a chain of stages into a graph. It keeps the first stage and the commit.
@@ -56,7 +56,8 @@ func (w *world) makeGraph(d *jobDef) {
 	d.plan.Stages = list
 }
 
-// drawReader draws a collecting or partitioned stage that reads some of the readable stages.
+// drawReader returns a random stage that reads the outputs of some of the stages in readable. The new stage is
+// either a collecting or a partitioned stage.
 func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
 	s := &workpb.StagePlan{Name: "reader", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_KEYED, Combine: combiner(w.chance(0.3))}
 	if w.chance(0.7) {
@@ -77,8 +78,8 @@ func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
 	return s
 }
 
-// drawTail draws the outcome of a stage that replans: nil, or new stages followed by the old remaining stages.
-// Each attempt draws different stages, and puts its ID into their Reason fields.
+// drawTail returns a random result for a stage that replans. The result is nil, or some new stages followed by the
+// plan's remaining stages. Each attempt generates different stages, and writes its ID into their Reason fields.
 func (w *world) drawTail(a *attempt) *workpb.Plan {
 	n := uint32(a.Range.Stage)
 	if len(a.plan.Stages) >= maxStages || w.chance(0.2) {
@@ -120,7 +121,8 @@ func scans(p *workpb.Plan, stage int) bool {
 	return stage > 0 && p.Stages[stage-1].Input.IsSource()
 }
 
-// readsOf returns a stage's reads, or the default one.
+// readsOf returns the reads that describe a stage's inputs. A stage that lists no reads and scans no files reads
+// the previous stage.
 func readsOf(p *workpb.Plan, stage int) []*workpb.Read {
 	if reads := p.Stages[stage-1].Reads; len(reads) > 0 || scans(p, stage) {
 		return reads
@@ -128,7 +130,7 @@ func readsOf(p *workpb.Plan, stage int) []*workpb.Read {
 	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
-// startOf returns the position of a file among all files of a plan.
+// startOf returns the position at which a file starts, counted from the start of the plan's first file.
 func startOf(p *workpb.Plan, file uint32) (at plan.Position) {
 	for _, f := range p.Fragments[:file] {
 		at += plan.Position(f.Extent)
@@ -136,7 +138,7 @@ func startOf(p *workpb.Plan, file uint32) (at plan.Position) {
 	return at
 }
 
-// boundsOf returns the start and the end of a scan among all files of a plan.
+// boundsOf returns the positions at which a scan starts and ends, counted from the start of the plan's first file.
 func boundsOf(p *workpb.Plan, stage int) (from, to plan.Position) {
 	if scan := p.Stages[stage-1].Scan; scan != nil {
 		return startOf(p, scan.First), startOf(p, scan.First+scan.Count)
@@ -144,7 +146,8 @@ func boundsOf(p *workpb.Plan, stage int) (from, to plan.Position) {
 	return 0, startOf(p, uint32(len(p.Fragments)))
 }
 
-// stageHash hashes the name of a plan, and the ID of the attempt that created one of its stages.
+// stageHash returns a hash that identifies a stage. It combines the plan's name with the ID of the attempt that
+// created the stage.
 func stageHash(p *workpb.Plan, stage int) uint64 {
 	return dice(planName(p), number(p.Stages[stage-1].Reason))
 }

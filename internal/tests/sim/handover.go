@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// This file checks that a new leader waits for the previous leader's workers, and that only
-// inherited jobs wait.
+// This file checks that a new leader waits for the previous leader's workers to attach. Only the jobs inherited
+// from the previous leader may wait for them.
 
-// handover is what a leader has inherited.
+// handover describes the jobs and workers that a leader has inherited from the previous leader.
 type handover struct {
 	lastJob plan.JobID
 	facts   uint64
@@ -23,7 +23,8 @@ type handover struct {
 }
 
 func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
-	if c.LoneWorker { // no lease outlives the earlier process
+	// In `run`, all leases end with the previous process, so there is nothing to wait for.
+	if c.LoneWorker {
 		return handover{}
 	}
 	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
@@ -43,7 +44,8 @@ func (h *handover) note(e ledger.Event) {
 	h.missing = slices.DeleteFunc(h.missing, func(id plan.WorkerID) bool { return id == found })
 }
 
-// checkGathering checks that a job doesn't wait for old leases if this leader has added or retried it.
+// checkGathering checks that only inherited jobs wait for the previous leader's workers. A job must not wait if
+// the current leader has added or retried it.
 func (b *checker) checkGathering(l *leader, j *state.Job, reasons []why.Reason) {
 	inherited := j.ID <= l.handover.lastJob && j.Basis <= l.handover.facts
 	if !inherited && slices.ContainsFunc(reasons, func(r why.Reason) bool { return r.Kind == why.Gathering }) {
@@ -51,7 +53,8 @@ func (b *checker) checkGathering(l *leader, j *state.Job, reasons []why.Reason) 
 	}
 }
 
-// checkHandover checks that a range is not leased while a missing worker still processes it.
+// checkHandover checks that a range is not leased again while a worker of the previous leader still processes it
+// and has yet to attach.
 func (b *checker) checkHandover(l *leader, r plan.Range) {
 	if l.ledger.Now() >= l.handover.until {
 		return
@@ -62,7 +65,8 @@ func (b *checker) checkHandover(l *leader, r plan.Range) {
 		return sameStage && o.From < r.To && r.From < o.To
 	}
 	adopted := func(x why.Lease) bool { return overlaps(x.Range) && x.Age > 0 }
-	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) { // the grant is speculative
+	// The leader knows of a running lease for this range, so the new grant is speculative, which is allowed.
+	if slices.ContainsFunc(l.ledger.Leases(r.Job, math.MaxInt, 0), adopted) {
 		return
 	}
 	runsIt := func(a *attempt) bool {

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file has the outputs that stay on workers, and the checker's rules for them.
+// This file simulates outputs that stay on workers' disks, and has the checker's rules for them.
 
 // holding is a worker's state as a holder of exchanges.
 type holding struct {
@@ -77,7 +77,8 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 	}
 }
 
-// dropHeld deletes files. The session learns of it a moment later, as in the agent.
+// dropHeld deletes outputs from the worker's disk. The worker's session learns of this a moment later, as it does
+// in the real agent.
 func (k *worker) dropHeld(objects ...string) {
 	had := len(k.files)
 	for _, object := range objects {
@@ -121,13 +122,14 @@ func (l *leader) handOver(o ledger.HandOver) {
 	})
 }
 
-// serves reports whether a worker can read an output from its holder.
+// serves reports whether the worker reader can fetch an output from worker k.
 func (k *worker) serves(o *workpb.Output, reader *worker) bool {
 	reachable := k == reader || !k.portClosed && !k.frozen
 	return k.alive && reachable && k.address() == o.Holder.Address && k.files[o.Object]
 }
 
-// missedHolders returns Outcome.unreachable_holders.
+// missedHolders returns the workers that hold inputs of an attempt, but that k can't fetch them from. The list
+// goes into Outcome.unreachable_holders.
 func (k *worker) missedHolders(a *attempt) (missed []string) {
 	inputs := a.Inputs
 	for _, table := range a.Tables {
@@ -144,8 +146,8 @@ func (k *worker) missedHolders(a *attempt) (missed []string) {
 	return missed
 }
 
-// checkLoss checks that a job restarts only once for a lost output, and only if its client has no rows. A closed
-// port or a drain doesn't count as a loss.
+// checkLoss checks a job that restarts because a holder has lost an output. This may happen only once, and only if
+// the client has not received any rows. A holder's closed port or drain doesn't count as a loss.
 func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
 	b.w.note("lost holder")
@@ -173,8 +175,8 @@ func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
 	j.stages[f.Range.Stage-1].held = true
 }
 
-// needsHeld reports whether the first incomplete stage, or any later stage, has or reads outputs that are held on
-// workers.
+// needsHeld reports whether the job's remaining work depends on outputs that are held on workers. It checks
+// whether any stage, from the first incomplete stage on, has written or reads such outputs.
 func (j *jobModel) needsHeld() bool {
 	first := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })
 	for n := first; n >= 0 && n < len(j.stages); n++ {

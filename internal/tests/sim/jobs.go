@@ -15,20 +15,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// jobDef defines a job and its data. Records have numbers, and the job alone determines what
-// happens to each. A record covers params.recordWidth positions, and belongs to the batch in which
-// it begins.
+// jobDef defines a job and its data. Records are numbered, and the definition alone determines what happens to
+// each record. A record covers params.recordWidth positions, and belongs to the batch in which it begins.
 type jobDef struct {
 	number   int
 	key      string
 	settings *facts.Settings
 	planOnly bool
-	plan     *workpb.Plan // without its name
+	plan     *workpb.Plan // the plan, before an attempt gives it a unique name
 
 	calls callsDef
 
 	records   int
-	grows     bool   // a file's length differs each time that it is planned
+	grows     bool   // a file's length changes each time that the job is planned
 	listed    bool   // its plan has a file list
 	passing   int    // the percentage of records that reach the output
 	bad       int    // skipped records per thousand
@@ -39,27 +38,28 @@ type jobDef struct {
 	memory    int    // the most records that fit in memory; 0 for no limit
 	flaky     float64
 	perRecord time.Duration
-	padding   int    // of an output, in bytes
+	padding   int    // extra bytes in each output
 	needs     string // a program that only some workers have
-	hidden    int    // workers whose index modulo 4 equals this can't see the last file; 0 for none
-	milliGPUs uint32 // of its first stage
+	// Workers whose index modulo 4 equals hidden can't see the last file. If it is 0, all workers see it.
+	hidden    int
+	milliGPUs uint32 // the first stage's need for GPUs, in thousandths
 	passed    []int  // passed[n] is how many of the first n records pass
 	skipped   []int
 	submitAt  moment
 	cancelAt  moment // for both cancelAt and pauseAt, 0 means never
 	pauseAt   moment
-	ends      int // the record with which a serial stage ends; 0 for the last one
+	ends      int // the record at which a serial stage ends; 0 means the last record
 	sink      streamSink
-	slotTime  time.Duration // of all attempts
+	slotTime  time.Duration // the total slot time of the job's attempts
 }
 
-// flaw is a record that breaks its attempt.
+// flaw is a record that makes an attempt fail.
 type flaw struct {
 	record int
 	kind   flawKind
 }
 
-// flawKind is how a flaw breaks an attempt.
+// flawKind is the way in which a flawed record makes an attempt fail.
 type flawKind uint8
 
 const (
@@ -83,7 +83,8 @@ func (d *jobDef) flawIn(from, to int) *flaw {
 // drawFlaws draws a job's flaws.
 func (w *world) drawFlaws(records int) (list []flaw) {
 	most := int(flawKinds)
-	if w.params.steady { // a killed worker would lose other attempts
+	// Use no flaw that kills a worker, because the worker's other attempts would be lost too.
+	if w.params.steady {
 		most = int(kills)
 	}
 	kind := flawKind(w.IntN(most))
@@ -169,11 +170,13 @@ func (d *jobDef) addMisfit() {
 	}
 }
 
-// makeSerial makes a job process its records one by one, each from the previous checkpoint.
+// makeSerial turns a job into a stream. Its batches run one after another, and each continues from the previous
+// batch's checkpoint.
 func (w *world) makeSerial(d *jobDef) {
 	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
 	d.ends = w.maybeNumber(0.5, 1, d.records)
-	if w.chance(0.7) { // long enough to get executors
+	// Usually make the records so slow that the stream gets executors.
+	if w.chance(0.7) {
 		d.perRecord = w.between(100*time.Millisecond, time.Second)
 	}
 	d.plan = &workpb.Plan{
@@ -287,7 +290,8 @@ func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
 func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
-		first.Requires = []string{d.needs} // otherwise the missing program shows only when an attempt runs
+		// Declare the program in the plan. Without this, a missing program is noticed only when an attempt runs.
+		first.Requires = []string{d.needs}
 		if d.records%2 == 0 {
 			d.settings.MaxAttempts = 1
 		}
@@ -314,8 +318,8 @@ func sendInstead(p *workpb.Plan) {
 	}
 }
 
-// planned returns the plan that one attempt makes. It has a unique name, and records whether it was
-// made with wider types.
+// planned returns the plan that a planning attempt produces. The plan has a unique name, and records whether it
+// was made with wider types.
 func (d *jobDef) planned(w *world, attempt uint64, widened bool) *workpb.Plan {
 	p := plan.Copy(d.plan)
 	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
@@ -348,7 +352,7 @@ func (w *world) recordsOf(from, to plan.Position) (int, int) {
 // piece is one attempt's output for a range. A merged output is a list of pieces.
 type piece struct {
 	Read     uint64 // a hash of its input: the plan, and the outputs of other stages
-	From, To uint32 // source records, or else positions
+	From, To uint32 // a range of records if the stage has records, or else of positions
 	Attempt  uint64 // identifies the lease
 	Padding  uint64
 }
@@ -367,7 +371,7 @@ func (p piece) encode() []byte {
 }
 
 func decodePieces(b []byte) (list []piece) {
-	const header = output.HeaderBytes // before each frame, and at the end of each output
+	const header = output.HeaderBytes // a header precedes each frame, and another ends each output
 	for len(b) > 0 {
 		b = b[header:]
 		p := piece{

@@ -14,7 +14,8 @@ import (
 
 // This file has the features of large jobs: stored specs, file lists, and numbers at their limits.
 
-// hugeRecordWidth puts the end of the largest job near the last position that a plan may have.
+// hugeRecordWidth is a number of positions per record. With it, the largest job ends near the highest position
+// that a plan may have.
 const hugeRecordWidth = 1 << 49
 
 // makeLarge sometimes gives a job a stored spec, a file list, or extreme settings.
@@ -63,7 +64,8 @@ func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	p.Fragments = nil
 }
 
-// unlisted returns a plan with its fragments inline. It doesn't use the ledger's decoder.
+// unlisted returns a plan with the fragments from its file list put back inline. To stay independent of the
+// ledger, it doesn't use the ledger's decoder.
 func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 	if p == nil || p.FileList == nil {
 		return p
@@ -73,8 +75,8 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 	return inline
 }
 
-// checkStored checks that the store has the spec and the file list of each job that is live, or can
-// be retried.
+// checkStored checks that the store still has a job's spec and file list, for each job that is live or can be
+// retried.
 func (b *checker) checkStored() {
 	for _, j := range b.durable.Jobs {
 		if j.Phase.Over() && !j.CanReopen() {

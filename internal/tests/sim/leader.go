@@ -22,15 +22,16 @@ type leader struct {
 	dispatcher *dispatch.Dispatcher
 	term       plan.Term
 	links      map[plan.WorkerID]*link
-	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
+	renewed    map[plan.WorkerID]plan.Time // the time of each worker's last attach, heartbeat or grant
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
 	anchors    anchors
-	wakes      int // counts timers; only the last one fires
+	wakes      int // the number of timers set so far; only the latest timer fires
 
 	began         plan.Time
 	lastInherited plan.JobID
-	paidUntil     map[jobStep]plan.Time // for each step, the time until which its granted permits last at its rate
+	// paidUntil holds, for each step, the time at which its granted permits would be used up at the step's rate.
+	paidUntil map[jobStep]plan.Time
 }
 
 // lead begins a term.
@@ -51,7 +52,7 @@ func (c *coordinator) lead(term plan.Term) {
 	}
 }
 
-// Decide steps the ledger for the dispatcher, and checks the decision.
+// Decide passes an event from the dispatcher to the ledger, and checks the ledger's decision.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.w.trace("%s < %s", l.name, printable{e})
 	keepers := l.keepers()
@@ -214,11 +215,14 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 	if c.leader == nil || c.w.checker.fault != nil {
 		return
 	}
-	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty { // a late request must not outlast the faults
+	// Once the faults have ended, turn a late request to cordon workers into a request to uncordon them.
+	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty {
 		e = ledger.WorkersCordoned{Workers: cordon.Workers}
 	}
 	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
-		return // a real coordinator holds a retry until the job's cleanup is done; here the client repeats it
+		// A real coordinator delays a retry until the job's cleanup is done. Here the request is dropped, and the
+		// client repeats it.
+		return
 	}
 	if s, is := e.(ledger.JobSubmitted); is {
 		if earlier := c.leader.ledger.State().ToContinue(s.Settings); earlier != nil {

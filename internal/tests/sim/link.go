@@ -8,14 +8,14 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// link is a session's connection. Messages arrive in order. When it breaks, messages in transit are
-// lost, and each end notices after its own delay, or never.
+// link is a session's connection, on which messages arrive in order. When the link breaks, messages in transit are
+// lost. Each end notices the break after its own delay, or never.
 type link struct {
 	w          *world
 	worker     *worker
-	life       int // the life of the worker's process
+	life       int // the incarnation of the worker's process
 	leader     *leader
-	leaderLife int // the life of the leader's process
+	leaderLife int // the incarnation of the leader's process
 	session    session.Number
 	broken     bool
 	up, down   moment // when the last message in each direction arrives
@@ -62,7 +62,7 @@ func (l *link) reach(do func()) {
 	})
 }
 
-// send runs a function in the leader after a delay, unless its term has ended.
+// send runs a function in the leader after a delay, unless the leader's term has ended.
 func (l *link) send(do func()) {
 	l.w.after(l.arrival(&l.up), func() {
 		if !l.broken {
@@ -75,7 +75,7 @@ func (l *link) send(do func()) {
 	})
 }
 
-// send sends a response to a worker, if the session is still its current one.
+// send sends a response to a worker, if session n is still that worker's current session.
 func (l *leader) send(id plan.WorkerID, n plan.SessionID, r session.Response) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
 		to.deliver(session.Received{Session: to.session, Response: r})
@@ -109,8 +109,8 @@ func (l *link) cut() {
 	})
 }
 
-// notice draws how long an end takes to notice a broken link: usually milliseconds, sometimes
-// longer than a lease.
+// notice returns a random delay after which one end notices a broken link. The delay is usually milliseconds, but
+// sometimes longer than a lease.
 func (l *link) notice() time.Duration {
 	if !l.w.params.faultless && l.w.fails(0.3) {
 		return l.w.between(0, 2*l.w.params.ledger.Fleet.Lease)
@@ -118,7 +118,8 @@ func (l *link) notice() time.Duration {
 	return l.w.between(0, 10*time.Millisecond)
 }
 
-// probe reports a dead worker's port as refusing connections. A supervisor keeps the port open.
+// probe simulates the leader's test of a worker's port. If the worker is dead, it tells the ledger that the port
+// is closed. The port stays open while the worker's supervisor runs.
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
 		if k := to.worker; !k.alive && k.supervisor == 0 {

@@ -5,8 +5,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// noteBounds hashes the sizes of the outputs that an attempt reads by key. A real worker computes the
-// bounds of its batch from their indexes.
+// noteBounds records a hash of the sizes of the outputs that an attempt reads by key. The hash stands for the
+// batch's key bounds, which a real worker computes from the indexes of these outputs.
 func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 	if b.bounds == nil {
 		b.bounds = map[uint64]uint64{}
@@ -16,8 +16,8 @@ func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 	}
 }
 
-// checkBounds checks that all winning attempts of a finished stage have computed their bounds from the same
-// outputs. A merge between two of the attempts would break that.
+// checkBounds checks that all accepted attempts of a finished stage have computed their key bounds from the same
+// outputs. The bounds would differ if the outputs were merged between two attempts.
 func (b *checker) checkBounds(t *stageModel, r plan.Range) {
 	winners := t.between(0, t.width)
 	for _, p := range winners {

@@ -12,18 +12,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file gives jobs rates, cores and GPUs, and checks that the leader keeps within them.
+// This file gives jobs rate limits and needs for cores and GPUs. It checks that the leader respects these limits
+// and needs.
 
 // mostGPUs is the number of GPUs of the first worker.
 const mostGPUs = 2
 
-// rates has the time between two calls for each rate that a job may have.
+// rates maps each rate limit that a job may have to the time between two calls.
 var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 * time.Millisecond, "20/m": 3 * time.Second}
 
-// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs. That stage may
-// have its own limits.
+// addNeeds gives some jobs a rate limit. It also gives some jobs a first stage whose process stays running between
+// batches and needs cores or GPUs. That stage may have its own limits.
 func (w *world) addNeeds(d *jobDef) {
-	d.settings.Limits.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "", "", "200/s", "5/s", "20/m"})) // all are valid
+	// All of these rates are valid, so the error is ignored.
+	d.settings.Limits.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "", "", "200/s", "5/s", "20/m"}))
 	if !w.chance(0.4) {
 		return
 	}
@@ -40,7 +42,7 @@ func (w *world) addNeeds(d *jobDef) {
 	})
 }
 
-// jobStep names a step that has a rate.
+// jobStep identifies a job's step that has a rate limit.
 type jobStep struct {
 	job  plan.JobID
 	step uint32
@@ -70,11 +72,12 @@ func (k *worker) askPermits(a *attempt) {
 	}
 }
 
-// checkPermit checks that a leader's permits never exceed the rate by more than the slack. An inherited job is
-// treated as if it had received a permit when the term began.
+// checkPermit checks that a leader grants permits no faster than the rate limit allows, apart from a small slack.
+// A job inherited from an earlier leader is treated as if it had received a permit when the term began.
 func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	j, now := l.ledger.State().Job(p.Job), l.ledger.Now()
-	if j == nil || j.Reopened > 0 { // its rate has started again
+	// Skip a job that is gone or was retried. A retry resets the rate limiter.
+	if j == nil || j.Reopened > 0 {
 		return
 	}
 	interval, step := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))], jobStep{p.Job, p.Step}
@@ -88,8 +91,9 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	}
 }
 
-// checkGPUs checks that a grant has the GPUs that it needs, and that these GPUs have room for it. It takes the GPU
-// use of the other leases from their grants, which may come from an earlier leader.
+// checkGPUs checks that a grant includes the GPUs that its batch needs, and that these GPUs have enough free
+// capacity. To find how much the other leases use, it looks at their grants, which may come from an earlier
+// leader.
 func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 	need := func(kind plan.Kind, r plan.Range) uint32 {
 		if r.Stage != 1 || kind == plan.KindMerge {

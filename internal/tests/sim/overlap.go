@@ -20,7 +20,7 @@ func (j *jobModel) completePrefix() (n int) {
 	return n
 }
 
-// awaited returns an incomplete stage that must end before a stage runs, or 0.
+// awaited returns the first incomplete stage that the given stage must wait for, or 0 if there is none.
 func (j *jobModel) awaited(stage int) int {
 	for n := 1; n < stage; n++ {
 		if !j.stages[n-1].complete() && mustFollow(j.plan, stage, n) {
@@ -30,9 +30,10 @@ func (j *jobModel) awaited(stage int) int {
 	return 0
 }
 
-// mustFollow reports whether a stage of a plan may run only after an earlier one.
+// mustFollow reports whether a stage must wait until the stage numbered earlier has ended.
 func mustFollow(p *workpb.Plan, stage, earlier int) bool {
-	if isFed(p, stage) { // a pipeline starts with the first stage
+	// All stages of a pipeline start together with the first stage, so they wait for no other.
+	if isFed(p, stage) {
 		return false
 	}
 	ordered := func(s *workpb.StagePlan) bool { return s.Replans || s.Commits || len(s.Requires) > 0 }
@@ -52,7 +53,8 @@ func (b *checker) checkOrder(j *jobModel, r plan.Range) {
 	}
 }
 
-// checkOverlap checks a job that waits only for its leases: each of its independent scans must have a lease.
+// checkOverlap checks that independent scans run at the same time. If a job waits only for its running leases,
+// each scan that can already run must have a lease.
 func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []why.Reason) {
 	if len(reasons) == 0 || reasons[0].Kind != why.Leased || !j.Stages[0].Complete() {
 		return
@@ -63,7 +65,8 @@ func (b *checker) checkOverlap(l *leader, j *state.Job, reasons []why.Reason) {
 			continue
 		}
 		s := j.StagePlan(n)
-		if s.PrefixLimit != nil { // its batches may be parked
+		// Skip a job with a LIMIT, because the ledger may hold its batches back.
+		if s.PrefixLimit != nil {
 			return
 		}
 		follows := slices.ContainsFunc(incomplete, func(earlier int) bool { return mustFollow(j.Plan, n, earlier) })

@@ -20,14 +20,17 @@ type params struct {
 	storeLatency  time.Duration // the longest usual delay of the store
 	snapshotBytes int
 
-	faultless                                          bool          // only the jobs' own data causes failures
-	losesSupervisors                                   bool          // a record that kills a worker's process kills its supervisor too
-	oneCoordinator                                     bool          // there is one coordinator
-	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong, outages
+	faultless        bool // only the jobs' own data causes failures
+	losesSupervisors bool // a record that kills a worker's process kills its supervisor too
+	oneCoordinator   bool // there is one coordinator
+	// steady means that the world has only one kind of fault: dying leaders, freezing leaders, wrong gossip, or
+	// outages.
+	steady                                             bool
 	onlyOutages                                        bool          // the only fault is short outages of a service that all jobs need
 	faultsEnd                                          time.Duration // when the faults end
 	storeFails, storeLags, lags, wrongTakeovers, twins float64
-	cuts, crashes, freezes, drains                     time.Duration // mean times between faults; none when 0
+	// These are the mean times between two faults of each kind. 0 disables that kind of fault.
+	cuts, crashes, freezes, drains                     time.Duration
 	leaderCrashes, leaderFreezes, falseGossip, cordons time.Duration
 	disks, outages                                     time.Duration
 }
@@ -88,7 +91,9 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.Piece, s.FanIn, s.MergeCost = s.Exchange*int64(s.MaxFiles-1), int64(s.MaxFiles/4+2), s.Exchange%2
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
-	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // otherwise a late timer would count as a suspension
+	// StandStill must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
+	// its process.
+	c.StandStill = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck = w.between(2*time.Second, 20*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
@@ -119,7 +124,8 @@ const timerLag = time.Millisecond
 // skew is the largest difference between clocks.
 const skew = 3 * time.Second
 
-// One seed in crowdedEvery may be crowded. In other worlds, hardly any job competes for a keeper's slot.
+// One seed in crowdedEvery may get a crowded world, in which jobs compete for few slots. In other worlds, hardly
+// any job competes for the slot of a stream's keeper.
 const crowdedEvery = 10
 
 // newWorld draws a world.
@@ -155,7 +161,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 	}
 }
 
-// drawWorker draws a worker. The first can run everything.
+// drawWorker returns a random worker. Worker 0 can run every job.
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)

@@ -21,12 +21,13 @@ import (
 // exchangeCost counts the leases of one exchange.
 type exchangeCost struct {
 	producers, merges, consumers int
-	pieces                       int // the outputs in all leases
+	pieces                       int // the total number of outputs that the leases list
 	merged                       int64
 	heapBytes                    uint64 // the peak size of the live heap
 }
 
-// exchange passes bytes through one exchange, with the default settings and one slot for each worker.
+// exchange simulates a job that passes the given number of bytes through one exchange. It uses the default
+// settings, and one slot for each worker.
 func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 	const bytesPerSecond = 100e6
 	c := &largeFleet{t: t, now: 1, ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)}

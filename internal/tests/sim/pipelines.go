@@ -27,7 +27,8 @@ func (w *world) makePipelines() {
 			middle.Feeds, middle.PrefixLimit, middle.Output = true, nil, scan.Output
 			calls.Reads = []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
 			p.Stages = slices.Insert(p.Stages, 1, middle)
-			for record := range c.def.calls.slow { // it is slow in both stages
+			// A slow record is now slow in both stages, so halve its time.
+			for record := range c.def.calls.slow {
 				c.def.calls.slow[record] /= 2
 			}
 		}
@@ -43,8 +44,8 @@ func isLimited(p *workpb.Plan, stage int) bool {
 	return s.PrefixLimit != nil || s.Feeds && isLimited(p, stage+1)
 }
 
-// failedCalls returns the maximum number of records that may have failed. Each failed record number counts once
-// for each stage of calls.
+// failedCalls returns an upper bound on the number of records that have failed. The model doesn't know in which
+// stage a record has failed, so it counts the record once for each stage of calls.
 func (d *jobDef) failedCalls() (n int) {
 	for _, s := range d.plan.Stages {
 		if s.Calls != nil {
@@ -54,7 +55,8 @@ func (d *jobDef) failedCalls() (n int) {
 	return n
 }
 
-// flow passes each record of a producer's finished prefix to its consumer, exactly once.
+// flow moves records from each stage of a pipeline to the next stage, exactly once. It takes only the done ranges
+// that are contiguous from position 0.
 func (j *jobModel) flow() {
 	for i := 1; i < len(j.stages) && isFed(j.plan, i+1); i++ {
 		from, to := &j.stages[i-1], &j.stages[i]
@@ -68,7 +70,7 @@ func (j *jobModel) flow() {
 	}
 }
 
-// cutOff ends a stage that has reached its limit, and the stages that feed it.
+// cutOff ends a stage that has reached its LIMIT. It also ends the stages that feed this stage.
 func (j *jobModel) cutOff(stage int, limit int64) {
 	if j.stages[stage-1].cutOff(limit) && isFed(j.plan, stage) {
 		j.cutOff(stage-1, 0)

@@ -8,8 +8,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// drawRoundEnd draws the stage that ends a round of an iteration. It repeats the length stages that follow stage
-// before, which computes the initial state.
+// drawRoundEnd returns a random stage that ends each round of a loop. The parameter before is the number of the
+// stage that computes the loop's initial state. The loop's body follows that stage, and the parameter length is
+// the number of stages in the body.
 func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 	step := &workpb.RepeatStep{
 		Before: before, First: before + 1, After: before + uint32(w.pick(1, length)), Last: before + uint32(length) + 1,
@@ -19,8 +20,8 @@ func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 	return &workpb.StagePlan{Name: "repeat", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Steps: steps}
 }
 
-// nextRound updates the model at the end of a round, and reports whether another round begins. If so, the model
-// forgets the round's work, so it is a fault if an old output counts later.
+// nextRound updates the model at the end of a loop's round, and reports whether another round begins. If so, it
+// drops the finished round's work from the model, so the checker reports a fault if an old output is used later.
 func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 	step := plan.RepeatOf(j.plan.Stages[f.Range.Stage-1])
 	rounds, result := j.stages[step.Last-1].rounds+1, j.stages[step.After-1]

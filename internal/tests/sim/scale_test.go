@@ -86,8 +86,8 @@ func (c *largeFleet) snapshotBytes() int {
 	return len(b)
 }
 
-// TestScale checks that the ledger's state grows with fragments, leases and gaps, but not with
-// finished batches.
+// TestScale checks that the ledger's state doesn't grow with the number of finished batches. It may grow only with
+// fragments, leases, and gaps between done ranges.
 func TestScale(t *testing.T) {
 	config := ledger.DefaultConfig()
 	config.Fleet.Lease, config.Fleet.Gone, config.StandStill = time.Hour, time.Hour, 0

@@ -17,17 +17,17 @@ type Setup string
 const (
 	// Cluster has coordinators and workers that fail independently.
 	Cluster Setup = "cluster"
-	// Local is `millrace run`: one process has the coordinator and the lone worker. After a crash, the next
-	// process continues from the store.
+	// Local is `millrace run`: one process has the coordinator and a single worker, called the lone worker. After
+	// a crash, the next process continues from the store.
 	Local Setup = "run"
-	// SSH is `millrace run --ssh`: the lone worker only plans and commits. The other workers are hosts, which
-	// end with the lone worker's process.
+	// SSH is `millrace run --ssh`. The worker in the coordinator's process only plans and commits. The other
+	// workers are hosts, which exit when that process ends.
 	SSH Setup = "ssh"
 	// Incremental is a cluster whose jobs share one bookmark.
 	Incremental Setup = "incremental"
 	// Pipelines is a cluster whose jobs have stages that feed each other.
 	Pipelines Setup = "pipelines"
-	// Holders is a cluster whose workers keep their keyed outputs.
+	// Holders is a cluster whose workers keep the outputs of exchanges on their own disks.
 	Holders Setup = "holders"
 )
 
@@ -37,7 +37,8 @@ func (w *world) makeLocal(setup Setup) {
 	w.coordinators, w.lone = w.coordinators[:1], w.drawWorker(0)
 	w.lone.name, w.lone.id = "lone", "lone"
 	p.ledger.LoneWorker = true
-	p.steady = p.steady && p.leaderCrashes == 0 // the attempts are lost with the leader
+	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes is not steady.
+	p.steady = p.steady && p.leaderCrashes == 0
 	if setup == SSH {
 		p.ledger.Planner = w.lone.name
 		w.workers = append(w.workers, w.lone)
@@ -46,7 +47,9 @@ func (w *world) makeLocal(setup Setup) {
 	w.workers = []*worker{w.lone}
 	p.ledger.Cores = w.maybeNumber(0.5, 1, w.lone.slots)
 	p.drains, p.cordons = 0, 0
-	for _, c := range w.clients { // a record that kills would end every process, and no coordinator would count the crash
+	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
+	// never be counted.
+	for _, c := range w.clients {
 		c.def.flaws = slices.DeleteFunc(c.def.flaws, func(f flaw) bool { return f.kind == kills })
 	}
 }
@@ -56,7 +59,8 @@ func (w *world) separateWorkers() []*worker {
 	return slices.DeleteFunc(slices.Clone(w.workers), func(k *worker) bool { return k == w.lone })
 }
 
-// startLocalWorkers starts the workers of a new process of `run`. Hosts take longer than the lone worker.
+// startLocalWorkers starts the workers of a new process of `run`. Hosts take longer to start than the worker
+// inside that process.
 func (w *world) startLocalWorkers() {
 	w.lone.revive()
 	for _, k := range w.separateWorkers() {
@@ -64,7 +68,7 @@ func (w *world) startLocalWorkers() {
 	}
 }
 
-// endLocalWorkers ends all workers with the process of `run`.
+// endLocalWorkers ends all workers when the process of `run` ends.
 func (w *world) endLocalWorkers() {
 	for _, k := range w.workers {
 		if k.supervisor = 0; k.alive {
@@ -95,8 +99,8 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkCounted checks that the number of workers in a job's wait reasons equals the number that the setup allows
-// for the job. It skips a job whose open stages may need different workers.
+// checkCounted checks the worker counts in the reasons why a job waits. They must include exactly the workers that
+// may run the job in this setup. It skips a job whose open stages may need different workers.
 func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why.Worker) {
 	if b.w.params.ledger.Planner == "" {
 		return

@@ -65,9 +65,10 @@ func emptyWorld(seed uint64) *world {
 	return w
 }
 
-// hangTime returns how long hanging and slow records may block a single slot. Each such record can time out once
-// in every attempt at its batch, once per halving, and twice as a batch of its own. The total is doubled, because
-// a client may retry its job once. The limit is fixed before the run, so endless retries still exceed it.
+// hangTime returns how long hanging and slow records may block a single slot. Such a record can time out once in
+// each attempt at its batch, once each time the batch is halved, and twice more when it is alone in a batch. The
+// total is doubled, because a client may retry its job once. The result is computed before the run, so endless
+// retries still exceed it.
 func (w *world) hangTime() (total time.Duration) {
 	for _, c := range w.clients {
 		s := c.def.settings

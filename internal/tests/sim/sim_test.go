@@ -18,7 +18,8 @@ var (
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
-// The first alwaysTwice seeds run twice. After them, one in every twiceEvery seeds does.
+// Some seeds run twice, to check that the simulation is deterministic: the first alwaysTwice seeds, and after them
+// one seed in every twiceEvery.
 const alwaysTwice, twiceEvery = 300, 50
 
 // setupsOf returns the setups in which a seed runs.

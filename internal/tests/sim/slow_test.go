@@ -30,12 +30,13 @@ func TestSlowWorkerDoesNotDelayJob(t *testing.T) {
 	}
 }
 
-// runWithSlowWorker runs a random job on some workers, of which the fourth is slow. It returns the
-// job's duration, and the share of records that are read more than once.
+// runWithSlowWorker runs a random job on the given number of workers. If there is a fourth worker, it is slow. The
+// function returns the job's duration, and the fraction of records that were read more than once.
 func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated float64) {
 	w := emptyWorld(seed)
 	w.params = params{ledger: ledger.DefaultConfig(), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
-	w.params.ledger.Sizes.First, w.params.ledger.Sizes.Min = 1000, 10 // bytes, of one record each
+	// These batch sizes are in bytes, and each record has one byte.
+	w.params.ledger.Sizes.First, w.params.ledger.Sizes.Min = 1000, 10
 	w.populate(1, 4, 0)
 	slots := w.pick(1, 4)
 	for _, k := range w.workers {

@@ -27,7 +27,7 @@ func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 	j.setTail(0, f.Plan.Stages)
 }
 
-// setTail replaces the stages after the first n by new ones.
+// setTail keeps the first n stages, and replaces the rest with tail.
 func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	p := plan.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
@@ -46,8 +46,8 @@ func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	}
 }
 
-// numberResults updates the model at the end of a stage. If the next stage runs over this stage's records, it sets
-// that stage's input and width.
+// numberResults is called when a stage ends. If the next stage's positions are this stage's output records,
+// numberResults sets the next stage's input and width.
 func (j *jobModel) numberResults(stage int) {
 	if overRecords(j.plan, stage+1) && !isFed(j.plan, stage+1) && j.stages[stage].width > 0 {
 		j.stages[stage].input = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
@@ -60,7 +60,7 @@ func (t stageModel) hasAside() bool {
 	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.aside })
 }
 
-// between returns the winning outputs of a range, in order.
+// between returns the accepted outputs of a range, in order.
 func (t *stageModel) between(from, to plan.Position) (list []piece) {
 	for _, x := range t.done {
 		if x.from >= from && x.to <= to {
@@ -81,8 +81,8 @@ func (t *stageModel) complete() bool {
 	return at == t.width && !t.growing
 }
 
-// cutOff finds the prefix of done ranges that reaches the limit, and drops the ranges after it. It reports whether
-// there is such a prefix.
+// cutOff looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
+// drops the later ranges and returns true.
 func (t *stageModel) cutOff(limit int64) bool {
 	at, records, i := plan.Position(0), int64(0), 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
@@ -104,13 +104,14 @@ func (j *jobModel) scanned() (list []doneRange) {
 	return list
 }
 
-// sending reports whether only the send of the job's result is unfinished.
+// sending reports whether the job has finished all stages except the last, which sends the result.
 func (j *jobModel) sending() bool {
 	last := len(j.stages) - 1
 	return last > 0 && j.completePrefix() == last && plan.Sends(j.plan.Stages[last])
 }
 
-// reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
+// reopened updates the model for a retried job. It marks the set-aside ranges as not done, and resets the stages
+// that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
 	noRunSucceeded := note.NoRunSucceeded.In(j.causes) != nil
@@ -130,10 +131,12 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 			b.reopenedToAdd(j)
 			return
 		}
-	case j.sending() && !lacksRuns: // some of its result may be sent
+	// Part of the result may have been sent already, so the retry only continues sending.
+	case j.sending() && !lacksRuns:
 		b.w.note("continued send")
 		return
-	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
+	// In these cases, the retry plans the job again.
+	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }):
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
@@ -150,10 +153,12 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		if s.Replans {
 			break
 		}
-		if old[i].held { // its outputs are gone
+		// The stage's outputs were on workers and are gone, so the stage starts again.
+		if old[i].held {
 			continue
 		}
-		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasAside() { // its input stays, so its other calls are not repeated
+		// The stage's input is kept, so the retry doesn't repeat the calls that have succeeded.
+		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasAside() {
 			b.w.note("retry over records")
 			beforeCommit--
 		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
@@ -163,7 +168,8 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
-				// In a real plan, a query follows the limit and keeps the records.
+				// Drop the records that are already committed. A real plan with a LIMIT would keep them, because a
+				// query follows the LIMIT.
 				t.done[n].pieces, t.done[n].records = nil, 0
 			}
 		}
@@ -171,7 +177,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	}
 }
 
-// outputsOf returns the winning outputs of the stages of a read.
+// outputsOf returns the accepted outputs of the stages that r lists.
 func (j *jobModel) outputsOf(r *workpb.Read) (list []piece) {
 	for _, n := range r.Stages {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
@@ -179,8 +185,8 @@ func (j *jobModel) outputsOf(r *workpb.Read) (list []piece) {
 	return list
 }
 
-// inputCount returns the largest number of outputs that any currently runnable stage reads. It counts the outputs
-// before any joining or merging.
+// inputCount returns the largest number of outputs that one stage reads, among the stages that can run now. It
+// counts the outputs as they were written, before any were joined or merged.
 func (j *jobModel) inputCount() (most int) {
 	for i := range j.stages {
 		if j.stages[i].complete() || j.awaited(i+1) > 0 {
@@ -195,8 +201,8 @@ func (j *jobModel) inputCount() (most int) {
 	return most
 }
 
-// inputHash returns the hash of the input that an attempt at a stage must have read. It excludes the attempt's
-// files and forwarded outputs.
+// inputHash returns the expected hash of the input of any attempt at a stage. The hash leaves out the input that
+// differs between batches: files and forwarded outputs.
 func (j *jobModel) inputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range readsOf(j.plan, stage) {
@@ -207,9 +213,9 @@ func (j *jobModel) inputHash(stage int) uint64 {
 	return h
 }
 
-// checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to exactly one batch,
-// in order. Outputs must be dropped once all stages up to their last reader are complete, unless a retry may use
-// them.
+// checkStageEnd checks a stage that has just finished. If outputs were forwarded to the stage, each must have gone
+// to exactly one batch, in order. It also checks that outputs are dropped in time: as soon as their last reader
+// and all earlier stages are complete, unless a retry may need them.
 func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	b.checkBounds(t, r)
@@ -253,15 +259,16 @@ func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, 
 	return b.w.recordsOf(start+from, start+to)
 }
 
-// checkCounters checks a job's counters and dead letters against the records in its done ranges,
-// and the dead letters against the job's limit.
+// checkCounters checks that a job's counters and dead letters match the records in its done ranges. It also checks
+// that the number of dead letters is within the job's limit.
 func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 	job, bad, read := b.durable.Job(id), 0, 0
 	for i, t := range j.stages {
 		if !hasRecords(j.plan, i+1) {
 			continue
 		}
-		if isLimited(j.plan, i+1) { // the counters include discarded batches
+		// Skip a job with a LIMIT, because its counters include batches that were discarded.
+		if isLimited(j.plan, i+1) {
 			return
 		}
 		var in, out, skipped int
@@ -287,7 +294,8 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		b.checkFailedRuns(j, job, bad)
 		return
 	}
-	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone // a share refers to all records
+	// A limit that is a share of all records can be checked only when the job is done.
+	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone
 	if most := job.MaxBad().Of(float64(read)); known && uint64(bad) > most {
 		b.fail("job %d has %d bad records, want at most %d", id, bad, most)
 	}

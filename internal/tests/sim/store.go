@@ -52,7 +52,9 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 		})
 	case consensus.Save:
 		s.soon(func() {
-			snapshot, err := o.Snapshot(), errStore // the ledger may have changed since the snapshot was frozen
+			// Read the snapshot only after the delay. The ledger may have changed meanwhile, which must not affect
+			// the snapshot.
+			snapshot, err := o.Snapshot(), errStore
 			if !s.fails() {
 				data, _ := io.ReadAll(snapshot.Content())
 				s.log[snapshot.Ref().Object()], err = data, nil
@@ -65,7 +67,7 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 	}
 }
 
-// create writes an entry if its number is free.
+// create writes a log entry, unless an entry with its number exists.
 func (s *store) create(o consensus.Create, answer func(error)) {
 	land := func() error {
 		name := o.Number.Object()
@@ -79,7 +81,7 @@ func (s *store) create(o consensus.Create, answer func(error)) {
 	switch {
 	case s.fails(): // the request is lost
 		s.soon(func() { answer(errStore) })
-	case s.fails(): // an error, though the write may land later
+	case s.fails(): // the call returns an error, but the write may still take effect later
 		s.soon(func() { land() })
 		s.soon(func() { answer(errStore) })
 	default:
@@ -127,7 +129,8 @@ func (s *store) read(o *workpb.Output) ([]piece, bool) {
 		return decodePieces(o.GetData()), true
 	}
 	b, exists := s.outputs[o.Object]
-	if o.Holder != nil { // see missedHolders
+	// The output was written to a worker. missedHolders decides whether that worker can be reached.
+	if o.Holder != nil {
 		b, exists = s.w.held[o.Object]
 	}
 	return decodePieces(b), exists

@@ -13,38 +13,40 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// While the leases of a serial job run, a keeper passes records through the real queue and clock. Its
-// executors are leased by the real ledger. Answers get lost, come twice, come late, and reach a
-// later keeper. The keeper has no state, so it continues from the sink's mark without a replay.
+// This file simulates a stream's keeper. While the leases of a serial job run, the keeper passes records through
+// the real queue and clock. The real ledger leases its executors. The executors' answers may get lost, arrive
+// twice, arrive late, or reach a later keeper. The simulated keeper has no state, so it continues from the sink's
+// mark without a replay.
 
 const (
 	// keeperTick is the interval at which a keeper polls its source.
 	keeperTick = 100 * time.Millisecond
-	// sliceTime is the expected time of a slice. A keeper gives up on an executor after answerWithin.
+	// sliceTime is how long an executor is expected to take for a slice. answerWithin is how long a keeper waits
+	// before it gives up on an executor.
 	sliceTime, answerWithin = 100 * time.Millisecond, 2 * time.Second
 )
 
 // partitions are the names of a stream's partitions.
 var partitions = [...]string{"a", "b"}
 
-// recordTime is when a record reaches its partition, and also its event time. So no record is late. Each
-// partition pauses after five records, long enough to be idle.
+// recordTime returns the time at which a record reaches its partition. This is also the record's event time, so no
+// record is late. After every five records, a partition pauses for long enough to count as idle.
 func recordTime(partition, record int) moment {
 	return moment(record)*150*time.Millisecond + moment(record/5*(2+partition))*time.Second
 }
 
-// wall converts a moment for the queue and the clock.
+// wall converts a moment to the time.Time that the stream's queue and clock use.
 func wall(m moment) time.Time { return time.Unix(0, int64(m)) }
 
 // slice is a run of consecutive records of one partition.
 type slice struct{ partition, from, to int }
 
-// answer is the result of one run of a slice. Real runs may give different values, which the simulation models by
-// comparing answers by address.
+// answer is the result of one run of a slice. Two real runs of a slice may give different results. To model this,
+// the simulation compares answers by their addresses.
 type answer struct {
 	slice
 	name queue.Name
-	late bool // it has dropped a record
+	late bool // the run has dropped a record as late
 }
 
 // pending is a slice in a queue.
@@ -56,9 +58,9 @@ type pending struct {
 // keeper is a stream's keeper in one process of a worker.
 type keeper struct {
 	worker *worker
-	life   int // of the worker's process
+	life   int // the incarnation of the worker's process
 	sink   *streamSink
-	lease  *attempt // the latest one
+	lease  *attempt // the keeper's latest lease
 	queue  *queue.Queue[pending]
 	clock  *clock.Clock
 	cut    [len(partitions)]int
@@ -76,8 +78,8 @@ type executor struct {
 	lease  *attempt
 }
 
-// keep runs a keeper for a lease of a serial stage. If the worker's keeper had the previous lease, it continues.
-// Otherwise a new keeper starts, and fences the earlier keepers.
+// keep runs a keeper for a lease of a serial stage. If this worker's keeper had the previous lease, that keeper
+// continues. Otherwise a new keeper starts, and fences off the earlier keepers.
 func (k *worker) keep(a *attempt) {
 	sink := &a.def.sink
 	p := sink.keeper
@@ -100,7 +102,7 @@ func (p *keeper) status() *pb.StreamStatus {
 	return &pb.StreamStatus{WantedSlots: p.wants}
 }
 
-// tick does the keeper's work until its lease ends, or the sink fences it.
+// tick does the keeper's periodic work, until the keeper's lease ends or the sink fences the keeper off.
 func (p *keeper) tick(a *attempt) {
 	k, w := p.worker, p.worker.w
 	if p.sink.keeper != p || !slices.Contains(k.attempts, a) {
@@ -133,7 +135,7 @@ func (p *keeper) connect() {
 	}
 }
 
-// apply commits the answered front of the queue.
+// apply commits the slices at the front of the queue that have their answers.
 func (p *keeper) apply() {
 	b := p.worker.w.checker
 	for e := p.queue.Pop(); e != nil; e = p.queue.Pop() {
@@ -147,7 +149,8 @@ func (p *keeper) apply() {
 	}
 }
 
-// read asks the source, which is sometimes silent. Then it cuts slices, and closes windows.
+// read polls the source, which sometimes doesn't answer. It then cuts the new records into slices, and closes the
+// finished windows.
 func (p *keeper) read() {
 	w := p.worker.w
 	if w.chance(0.02) {

@@ -14,15 +14,15 @@ import (
 
 // This file checks a stream's results, and the leases of its keeper and its executors.
 
-// streamSink is a stream's sink, with what the checker knows about the current keeper's slices.
+// streamSink is the model of a stream's sink. It also tracks the state of the current keeper's slices.
 type streamSink struct {
 	keeper  *keeper              // the most recently started keeper
-	next    [len(partitions)]int // the mark: the first record that is not written
+	next    [len(partitions)]int // the progress mark: each partition's first unwritten record
 	first   map[queue.Name]*answer
-	running map[queue.Name]bool // the slices that are assigned to an executor that is not lost
+	running map[queue.Name]bool // the slices that are assigned to a live executor
 }
 
-// begin fences the earlier keepers.
+// begin makes p the sink's current keeper, which fences off the earlier keepers.
 func (s *streamSink) begin(p *keeper) {
 	s.keeper, s.first, s.running = p, map[queue.Name]*answer{}, map[queue.Name]bool{}
 }
@@ -35,7 +35,8 @@ func (b *checker) checkSliceRun(p *keeper, name queue.Name) {
 	p.sink.running[name] = true
 }
 
-// checkCommit checks that each record is written once and in order, from its slice's first answer.
+// checkCommit checks that each record is written once and in order. It also checks that the committed answer is
+// the first answer that arrived for the slice.
 func (b *checker) checkCommit(s *streamSink, name queue.Name, got *answer) {
 	b.w.note("slice")
 	switch {
@@ -73,7 +74,7 @@ func (l *leader) keepers() (list []why.Lease) {
 	return list
 }
 
-// checkExecutor checks that an executor is granted only beside a keeper that wants it.
+// checkExecutor checks that a job gets an executor only if it has a keeper, and the keeper wants another slot.
 func (b *checker) checkExecutor(l *leader, v *why.Job) {
 	if len(l.leasesOf(v.ID, plan.KindProcess)) == 0 {
 		b.fail("job %d gets an executor without a keeper", v.ID)
@@ -83,8 +84,8 @@ func (b *checker) checkExecutor(l *leader, v *why.Job) {
 	}
 }
 
-// checkStreamLeases checks that no lease outlasts its job. It also checks that each keeper in earlier that has
-// just reached a checkpoint gets its next lease on the same worker.
+// checkStreamLeases checks that no lease outlasts its job. The parameter earlier lists the keepers' leases before
+// the decision. If one of these keepers has just reached a checkpoint, its next lease must go to the same worker.
 func (b *checker) checkStreamLeases(l *leader, earlier []why.Lease, e ledger.Event, d *ledger.Decision) {
 	if len(earlier) == 0 {
 		return
@@ -128,7 +129,8 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	}
 	k, _ := l.ledger.Worker(x.Worker, 0)
 	available := k.Ready() && k.Until == 0
-	shared, others := b.w.params.ledger.Quotas != nil, 0 // others counts the user's further leases
+	// others counts the user's other leases.
+	shared, others := b.w.params.ledger.Quotas != nil, 0
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
 		case other.Phase.Over():

@@ -24,8 +24,8 @@ func (k *worker) drawUntil() session.Time {
 	return k.clock().Add(life)
 }
 
-// checkTimeLeft checks that a worker gets no batch that usually takes longer than the worker has left, unless the
-// worker has only just started.
+// checkTimeLeft checks that a granted batch fits into the time that its worker has left, judging by the usual
+// duration of batches. A worker that has only just started is exempt.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	r, left := plan.RangeOf(g.Lease.Range), w.Until.Sub(l.ledger.Now())
@@ -41,8 +41,8 @@ func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	}
 }
 
-// checkWanted checks that the ledger wants workers if and only if it wants slots, and that it wants slots only
-// while a job is live.
+// checkWanted checks the ledger's demand for autoscaling. The ledger must want workers if and only if it wants
+// slots. It may want slots only while a job is live.
 func (b *checker) checkWanted(l *leader) {
 	slots, workers := l.ledger.Wanted(nil, 0)
 	live := slices.ContainsFunc(l.ledger.State().Jobs, func(j *state.Job) bool { return !j.Phase.Over() })

@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// Random worlds rarely lose a leader just after a release or a postponed retry. In this test's worlds, leaders die
-// while many releases and postponed retries happen, and no call may be repeated.
+// A failover must not repeat a call, even just after a batch has given up part of its range or postponed a retry.
+// Random worlds rarely lose their leader at such a moment. So this test builds worlds in which these events are
+// frequent while leaders die.
 func TestFailoversRepeatNoCall(t *testing.T) {
 	releases, retries := 0, 0
 	for seed, left := *firstSeed, cmp.Or(*seedCount, 20); left > 0; seed++ {
@@ -27,7 +28,7 @@ func TestFailoversRepeatNoCall(t *testing.T) {
 	}
 }
 
-// addWaits gives many slow and flaky records to the jobs that must not repeat a call, and reports whether it has
+// addWaits adds many slow and flaky records to each job that must never repeat a call. It reports whether it has
 // added any.
 func (w *world) addWaits() (added bool) {
 	for _, c := range w.clients {

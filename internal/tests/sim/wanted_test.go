@@ -9,8 +9,8 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// An autoscaler resizes the cluster to Wanted every 30 seconds. The size is stable after two steps,
-// and the job finishes in time.
+// An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.Wanted returns. The size must be
+// stable after two steps, and the job must finish by its deadline.
 func TestWantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2
 	for seed := range uint64(3) {

@@ -28,36 +28,37 @@ type worker struct {
 	labels       map[string]string
 	processors   []string
 	speed        float64
-	drift        float64 // of its clock
+	drift        float64 // the drift of its clock
 	full, broken bool    // full: its disk is full; broken: all its attempts fail
 	wasFull      bool    // its disk has been full at some time
 	lost         bool    // it is frozen or dead permanently
 	twin         *worker // another worker with the same name
 	opinion      pb.GossipOpinion
 
-	supervisor uint64 // 0 while none runs
-	crashes    uint32 // the crashes under that supervisor
+	supervisor uint64 // the supervisor's ID; 0 while no supervisor runs
+	crashes    uint32 // the number of crashes under the current supervisor
 
 	incarnation uint64
 	machine     *session.Machine
 	link        *link
-	attempts    []*attempt           // running
-	released    map[plan.Fence]int64 // see Progress.released_from
-	wakes       int                  // counts timers; only the last one fires
+	attempts    []*attempt           // the running attempts
+	released    map[plan.Fence]int64 // the position from which each lease has given up its range
+	wakes       int                  // the number of timers set so far; only the latest timer fires
 }
 
 // attempt is a running lease.
 type attempt struct {
 	work
-	killed   bool
-	revoked  bool         // it is about to be killed
-	stop     *workpb.Stop // set if its calls end early
-	releases int64        // the position from which it releases its range when it is late, or 0
+	killed  bool
+	revoked bool         // it is about to be killed
+	stop    *workpb.Stop // set if its calls end early
+	// releases is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
+	releases int64
 	run      *run
 	keeper   *keeper // set in a batch of a serial stage
 	began    moment
-	lasts    time.Duration // how long it reads
-	reads    int64         // the bytes that it reads in that time
+	lasts    time.Duration // how long the attempt takes to read its input
+	reads    int64         // the bytes that the attempt reads in total
 }
 
 // read returns how many bytes an attempt has read.
@@ -83,7 +84,7 @@ func (k *worker) start() {
 	k.step(session.Ticked{})
 }
 
-// end ends the process, whose files are lost.
+// end ends the worker's process. The outputs that it holds are lost.
 func (k *worker) end() {
 	k.w.lostFiles = k.w.lostFiles || len(k.files) > 0
 	k.process.end()
@@ -98,11 +99,13 @@ func (k *worker) crash() {
 		k.link.cut()
 	}
 	k.crashes++
-	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD) // gossip may be faster than the restart
+	// Gossip may report the worker dead before the restart.
+	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 	k.w.after(k.w.between(time.Millisecond, time.Second), k.revive)
 }
 
-// stop ends the process and its supervisor. The opinion is LEFT or DEAD.
+// stop ends the worker's process and its supervisor. The parameter opinion is the state that gossip then reports:
+// LEFT or DEAD.
 func (k *worker) stop(opinion pb.GossipOpinion) {
 	k.end()
 	k.supervisor = 0
@@ -249,7 +252,7 @@ func (k *worker) launch(a *attempt) {
 	k.later(lasts, func() {
 		switch {
 		case a.killed:
-		case k.dies(a) && a.revoked: // Kill ends it first
+		case k.dies(a) && a.revoked: // the lease was revoked, so Kill ends the attempt before it can crash
 		case k.dies(a) && k.w.params.losesSupervisors:
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		case k.dies(a):
@@ -289,10 +292,12 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.released[a.Fence]
 	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
-	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
+	// Set the class only if it is still unknown. The leader may have timed the attempt out already.
+	if a.run.class == plan.ClassExpired {
 		a.run.class, a.run.missedHolder = o.Class, o.UnreachableHolders != nil
 	}
-	if failing(o.Class) && o.Stop == nil { // it counts against the whole range, wherever it would have stopped
+	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
+	if failing(o.Class) && o.Stop == nil {
 		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)
 	}
 	if o.Stop != nil {
@@ -301,7 +306,8 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 
-// gossip spreads an opinion of the worker. There is no gossip about a lone worker.
+// gossip spreads an opinion of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the
+// process of `run`.
 func (k *worker) gossip(o pb.GossipOpinion) {
 	if k == k.w.lone {
 		return
@@ -314,7 +320,7 @@ func (k *worker) gossip(o pb.GossipOpinion) {
 	}
 }
 
-// correctGossip spreads the correct opinion.
+// correctGossip makes gossip report the worker's true state.
 func (k *worker) correctGossip() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):

@@ -38,7 +38,7 @@ type world struct {
 // scheduled is a scheduled function.
 type scheduled struct {
 	at  moment
-	seq uint64 // orders functions at the same moment
+	seq uint64 // breaks ties between functions scheduled for the same moment
 	do  func()
 }
 
@@ -82,8 +82,8 @@ func (a *agenda) take() scheduled {
 // after schedules a function.
 func (w *world) after(d time.Duration, do func()) { w.agenda.add(w.now+max(d, 0), do) }
 
-// run runs the world until a moment, until done returns true, or until a fault. It reports whether done has
-// returned true.
+// run advances the simulation until the given moment. It stops earlier if done returns true, or if the checker
+// finds a fault. It reports whether done has returned true.
 func (w *world) run(until moment, done func() bool) bool {
 	for len(w.agenda.heap) > 0 && w.agenda.heap[0].at <= until && w.checker.fault == nil {
 		p := w.agenda.take()
@@ -113,7 +113,8 @@ func (w *world) pick(low, high int) int { return low + w.IntN(high-low+1) }
 // one draws a random element of a list.
 func one[T any](w *world, list []T) T { return list[w.IntN(len(list))] }
 
-// dice hashes its arguments. Batches use it for results that must not depend on when they run.
+// dice hashes its arguments. Batches use it as a source of random results that don't depend on when the batch
+// runs.
 func dice(parts ...uint64) uint64 {
 	h := uint64(0x9e3779b97f4a7c15)
 	for _, p := range parts {
@@ -167,8 +168,8 @@ func (p *process) end() {
 	p.alive, p.frozen, p.backlog = false, false, nil
 }
 
-// later schedules a function in the current life of a process. A frozen process runs it when it
-// thaws.
+// later schedules a function in a process. The function is dropped if the process ends first. A frozen process
+// runs it after it thaws.
 func (p *process) later(d time.Duration, do func()) {
 	life := p.life
 	p.w.after(d, func() { p.run(life, do) })

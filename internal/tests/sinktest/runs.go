@@ -26,15 +26,16 @@ func Incremental(ctx context.Context, b sink.Bookmarks, to *pb.Sink) (*workpb.Jo
 	return job, nil
 }
 
-// Commit runs the last step of a job's commit. Its input is a commit list, or the lines to send.
+// Commit runs the last step of a job's commit. The input is the list of files to commit or, for a sink that sends
+// its results, the lines to send.
 func Commit(ctx context.Context, b sink.Bookmarks, job *workpb.JobContext, input []byte) error {
 	a := &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{}}}
 	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(input)), nil }}
 	return b.Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
 }
 
-// Next returns the number of an output's next commit. If the output is refused, it returns the kind of the
-// refusal.
+// Next plans an incremental job for an output, and returns the number that the job's commit would have. If
+// planning refuses the output, Next returns the kind of the error's first note instead.
 func Next(ctx context.Context, b sink.Bookmarks, to *pb.Sink) string {
 	job, err := Incremental(ctx, b, to)
 	if failed, is := errors.AsType[*processor.Failure](err); is && len(failed.Detail.GetNotes()) > 0 {

@@ -21,7 +21,7 @@ func Texts(values ...string) *sink.Results {
 	return &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
 }
 
-// CollectRejects returns a list that grows with each result that a sink refuses.
+// CollectRejects returns a list to which each result is appended when the sink refuses it.
 func CollectRejects(to sink.Rejecter) *[]string {
 	var rejected []string
 	to.OnReject(func(bad *processor.BadRecord) error {
@@ -31,8 +31,8 @@ func CollectRejects(to sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// LargeMarks checks that a sink returns its last mark correctly as the mark's large base part appears, stays the
-// same, shrinks and disappears.
+// LargeMarks checks that a sink returns its last progress mark correctly when marks are large. It commits four
+// marks, whose base parts have 1.2 MB, the same 1.2 MB, 300 kB and no bytes.
 func LargeMarks(t *testing.T, open func() sink.Sink) {
 	writer := open()
 	defer writer.Close()

@@ -10,19 +10,21 @@ import (
 	"testing"
 )
 
-// Linked are the machines of scripts/hosts/link-try: head, and n1, n2 and so on. All ports are open. Each machine
-// has the program as millrace on its PATH and in its cache. All share /srv, which costs no traffic.
+// Linked is the set of machines that scripts/hosts/link-try starts: head, n1, n2 and so on. All ports are open.
+// Each machine has the Millrace binary on its PATH and in its cache. All machines share /srv, and using it causes
+// no network traffic.
 type Linked struct{ *Hosts }
 
-// StartLinked starts head and a number of nodes, or skips the test if this machine can't run them. The rate limits
-// each link in each direction. It is in the syntax of tc, such as "20mbit", or "none".
+// StartLinked starts the machine head and the given number of nodes. It skips the test if this machine can't run
+// them. The rate limits each link in each direction. It uses the syntax of tc, such as "20mbit", or is "none".
 func StartLinked(t testing.TB, program string, nodes int, rate string) *Linked {
 	t.Helper()
 	return &Linked{start(t, "link-try", program, strconv.Itoa(nodes), rate)}
 }
 
-// Command returns a command that the user runs in a machine's home. NAME=VALUE may come before the program. The
-// command's process is only the program's parent, so use Signal to reach the program.
+// Command returns a command that runs on a machine, as the user and in the user's home folder. The arguments may
+// start with NAME=VALUE settings. The command's process is only the program's parent, so use Signal to signal the
+// program.
 func (l *Linked) Command(host string, args ...string) *exec.Cmd {
 	id := strconv.Itoa(userID)
 	return l.RootCommand(host, append([]string{

@@ -28,14 +28,13 @@ type Hosts struct {
 	dir string
 }
 
-// Start starts the machines, or skips the test if this machine can't.
+// Start starts the machines. It skips the test if this machine can't run them.
 func Start(t testing.TB) *Hosts {
 	t.Helper()
 	return start(t, "ssh-try")
 }
 
-// start runs a script of scripts/hosts. It passes args between the script's folder argument and its command
-// argument.
+// start runs a script in scripts/hosts. The script's arguments are a folder, then args, and then a command.
 func start(t testing.TB, script string, args ...string) *Hosts {
 	t.Helper()
 	longtest.Skip(t)
@@ -73,8 +72,9 @@ func (h *Hosts) check(err error) {
 	}
 }
 
-// Command returns a command that the user runs in a machine's home. NAME=VALUE may come before the program. On
-// head, the command's process is the program itself, and it sees this machine's /tmp.
+// Command returns a command that runs on a machine, as the user and in the user's home folder. The arguments may
+// start with NAME=VALUE settings. On head, the command's process is the program itself, and it sees the same /tmp
+// as the test.
 func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
 	return exec.CommandContext(h.t.Context(), filepath.Join(h.dir, "on"), append([]string{host}, args...)...)
 }
@@ -149,12 +149,13 @@ func (h *Hosts) Kill(node string) {
 	h.check(syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
 }
 
-// Signal sends a signal to the user's processes on a machine whose command lines contain a text.
+// Signal sends a signal to the user's processes on a machine. It selects the processes whose command lines contain
+// the given text.
 func (h *Hosts) Signal(host, text string, signal syscall.Signal) {
 	h.t.Helper()
 	for pid, line := range h.Processes(host) {
 		if strings.Contains(line, text) {
-			_ = syscall.Kill(pid, signal) // it may have ended
+			_ = syscall.Kill(pid, signal) // the process may have ended already
 		}
 	}
 }

@@ -15,7 +15,8 @@ import (
 // package bucket, and fail the test on an error.
 type Bucket struct {
 	*Proxy
-	// Server is the emulator. Server.URL names a different bucket, which can serve as a store.
+	// Server is the emulator. Server.URL names another bucket in the same emulator, which tests can use as a
+	// store.
 	Server *Server
 	// Name is unique, because a process caches its clients by bucket name.
 	Name string
@@ -24,8 +25,9 @@ type Bucket struct {
 	objects objects
 }
 
-// NewBucket starts an emulator for one of Schemes, with an empty bucket. Both end with the test. Calling it makes
-// the test a long test. The emulator for "gs" starts fastest, and the one for "az" takes seconds.
+// NewBucket starts an emulator with an empty bucket. The scheme is one of Schemes. The emulator and the bucket are
+// removed when the test ends. Calling NewBucket marks the test as long. The emulator for "gs" starts fastest; "az"
+// takes seconds.
 func NewBucket(t testing.TB, scheme string) *Bucket {
 	t.Helper()
 	s := NewServer(t, scheme)
@@ -59,13 +61,13 @@ func (b *Bucket) URL(key string) string {
 	return b.Server.scheme + "://" + b.Name + key
 }
 
-// Root returns the URL of a prefix, with the settings that lead to the proxy. A process with this data root
-// needs only the credentials of Server.Env.
+// Root returns the URL of a key prefix, with settings that send requests through the proxy. A process that uses
+// this URL as a data root needs only the credentials from Server.Env.
 func (b *Bucket) Root(prefix string) string {
 	return b.URL(prefix) + fmt.Sprintf(b.Server.settings, b.Endpoint)
 }
 
-// Env returns the environment variables that lead a process to the proxy, with credentials.
+// Env returns the environment variables that give a process the proxy's address and the credentials.
 func (b *Bucket) Env() []string {
 	return append(slices.Clone(b.Server.env), fmt.Sprintf(b.Server.endpointEnv, b.Endpoint))
 }
@@ -92,7 +94,7 @@ func (b *Bucket) PutFile(key, path string) {
 	b.Put(key, string(content))
 }
 
-// PutAll writes objects by their keys, several at once.
+// PutAll writes several objects concurrently. The map gives the content for each key.
 func (b *Bucket) PutAll(contents map[string]string) {
 	b.t.Helper()
 	var group errgroup.Group

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 )
 
-// Always is the number of reads to pass to Flip for permanent damage.
+// Always makes the damage permanent, when it is passed to Flip as the number of reads.
 const Always = math.MaxInt
 
 // Damaged is a store whose readers see one changed byte.
@@ -31,8 +31,8 @@ func NewDamaged(s store.Store) *Damaged { return &Damaged{Store: s} }
 // CrossesNetwork returns Distant.
 func (d *Damaged) CrossesNetwork() bool { return d.Distant }
 
-// Flip changes a byte of an object, for the given number of reads that include this byte. It replaces any earlier
-// Flip.
+// Flip corrupts one byte of an object. The parameter reads is how many reads of that byte see the corruption. Flip
+// replaces any earlier Flip.
 func (d *Damaged) Flip(object string, at int64, reads int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -24,9 +24,9 @@ type Odds struct {
 	Delay time.Duration // the maximum latency of a call; half of it precedes the effect
 }
 
-// Faults is a store that injects random faults. A call's fault depends only on the seed, the
-// method, the name and the number of earlier such calls. So it doesn't depend on how
-// goroutines are scheduled.
+// Faults is a store that injects random faults. A call's fault depends only on the seed, the method, the object's
+// name, and how often that method was called for that name before. So it doesn't depend on how goroutines are
+// scheduled.
 type Faults struct {
 	store.Store
 	seed uint64
@@ -52,7 +52,7 @@ func (f *Faults) Set(odds Odds) {
 type fault struct {
 	fails, loses bool
 	pause        time.Duration
-	after        int // bytes or objects that a failing call delivers first
+	after        int // how many bytes or objects a call delivers before it fails
 }
 
 func (f *Faults) draw(call, name string) fault {

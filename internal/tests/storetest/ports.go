@@ -12,8 +12,9 @@ import (
 // restart its server on that port, and other members of its cluster keep dialing it.
 var givenPorts sync.Map
 
-// FreePorts returns n unused ports below the ephemeral range. While a server is down, an outgoing connection could
-// take its port if that were ephemeral. Even the server's own client could, and would then connect to itself.
+// FreePorts returns n unused ports below the ephemeral range. An ephemeral port would be unsafe, because an
+// outgoing connection could take it while the server is down. If the server's own client took the port, the client
+// would connect to itself.
 func FreePorts(n int) (ports []string, err error) {
 	const from, to, tries = 20_000, 32_000, 100
 	for range tries {

@@ -17,19 +17,21 @@ import (
 	"time"
 )
 
-// Fault says what the proxy does to a request. The zero value passes it on.
+// Fault says what the proxy does to a request. The zero value forwards the request unchanged.
 type Fault struct {
 	// Status is sent instead of the server's response, unless it is 0. Code is the cloud's error code. Status 503
 	// means throttling.
 	Status int
 	Code   string
-	// Drop closes the connection before the server sees the request. Lose closes it when the server has
-	// answered, so the request has taken effect.
+	// Drop closes the connection before the server sees the request. Lose closes the connection after the server
+	// has answered, so the request takes effect but the response is lost.
 	Drop, Lose bool
-	// Cut closes the connection after After bytes of the response's body. Stall keeps it open and silent.
+	// Cut and Stall interrupt the response's body once the number of bytes in After is sent. Cut closes the
+	// connection. Stall keeps it open and sends nothing more.
 	Cut, Stall bool
 	After      int64
-	// Answered runs when the server has answered, before the client learns of it. It may change the response.
+	// Answered is called after the server has answered, and before the client gets the response. It may change the
+	// response.
 	Answered func(*http.Response)
 }
 
@@ -41,7 +43,7 @@ type Proxy struct {
 	target    *url.URL
 	bucket    string
 	transport *http.Transport
-	ended     context.Context // of the test
+	ended     context.Context // done when the test ends
 
 	mu       sync.Mutex
 	requests []*Request
@@ -58,7 +60,7 @@ func newProxy(t testing.TB, target, bucket string) *Proxy {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Azurite closes idle connections after 5 s, which would break a request now and then.
+	// Close idle connections early. Azurite closes them after 5 s, which would break a request now and then.
 	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 256, IdleConnTimeout: 2 * time.Second}
 	p := &Proxy{target: u, bucket: bucket, transport: transport, ended: t.Context()}
 	server := httptest.NewServer(http.HandlerFunc(p.serve))
@@ -105,8 +107,8 @@ func (p *Proxy) Delay(d time.Duration) {
 	p.delay = d
 }
 
-// Hook sets the function that sees each request before the server does; nil removes it. Calls are
-// concurrent, and may block. Once, Hold and Gather each replace the hook.
+// Hook sets a function that is called for each request before the server gets it; nil removes the function. Calls
+// are concurrent, and may block. The methods Once, Hold and Gather each replace the hook.
 func (p *Proxy) Hook(hook func(Request) Fault) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -192,7 +194,8 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 }
 
 func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault) {
-	out := r.HTTP.Clone(r.HTTP.Context()) // it keeps the Host header, which is signed
+	// The clone keeps the Host header, which the request's signature covers.
+	out := r.HTTP.Clone(r.HTTP.Context())
 	out.URL.Scheme, out.URL.Host, out.Body = p.target.Scheme, p.target.Host, nil
 	if len(body) > 0 {
 		out.Body = io.NopCloser(bytes.NewReader(body))

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// Op is the kind of a request, in the same terms for all clouds.
+// Op is the kind of a request. The kinds are the same for all cloud providers.
 type Op string
 
 // The kinds of requests.
@@ -17,7 +17,7 @@ const (
 	Stat   Op = "stat"
 	Read   Op = "read"
 	Write  Op = "write" // a whole object, or the start, end or abort of a multipart upload
-	Part   Op = "part"  // of a multipart upload
+	Part   Op = "part"  // one part of a multipart upload
 	Copy   Op = "copy"
 	Delete Op = "delete"
 )
@@ -25,7 +25,8 @@ const (
 // Request is a request that a Proxy has seen.
 type Request struct {
 	Op Op
-	// Key is the object, a copy's target or a listing's prefix. It is empty if S3 deletes several objects.
+	// Key is the object's key, the target of a copy, or the prefix of a listing. It is empty for an S3 request
+	// that deletes several objects.
 	Key string
 	// Offset and Length are the range of a Read. A Length of -1 means to the end.
 	Offset, Length int64
@@ -43,7 +44,7 @@ func Is(ops ...Op) func(Request) bool {
 	return func(r Request) bool { return slices.Contains(ops, r.Op) }
 }
 
-// describe interprets a request to a bucket, or to a web server if the bucket's name is empty.
+// describe parses an HTTP request into a Request. If the bucket's name is empty, it assumes a plain web server.
 func describe(req *http.Request, bucket string) *Request {
 	r := &Request{HTTP: req, Length: -1}
 	var last int64

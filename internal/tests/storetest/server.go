@@ -13,13 +13,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// emulator describes a program that emulates a cloud provider. scripts/servers installs them.
+// emulator describes a program that emulates a cloud provider. scripts/servers installs these programs.
 type emulator struct {
 	program      string
 	args         func(port, dir string) []string
 	env          []string // for the server and its clients
 	createBucket func(endpoint, name string) (objects, error)
-	// Templates that pass the endpoint (%s) to a client: as a URL's settings, or as an environment variable.
+	// These templates pass the endpoint (%s) to a client. The first is for a bucket's URL, and the second is an
+	// environment variable.
 	settings, endpointEnv string
 }
 
@@ -112,7 +113,7 @@ func (s *Server) Endpoint() string { return "http://" + s.address }
 // Env returns the environment variables that the bucket's clients need.
 func (s *Server) Env() []string { return s.env }
 
-// find looks for a program on PATH, and where scripts/servers puts it.
+// find looks for a program on PATH, and in the folder where scripts/servers installs it.
 func find(program string) (string, error) {
 	if path, err := exec.LookPath(program); err == nil {
 		return path, nil

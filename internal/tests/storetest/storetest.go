@@ -130,7 +130,8 @@ func (t tester) ranges() {
 	}
 }
 
-// list checks byte order: "-" and "." sort before "/", and digits and letters after it.
+// list checks that List returns names in byte order. "-" and "." sort before "/", and digits and letters sort
+// after it.
 func (t tester) list() {
 	names := []string{"a-b", "a.b/c", "a/1", "a/2/x", "a/2/y", "a/3", "a0", "b/1", "c"}
 	t.make("b/1", "a/3", "c", "a/2/y", "a/2/x", "a-b", "a0", "a.b/c", "a/1")
@@ -181,8 +182,8 @@ func (t tester) names() {
 	}
 }
 
-// failedContent checks that a Create leaves no object if reading its content fails. It uses the error of a broken
-// connection, which is easily mistaken for the end of the content.
+// failedContent checks that Create leaves no object behind if reading the content fails. The read fails with the
+// error of a broken connection, which a store could easily mistake for the end of the content.
 func (t tester) failedContent(size int) {
 	broken := io.ErrUnexpectedEOF
 	name := fmt.Sprint("half/", size)

@@ -22,7 +22,8 @@ func (u *user) shell(script string) {
 	u.succeed(u.program("sh", "-ec", script))
 }
 
-// needsTool skips the test unless a command succeeds. In CI, the test fails.
+// needsTool skips the test if the given command fails, which means that the tool is missing. In CI, it fails the
+// test instead.
 func (u *user) needsTool(name string, args ...string) {
 	u.Helper()
 	if err := u.program(name, args...).Run(); err != nil && os.Getenv("CI") == "" {
@@ -32,7 +33,7 @@ func (u *user) needsTool(name string, args ...string) {
 	}
 }
 
-// prints runs the program, which must print a text.
+// prints runs Millrace, and checks that it prints the text in want.
 func (u *user) prints(want string, args ...string) {
 	u.Helper()
 	if got := u.millrace(args...); got != want {
@@ -40,7 +41,7 @@ func (u *user) prints(want string, args ...string) {
 	}
 }
 
-// packExport makes the folder export, and archives of it.
+// packExport creates a folder named export, and packs it into archives of several formats.
 func packExport(u *user) {
 	u.needsTool("zip", "-v")
 	u.write("export/a.csv", "id,name\n1,Ann\n2,\"B\no\"\n")
@@ -132,7 +133,8 @@ func TestAvroAndXZOnAClusterAndInABucket(t *testing.T) {
 	u.needsTool("xz", "-V")
 	const marker = "0123456789abcdef"
 	const schema = `{"type":"record","name":"r","fields":[{"name":"id","type":"long"}]}`
-	// Each number is doubled. The only block has two records in two bytes: 1 and 2.
+	// Write an Avro file by hand. Its only block has the records 1 and 2, in two bytes. Avro's zigzag encoding
+	// doubles each number.
 	u.write("data/a.avro", "Obj\x01\x02\x16avro.schema"+string(binary.AppendVarint(nil, int64(len(schema))))+schema+"\x00"+marker+"\x04\x04\x02\x04"+marker)
 	u.shell(`printf 'id\n2\n3\n' | xz -0 >data/b.csv.xz`)
 	b := storetest.NewBucket(t, "s3")

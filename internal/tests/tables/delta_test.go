@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The seeds go through five partitionings.
+// The seed selects one of five ways to partition the table.
 func TestDeltaHistoriesAgreeWithDeltalake(t *testing.T) {
 	u := newUser(t)
 	self, err := os.Executable()

@@ -1,3 +1,3 @@
-// Package tables tests tables, databases and archives with the whole program, against the answers of other
-// readers and writers.
+// Package tables has end-to-end tests for tables, databases and archives. It compares Millrace's results with the
+// results of other programs that read and write the same data.
 package tables

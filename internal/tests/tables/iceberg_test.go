@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// The even seed begins with version 1 of the format, and the odd one with version 2.
+// With an even seed, the table starts in version 1 of the Iceberg format. With an odd seed, it starts in version
+// 2.
 func TestIcebergHistoriesAgreeWithPyiceberg(t *testing.T) {
 	u := newUser(t)
 	self, err := os.Executable()

@@ -25,11 +25,11 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// user runs the program and Python in a folder of its own.
+// user runs Millrace and Python in a temporary folder of its own.
 type user struct {
 	*testing.T
 	dir string
-	env []string // in addition to the test's own
+	env []string // environment variables to add to the test's environment
 }
 
 // newUser begins a long test, which runs in parallel with others.
@@ -40,10 +40,10 @@ func newUser(t *testing.T) *user {
 	return &user{t, t.TempDir(), []string{"XDG_STATE_HOME=" + own, "XDG_CONFIG_HOME=" + own, "TMPDIR=" + own, "TZ=UTC"}}
 }
 
-// in returns the same user for a subtest.
+// in returns a copy of the user for a subtest.
 func (u *user) in(t *testing.T) *user { return &user{t, u.dir, slices.Clone(u.env)} }
 
-// check ends the test if one of its own tools has failed.
+// check ends the test if err is not nil. It is for errors in the test's own setup.
 func (u *user) check(err error) {
 	u.Helper()
 	if err != nil {
@@ -75,13 +75,13 @@ func (u *user) program(name string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// ending is what a command has printed, and its exit status.
+// ending holds a command's output and its exit status.
 type ending struct {
 	out, log string
 	status   int
 }
 
-// finish runs a command, whatever its exit status.
+// finish runs a command to its end. A non-zero exit status doesn't fail the test.
 func (u *user) finish(cmd *exec.Cmd) ending {
 	u.Helper()
 	var out, log bytes.Buffer
@@ -108,7 +108,7 @@ func (u *user) millrace(args ...string) string {
 	return u.succeed(u.command(args...)).out
 }
 
-// refused runs the program, which must fail with a message that contains a text.
+// refused runs Millrace, and checks that it fails with a message that contains the given text.
 func (u *user) refused(text string, args ...string) {
 	u.Helper()
 	if e := u.finish(u.command(args...)); e.status == 0 || !strings.Contains(e.log, text) {

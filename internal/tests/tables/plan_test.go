@@ -23,12 +23,13 @@ import (
 // shop is a user with the tables of testdata/snapshots.py.
 type shop struct {
 	*user
-	catalog   string // its address
+	catalog   string // the address of the Iceberg catalog
 	Snapshots []string
 	Answers   [][]string // the IDs that pass each of the filters
 }
 
-// filters are conditions on the table "facts". Each says how many of the table's four files it skips.
+// filters are conditions on the table "facts", which has four files. Each entry says how many files the condition
+// skips in Delta and in Iceberg.
 var filters = []struct {
 	condition      string
 	delta, iceberg int
@@ -78,7 +79,7 @@ func TestPlanning(t *testing.T) {
 
 func (s shop) url(table string) string { return "iceberg://" + s.catalog + "/shop/" + table }
 
-// gives runs a command whose result is one column of CSV, and compares its sorted values.
+// gives runs a command whose result is one column of CSV. It checks that the column's sorted values equal want.
 func (s shop) gives(want string, args ...string) {
 	s.Helper()
 	got := strings.Fields(s.millrace(args...))[1:]
@@ -134,7 +135,8 @@ func (s shop) refusals() {
 	}
 }
 
-// filters compares the filters' answers with DuckDB's answers over the same rows, and counts the skipped files.
+// filters runs a query with each filter. It compares the result with DuckDB's result over the same rows, and
+// checks how many files were skipped.
 func (s shop) filters() {
 	for i, f := range filters {
 		for table, skipped := range map[string]int{"facts": f.delta, s.url("facts"): f.iceberg} {
@@ -148,7 +150,7 @@ func (s shop) filters() {
 			}
 		}
 	}
-	// Each read of the table needs different files.
+	// These jobs read the table twice, and each read needs different files.
 	s.gives("0 39", "run", "SELECT id FROM 'facts' WHERE id = 0 UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 	s.gives("0 39", "run", "--sql", "SELECT id FROM 'facts' WHERE id = 0", "--sql", "FROM input UNION ALL SELECT id FROM 'facts' WHERE id = 39")
 }
@@ -171,7 +173,8 @@ func (s shop) requests() {
 	}
 }
 
-// incremental replays the tables' histories by naming their versions.
+// incremental runs incremental jobs over each table's history. Each run selects a later version of the table with
+// ?version=.
 func (s shop) incremental() {
 	for output, versions := range map[string][]string{"of_delta": {"0", "2", "3", "4"}, "of_iceberg": {s.Snapshots[0], s.Snapshots[2], s.Snapshots[2], s.Snapshots[3]}} {
 		table := map[string]string{"of_delta": "orders", "of_iceberg": s.url("orders")}[output]
@@ -196,7 +199,8 @@ func (s shop) incremental() {
 	s.millrace("run", "--incremental", totals, "-o", "totals/")
 	s.gives("10", "run", "FROM 'totals'")
 
-	// The table is restored from a backup, and reaches the bookmark's version through different commits.
+	// Simulate a table that is restored from a backup and then written again. It reaches the version number in the
+	// bookmark, but through different commits.
 	s.copyUpTo("restored", 1)
 	job := []string{"run", "--incremental", "--json", "FROM input", "restored", "-o", "of_restored/"}
 	s.millrace(job...)
@@ -205,13 +209,13 @@ func (s shop) incremental() {
 	s.failsWith(note.NotOnlyAppended, job...)
 }
 
-// copyUpTo copies the Delta table orders as it was at a version.
+// copyUpTo copies the Delta table "orders" into a folder, as it was at the given version.
 func (s shop) copyUpTo(folder string, version int) {
 	const script = "mkdir -p $0/_delta_log && cp -n orders/*.parquet $0 && cp -n orders/_delta_log/*[0-$1].json $0/_delta_log"
 	s.succeed(s.program("sh", "-c", script, folder, fmt.Sprint(version)))
 }
 
-// failsWith runs a command with --json, which must fail with a kind of note.
+// failsWith runs a command with --json, and checks that it fails with a note of the given kind.
 func (s shop) failsWith(kind *note.Kind, args ...string) {
 	s.Helper()
 	if e := s.finish(s.command(args...)); e.status == 0 || !strings.Contains(e.out+e.log, kind.Name) {
@@ -232,7 +236,7 @@ func (s shop) retried() {
 	}
 }
 
-// altered retries a job over an Iceberg table whose columns are newer than its snapshot.
+// altered retries a job over an Iceberg table whose columns were changed after its latest snapshot.
 func (s shop) altered() {
 	alter := func(statements string) {
 		s.python(`import sys, pyarrow as pa
@@ -250,7 +254,8 @@ t = RestCatalog("test", uri="http://" + sys.argv[1]).create_table_if_not_exists(
 	s.refused("have changed since the job began", "retry", "--store", "altered.store", "--env", "MOST=3")
 }
 
-// restarted changes a table between a job's first plan and the value that disproves a guessed type.
+// restarted tests a job that restarts because a guessed type is too narrow. The table changes after the job is
+// first planned, and before the restart.
 func (s shop) restarted() {
 	b := s.upload("orders/*.parquet", "orders/_delta_log/*0.json")
 	change := sync.OnceFunc(func() {
@@ -294,13 +299,15 @@ func (s shop) cluster() {
 	s.refused("--data-root", submit("other?version=0")...)
 	s.refused("--allow-connect", submit(s.url("orders"))...)
 	s.start("name", append(worker, "--name", "allowed", "--allow-connect", s.catalog)...)
-	for !strings.Contains(s.millrace("workers"), "allowed") { // until it has joined, the other worker fails the job
+	// Wait until the new worker has joined. Before that, the first worker would fail the job.
+	for !strings.Contains(s.millrace("workers"), "allowed") {
 	}
 	s.gives("2 3 4", submit(s.url("orders"))...)
 	s.refused("--data-root", submit(s.url("facts"))...)
 }
 
-// start starts a server, and returns the keys and values that it prints, up to and including the key last.
+// start starts a server, and returns the "key value" lines that it prints, as a map. It stops reading after the
+// line whose key equals the parameter last.
 func (u *user) start(last string, args ...string) map[string]string {
 	return u.startCommand(last, u.command(args...))
 }
@@ -310,7 +317,8 @@ func (u *user) startCommand(last string, cmd *exec.Cmd) map[string]string {
 	out, err := cmd.StdoutPipe()
 	u.check(err)
 	u.check(cmd.Start())
-	u.Cleanup(func() { _ = cmd.Wait() }) // the test's context has ended it
+	// The test's context has already killed the process, so ignore the error.
+	u.Cleanup(func() { _ = cmd.Wait() })
 	for lines := bufio.NewScanner(out); printed[last] == "" && lines.Scan(); {
 		key, value, _ := strings.Cut(lines.Text(), " ")
 		printed[key] = value

@@ -78,8 +78,8 @@ func (c client) types() {
 		c.Errorf("the rows came back as\n%s\nbut were\n%s", got, want)
 	}
 
-	// In a new table, each column gets a type of the original category, or jsonb for an array. Any exception must
-	// be named in a note.
+	// Write the data to a new table. Each column's type must be in the same category as the original type, except
+	// that an array becomes jsonb. A note must report any other change of type.
 	c.millrace("run", "FROM input", "types.parquet", "-o", c.table("created"))
 	for column := range strings.FieldsSeq(c.psql(`
 		SELECT a.attname FROM pg_attribute a JOIN pg_type at ON at.oid = a.atttypid JOIN pg_attribute b USING (attname) JOIN pg_type bt ON bt.oid = b.atttypid
@@ -148,7 +148,7 @@ func (c client) steps() {
 	c.refused("can't get it beside its input", "run", "--table", "t="+c.table("orders"), "--command", "cat", "shops.csv")
 }
 
-// guide runs the guide's jobs, each block in a folder of its own.
+// guide runs the commands in docs/guides/postgres.md. Each code block runs in its own folder.
 func (c client) guide() {
 	c.psql(`CREATE TABLE orders (id serial, note text, updated_at timestamptz NOT NULL DEFAULT now()); INSERT INTO orders (note) VALUES ('a gift');
 		CREATE TABLE users AS SELECT 1 AS user_id, 'AT' AS country; CREATE SCHEMA reports`)
@@ -209,8 +209,9 @@ func (c client) newRows() {
 	c.gives("1,6", "run", "FROM input", "rows")
 }
 
-// killedWorker changes a table with three page ranges while a job reads it. While the test holds a lock, a row
-// security policy blocks the job's connections at every 1,000th row.
+// killedWorker kills a worker and changes a table while a job reads that table in three ranges of pages. To pause
+// the job, the test holds a lock. A row security policy makes the job's connections wait for this lock at every
+// 1,000th row.
 func (c client) killedWorker() {
 	c.psql(`CREATE UNLOGGED TABLE t WITH (fillfactor = 10) AS SELECT i AS id, 0 AS version, repeat('x', 500) AS text FROM generate_series(1, 5000) i;
 		CREATE USER reader PASSWORD 'secret'; GRANT SELECT ON t TO reader; ALTER TABLE t ENABLE ROW LEVEL SECURITY;

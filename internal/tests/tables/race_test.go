@@ -21,8 +21,8 @@ import (
 
 const racingJobs = 8
 
-// racer is one of the racing jobs. Its requests to a Delta table's bucket, or to Iceberg's catalog, pass through
-// its own proxy.
+// racer is one of several jobs that commit to a table at the same time. It has its own proxy, through which it
+// reaches the Delta table's bucket or the Iceberg catalog.
 type racer struct {
 	*writer
 	proxy *storetest.Proxy
@@ -34,8 +34,9 @@ func isCommit(r storetest.Request) bool {
 	return isLog || strings.HasSuffix(r.Key, "/tables/t") && r.HTTP.Method == http.MethodPost
 }
 
-// The jobs are held until all have sent their first commit. Then two jobs of each kind are killed: one before the
-// server gets its request, and one after the server has accepted its commit. Their users repeat the command.
+// The proxies hold back the jobs' commits until every job has sent its first commit. Then two incremental and two
+// ordinary jobs are killed. In each pair, one job dies before the server gets its commit, and the other after the
+// server has accepted it. The killed jobs are then run again.
 func eightJobsCommitAtOnce(w *writer) {
 	server, table := w.onServer()
 	w.millrace("run", "-o", table, "--output-format", w.format(), "SELECT 0::BIGINT AS id")
@@ -53,7 +54,7 @@ func eightJobsCommitAtOnce(w *writer) {
 	w.verify()
 }
 
-// onServer returns a table t whose commits go to a server, and that server's URL.
+// onServer returns the URL of a server, and the location of a table named t whose commits go to that server.
 func (w *writer) onServer() (server, table string) {
 	if !w.isDelta() {
 		return "http://" + w.catalog, w.table("t")
@@ -70,7 +71,8 @@ func (w *writer) format() string {
 	return "iceberg"
 }
 
-// behindProxy returns a racer without a command, and its name for the table.
+// behindProxy returns a new racer that has no command yet. It also returns the table's location as the racer must
+// write it to go through its proxy.
 func (w *writer) behindProxy(server, table string) (racer, string) {
 	r := racer{writer: &writer{user: w.in(w.T)}, proxy: storetest.NewProxy(w.T, server)}
 	if w.isDelta() {
@@ -116,7 +118,8 @@ func (w *writer) newRacer(n int, server, table string) racer {
 
 func (r racer) race(n int, arrived *sync.WaitGroup) {
 	arrive := sync.OnceFunc(arrived.Done)
-	defer arrive() // a job that fails earlier must not hold the others
+	// If the job fails before it commits, it must not keep the other jobs waiting.
+	defer arrive()
 	first, started := r.command(r.args...), make(chan *exec.Cmd, 1)
 	kill := sync.OnceFunc(func() { _ = (<-started).Process.Kill() })
 	r.proxy.Hook(func(request storetest.Request) (fault storetest.Fault) {
@@ -154,7 +157,8 @@ func (r racer) race(n int, arrived *sync.WaitGroup) {
 	}
 }
 
-// The stream is killed before the server gets its first rows, and again after the server has accepted later rows.
+// The stream is killed twice. The first time, the server has not yet received the stream's first rows. The second
+// time, the server has just accepted some later rows.
 func killedStreamContinues(w *writer) {
 	if !*withKafka {
 		w.Skip("it needs -kafka")
@@ -180,8 +184,9 @@ func killedStreamContinues(w *writer) {
 	w.verify()
 }
 
-// killAtCommit runs a stream, and kills it at its first commit with new rows. It skips the very first commit,
-// which is for the bookmark. In round 1 it also skips the second commit, which round 0 has left unfinished.
+// killAtCommit runs a stream, and kills it at its first commit with new rows. It lets the very first commit pass,
+// because that commit is for the bookmark. In round 1 it also lets the second commit pass, which completes the
+// commit that round 0 has left unfinished.
 func (r racer) killAtCommit(stream *exec.Cmd, round int) {
 	var commits atomic.Int32
 	started := make(chan *exec.Cmd, 1)

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// answers runs a job, and compares its result as CSV. It returns the job's standard error.
+// answers runs a job, and checks that its CSV result equals want. It returns the job's standard error.
 func (u *user) answers(want string, args ...string) string {
 	u.Helper()
 	e := u.succeed(u.command(append([]string{"run"}, args...)...))
@@ -21,7 +21,7 @@ func (u *user) answers(want string, args ...string) string {
 	return e.log
 }
 
-// needsModules skips the test if Python lacks modules, except in CI.
+// needsModules skips the test if Python lacks one of the named modules. In CI, it fails the test instead.
 func (u *user) needsModules(names string) {
 	if u.program("python3", "-c", "import "+names).Run() != nil && os.Getenv("CI") != "true" {
 		u.Skip("SKIPPED: Python lacks " + names)
@@ -76,7 +76,8 @@ func TestXZ(t *testing.T) {
 		t.Errorf("standard input gives %q", got)
 	}
 
-	// A log that grows and is then rotated has one new line.
+	// A log file gains one line, and is then rotated and compressed. The next incremental run must read only the
+	// new line.
 	incremental := []string{"FROM input", "logs", "--format", "lines", "--incremental", "--key", "logs", "--output-format", "lines"}
 	u.write("logs/a.log", "n\n1\n")
 	u.answers("n\n1\n", incremental...)
@@ -85,7 +86,8 @@ func TestXZ(t *testing.T) {
 	u.answers("2\n", incremental...)
 
 	greedy := []byte(first)
-	blockHeader := greedy[12:24] // its size, flags, the filter, the dictionary's size, padding and a checksum
+	// The xz block header holds its own size, flags, the filter, the dictionary's size, padding and a checksum.
+	blockHeader := greedy[12:24]
 	blockHeader[4] = 40
 	binary.LittleEndian.PutUint32(blockHeader[8:], crc32.ChecksumIEEE(blockHeader[:8]))
 	for text, content := range map[string]string{"needs a dictionary of over": string(greedy), "its xz data is corrupt": first + second[:len(second)-1]} {
@@ -105,7 +107,7 @@ func TestPartitionsWithUnderscores(t *testing.T) {
 	u.refused("--hidden", "run", "FROM input", "d/*ary/a.csv")
 }
 
-// A job gets the note about a column that it reads, and no other job does.
+// If reading a column loses precision, a job gets a note about this only if it reads that column.
 func TestLossesAreNotedForColumnsThatAreRead(t *testing.T) {
 	u := newUser(t)
 	u.needsModules("pyarrow")

@@ -20,21 +20,22 @@ import (
 
 var everyTable = flag.Bool("every-table", false, "read every table in every way")
 
-// someRows returns a condition that skips row groups between a table's deleted rows.
+// someRows returns a SQL condition for a table. The condition lets the scan skip some row groups that lie between
+// the table's deleted rows.
 func someRows(table string) string {
 	later := map[string]int{"sparse": 9100, "iceberg_positions": 640, "iceberg_vectors": 440, "delta_vectors": 1550}[table]
 	return fmt.Sprintf("id < 6 OR id = 1700 OR id > %d", max(later, 30))
 }
 
-// readings runs jobs over the tables of testdata/readers.py, and remembers which rows each should give.
+// readings runs jobs over the tables of testdata/readers.py, and records the expected rows of each job.
 type readings struct {
 	all []string // the tables' names
 
 	lock    sync.Mutex
-	results []string // the arguments of compare
+	results []string // the arguments for `readers.py compare`
 }
 
-// chosen returns some tables, or all of them with -every-table.
+// chosen returns the named tables, or all tables if the flag -every-table is set.
 func (r *readings) chosen(names ...string) []string {
 	if *everyTable {
 		return r.all
@@ -42,8 +43,8 @@ func (r *readings) chosen(names ...string) []string {
 	return names
 }
 
-// read runs a job, whose result must equal the result of the query want over the other readers' tables. It returns
-// the job's log.
+// read runs a job, and returns its log. It saves the job's result for a comparison at the end of the test. The
+// parameter want is a query that computes the expected result from the rows that other programs have read.
 func (r *readings) read(u *user, want string, args ...string) string {
 	u.Helper()
 	return r.readBy(u, func(args ...string) ending { return u.succeed(u.command(args...)) }, want, args...)
@@ -83,7 +84,8 @@ func TestTablesGiveTheRowsOfOtherReaders(t *testing.T) {
 	}
 }
 
-// local reads in another time zone. That must not shift the instants that Spark stores without a zone.
+// local reads the tables from local files. It sets a different time zone, which must not shift the timestamps that
+// Spark stores without a zone.
 func (r *readings) local(u *user) {
 	for _, name := range r.all {
 		r.read(u, "FROM "+name, "--time-zone", "Asia/Tokyo", "FROM input", "tables/"+name)
@@ -91,7 +93,8 @@ func (r *readings) local(u *user) {
 	r.read(u, "SELECT count(*) AS n FROM sparse", "SELECT count(*) AS n FROM input", "tables/sparse")
 	r.read(u, "SELECT min(id) AS low, max(id) AS high FROM delta_vectors", "SELECT min(id) AS low, max(id) AS high FROM input", "tables/delta_vectors")
 	r.read(u, "SELECT id FROM sparse ORDER BY id DESC LIMIT 20", "SELECT id FROM (FROM input ORDER BY id DESC LIMIT 20)", "tables/sparse")
-	r.read(u, "SELECT id FROM sparse WHERE number::INT > 7", "SELECT id FROM input WHERE number::INT > 7", "tables/sparse") // deleted rows have no number
+	// The cast must not see the deleted rows, whose values are not numbers.
+	r.read(u, "SELECT id FROM sparse WHERE number::INT > 7", "SELECT id FROM input WHERE number::INT > 7", "tables/sparse")
 	r.read(u, "SELECT id, 'tables/sparse/0.parquet' AS filename FROM sparse WHERE id < 50", "SELECT id, filename FROM input WHERE id < 50", "tables/sparse")
 }
 
@@ -101,8 +104,8 @@ func (r *readings) split(u *user) {
 	}
 }
 
-// joined reads each table in a job that has another main source, so that the table is either loaded or read at
-// each scan.
+// joined reads each table as a joined table, in a job whose main input is something else. Such a table is either
+// loaded once, or read again at each scan.
 func (r *readings) joined(u *user) {
 	u.write("one.csv", "one\n1\n")
 	for _, name := range r.chosen("sparse", "delta_renamed") {
@@ -137,14 +140,16 @@ func (r *readings) fromBucket(u *user) {
 			u.Errorf("the job has fetched %d bytes of %d, and so has hardly skipped row groups", b.Bytes(), all)
 		}
 	}
-	// The columns a and b have swapped their names. In old files, the name "again" belongs to a different column.
+	// The columns a and b have swapped their names. In the table's old files, the name "again" belongs to a
+	// different column than it does now.
 	const swapped = "SELECT b, point.x FROM %s WHERE a > 1005 AND again IS NULL"
 	r.read(u, fmt.Sprintf(swapped, "evolved"), fmt.Sprintf(swapped, "input"), b.URL("evolved"))
 	joined := "SELECT id FROM %s WHERE id IN (SELECT id + 1 FROM %s WHERE " + someRows("sparse") + ")"
 	r.read(u, fmt.Sprintf(joined, "sparse", "sparse"), "--table", "t="+b.URL("sparse"), fmt.Sprintf(joined, "input", "t"), "tables/sparse")
 }
 
-// overSSH reads on a host that sees neither the tables nor their deleted rows.
+// overSSH reads the tables with `run --ssh`, on a host that can see neither the tables' files nor their lists of
+// deleted rows.
 func (r *readings) overSSH(u *user) {
 	hosts := sshhosts.Start(u.T)
 	self, err := os.Executable()
@@ -180,8 +185,8 @@ def add(row):
 	u.refused("a program can't get them", "run", "--table", "t=tables/sparse", "--command", "cat", ":::", "a")
 }
 
-// badRows sets aside rows that lie between deleted rows. With a wrong position, the job would lose or report a
-// neighbouring row.
+// badRows sets aside bad rows that lie between deleted rows. If a row's position were computed wrongly, the job
+// would lose a neighbouring row or report it as bad.
 func (r *readings) badRows(u *user) {
 	u.write("bad.py", "def check(row):\n    assert row['id'] % 100 != 1\n    return {'id': row['id']}\n")
 	const failing = "SELECT id FROM input WHERE CASE WHEN id % 100 = 1 THEN error('bad') ELSE true END"

@@ -24,13 +24,13 @@ type writer struct {
 	catalog   string // the address of Iceberg's catalog; empty for Delta
 	namespace string
 	warehouse string
-	checks    []string // the arguments of written.py check
+	checks    []string // the arguments for `written.py check`
 }
 
 var withKafka = flag.Bool("kafka", false, "also stream from Kafka, which waits for two checkpoints")
 
-// TestWriting runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. `make
-// tables` adds Kafka, and Spark as one more reader.
+// TestWriting runs each test for Delta and for Iceberg. The tests share a catalog, which is slow to start. With
+// `make tables`, the tests also cover Kafka, and use Spark as an additional reader.
 func TestWriting(t *testing.T) {
 	u := newUser(t)
 	u.check(os.Mkdir(u.path("warehouse"), 0o700)) // a worker's data root must exist
@@ -66,7 +66,7 @@ func (w *writer) into(name string, args ...string) []string {
 	return append([]string{"run", "-o", w.table(name)}, args...)
 }
 
-// creating is like into, for a table that may not exist yet.
+// creating is like the method into, for a table that may not exist yet.
 func (w *writer) creating(name string, args ...string) []string {
 	if w.isDelta() {
 		args = append(args, "--output-format", "delta")
@@ -74,12 +74,13 @@ func (w *writer) creating(name string, args ...string) []string {
 	return w.into(name, args...)
 }
 
-// expect records that a table should have the rows of a query, both unfiltered and with each of the filters.
+// expect records that a table should have the same rows as a query. The method verify later compares the rows,
+// without a filter and with each of the filters.
 func (w *writer) expect(table, query string, filters ...string) {
 	w.checks = append(w.checks, table, query, strings.Join(filters, ";"))
 }
 
-// verify has the other readers check the recorded expectations.
+// verify reads the tables with other programs, and checks the expectations that expect has recorded.
 func (w *writer) verify() {
 	w.Helper()
 	if differences := w.succeed(w.others(append([]string{"check"}, w.checks...)...)).out; differences != "" {
@@ -207,7 +208,7 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.millrace(w.into("totals", "--incremental", sum, "in/")...)
 	w.expect("totals", "SELECT 10 AS total")
 
-	// Totals can't replace rows that another job has written again.
+	// An incremental job must refuse to update its totals if another job has rewritten their rows.
 	const groups = "SELECT id % 2 AS k, sum(id) AS total FROM input GROUP BY ALL"
 	w.millrace(w.creating("groups", "--incremental", "--partition-by", "k", groups, "in/")...)
 	w.millrace(w.into("groups", "--overwrite-partitions", "FROM 'groups' WHERE k = 0")...)
@@ -220,7 +221,8 @@ func retriesLeaveEachRowOnce(w *writer) {
 	w.verify()
 }
 
-// A table's log keeps a writer's epoch even after another program has removed that writer's rows.
+// An incremental job must refuse a table from which another program has removed the job's earlier rows. The
+// table's log still has the job's last epoch, so the epoch alone doesn't show the loss.
 func setBackTableIsRefused(w *writer) {
 	for _, name := range []string{"a", "b"} {
 		w.write("in/"+name+".csv", "id\n1\n")

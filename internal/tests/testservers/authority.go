@@ -16,7 +16,7 @@ import (
 
 // Authority is a private CA.
 type Authority struct {
-	// CA is the file with its certificate.
+	// CA is the path of the file with the authority's certificate.
 	CA string
 
 	own tls.Certificate
@@ -35,7 +35,8 @@ func NewAuthority(folder string) (*Authority, error) {
 	return a, os.WriteFile(a.CA, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.own.Certificate[0]}), 0o644)
 }
 
-// Issue returns a file with a key and its certificate, for a client or for a server at 127.0.0.1.
+// Issue creates a key and a certificate, and returns the path of a file with both. The certificate works for a
+// client, and for a server at 127.0.0.1.
 func (a *Authority) Issue(name string) (file string, err error) {
 	return a.issue(&x509.Certificate{Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}})
 }

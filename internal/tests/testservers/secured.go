@@ -22,10 +22,12 @@ import (
 // Password is the password of each user of a Secured broker, and the secret of each OAuth client.
 const Password = "hunter2+/="
 
-// Secured is a broker with ACLs, and an OAuth endpoint. Its Address needs no login, and has all rights.
+// Secured is a Kafka broker with ACLs, together with an OAuth endpoint. Clients that connect to its Address need
+// no login, and have all rights.
 type Secured struct {
 	*Server
-	// Authority has signed the servers' certificates. The name in a client's certificate is its user.
+	// Authority has signed the servers' certificates. The broker takes the name in a client's certificate as the
+	// user name.
 	*Authority
 	// Certificates is the address that needs TLS with a client certificate.
 	Certificates string
@@ -35,7 +37,7 @@ type Secured struct {
 	TokenURL string
 	// TokenSeconds is how long new tokens last. The broker closes a connection whose token has expired.
 	TokenSeconds atomic.Int64
-	// Tokens counts the tokens so far.
+	// Tokens counts the tokens that were issued.
 	Tokens atomic.Int64
 	// Admin has all rights.
 	Admin *kadm.Client
@@ -94,7 +96,7 @@ func (s *Secured) Close() error {
 	return s.Server.Close()
 }
 
-// giveToken answers with an unsigned token, whose subject and expiry the broker checks.
+// giveToken answers an OAuth request with an unsigned token. The broker checks the token's subject and expiry.
 func (s *Secured) giveToken(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	if r.PostFormValue("client_secret") != Password || r.PostFormValue("grant_type") != "client_credentials" {
@@ -128,7 +130,8 @@ func (s *Secured) AddUser(ctx context.Context, user string, rights ...Right) (ce
 			return "", err
 		}
 	}
-	// The broker applies changes in order, so once it lists an ACL, it also has the passwords.
+	// Grant at least one right, because grant waits until the broker lists the ACL. The broker applies changes in
+	// order, so by then it also has the user's passwords.
 	for _, right := range append([]Right{Right("Describe Group " + user)}, rights...) {
 		if err := s.grant(ctx, user, right); err != nil {
 			return "", fmt.Errorf("grant %s: %w", right, err)

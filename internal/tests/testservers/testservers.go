@@ -102,8 +102,8 @@ func Kafka() (*Server, error) {
 	return startKafka(func(string) (listeners, settings string, err error) { return "", "", nil })
 }
 
-// startKafka starts a broker. The function more gets the broker's folder. It returns additional listeners, each
-// preceded by a comma, and additional settings.
+// startKafka starts a broker. It calls the function more with the broker's folder, to get additional listeners and
+// settings. Each listener must be preceded by a comma.
 func startKafka(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -194,7 +194,8 @@ func Postgres() (*Server, error) {
 	if err := s.Start(); err != nil {
 		return s, err
 	}
-	for { // it listens before it is ready
+	// Wait until the server is ready. It accepts connections before that.
+	for {
 		const starting = "57P03"
 		conn, err := pgconn.Connect(context.Background(), "postgres://postgres@"+s.Address+"/postgres?sslmode=disable")
 		if err == nil {

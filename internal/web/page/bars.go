@@ -13,8 +13,8 @@ import (
 // cellWidth is the width of a strip's cell and of a timeline's column, in SVG units.
 const cellWidth = 10
 
-// dashes is a row of bars, from left to right. They are drawn as one thick line with gaps, which takes a
-// tenth of the bytes of rectangles.
+// dashes is a row of bars, from left to right. They are drawn as one thick line with gaps, because separate
+// rectangles would take ten times as many bytes.
 type dashes [][2]int
 
 func (d *dashes) add(from, to int) {
@@ -36,7 +36,7 @@ func (d dashes) String() string {
 	return b.String()
 }
 
-// strip is the picture of a job's whole input.
+// strip is a horizontal bar that shows the state of each part of a job's input.
 type strip struct {
 	Width              int
 	Done, Running, Bad dashes
@@ -54,7 +54,8 @@ func (r room) strip(cells []*pb.StripCell) strip {
 	for i, cell := range cells {
 		x := i * cellWidth
 		done := x + scale(float64(cell.GetDone()), 1, cellWidth)
-		if cell.GetRunning() > 0 { // keep a small batch in a large input visible
+		// Give running batches a minimum size, so that a small batch stays visible in a large input.
+		if cell.GetRunning() > 0 {
 			running := max(scale(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
 			done = min(done, x+cellWidth-running)
 			s.Running.add(done, done+running)
@@ -100,7 +101,7 @@ type timeline struct {
 
 type timelineWorker struct {
 	Name string               // empty for the row that combines all remaining workers
-	Rows []map[string]*dashes // by CSS class
+	Rows []map[string]*dashes // each row's bars, by CSS class
 }
 
 type tick struct {
@@ -176,7 +177,7 @@ func legend(stages []*pb.StageStats) []legendEntry {
 	return entries
 }
 
-// ticks returns at most five round times for an axis of the given length, in seconds.
+// ticks returns at most five ticks at round times, for a time axis. The parameter length is in seconds.
 func ticks(length float64) (all []tick) {
 	steps := []float64{.001, .002, .005, .01, .02, .05, .1, .2, .5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 3600, 7200, 21600, 86400}
 	step := length / 5

@@ -10,10 +10,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The size of a chart in SVG units, as in its template.
+// The size of a chart in SVG units. It must match the chart's template.
 const chartWidth, chartHeight = 600, 100
 
-// chart is a value over time, optionally against a limit.
+// chart plots a value over time, optionally with a second line for its limit.
 type chart struct {
 	Label, Value, Note string
 	Line, Limit        string // the points of SVG paths
@@ -34,7 +34,7 @@ func (c chart) draw(values, limits []float64, format func(float64) string) chart
 	return c
 }
 
-// points returns a line from edge to edge, or "" if all values are missing.
+// points returns the SVG points of a line that spans the chart's width, or "" if all values are missing.
 func points(values []float64, top float64) string {
 	var b strings.Builder
 	y := 0
@@ -54,7 +54,7 @@ func points(values []float64, top float64) string {
 	return b.String()
 }
 
-// measure reads one figure of a sample.
+// measure returns one of the values in a sample.
 type measure func(*pb.JobSample) float32
 
 func perColumn(*pb.JobSample) float32  { return 1 }
@@ -74,7 +74,8 @@ func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
 	return all
 }
 
-// jobCharts returns the charts of batch size, speed and delay, and of the slots or a stream's lag.
+// jobCharts returns a job's charts of batch size, speed and delay. It adds a chart of the job's slots or, for a
+// stream, a chart of its latency.
 func jobCharts(d *pb.JobDetail) []chart {
 	const maxPoints, batchesPerPoint = 60, 4
 	const minSpeedPoints = 12 // enough to show that a job has stalled
@@ -89,7 +90,8 @@ func jobCharts(d *pb.JobDetail) []chart {
 		}
 		to = "end"
 	}
-	// A batch is counted at the time when it ends, so a point that covers few batches would show only noise.
+	// Average over enough batches for each point. A batch is counted at the time when it ends, so a point that
+	// covers few batches would show only noise.
 	smooth, weight := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints)), measure(perBatch)
 	if job.GetFollows() {
 		smooth, weight = maxPoints, func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
@@ -102,7 +104,8 @@ func jobCharts(d *pb.JobDetail) []chart {
 		return c.draw(means(samples, n, value, weight), limits, format)
 	}
 	speedUnit := "records/s"
-	if d.GetStageCount() > 1 { // the job's own speed counts only its input
+	// Say that the chart covers all stages, because the speed shown elsewhere counts only the job's input.
+	if d.GetStageCount() > 1 {
 		speedUnit += ", all stages"
 	}
 	charts := []chart{
@@ -122,7 +125,7 @@ func jobCharts(d *pb.JobDetail) []chart {
 	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
 	note, limitName := "busy", "wanted"
 	if most := slices.Max(wanted); most > 3*slices.Max(means(samples, maxPoints, (*pb.JobSample).GetBusySlots, perColumn)) {
-		// Omit the line of wanted slots, which would flatten the line of busy slots.
+		// Omit the line of wanted slots. It is so high that the line of busy slots would look flat.
 		note, limitName, wanted = "busy, up to "+amount(most)+" wanted", "", nil
 	}
 	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
@@ -140,7 +143,7 @@ func workerChart(o *pb.Overview) chart {
 	return c.history(o, func(s *pb.ClusterSample) (float64, uint32) { return float64(s.GetWorkers()), s.GetWantedWorkers() })
 }
 
-// history draws a cluster's samples, and its present state as the last point.
+// history plots a cluster's past samples, and adds the cluster's present state as the last point.
 func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float64, limit uint32)) chart {
 	samples := append(slices.Clip(o.GetHistory()), &pb.ClusterSample{
 		Time: o.GetNow(), Slots: o.GetSlots(), BusySlots: float32(o.GetBusySlots()), Workers: o.GetWorkers(), WantedWorkers: o.GetWantedWorkers(),

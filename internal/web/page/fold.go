@@ -4,11 +4,12 @@ import pb "github.com/millrace/millrace/api/millracev1"
 
 // fold is a range of idle columns that a timeline compresses. The zero value folds nothing.
 type fold struct {
-	from, to int // columns
+	from, to int // the first column of the range, and the column after it
 	saved    int // the width saved, in SVG units
 }
 
-// foldOf returns a fold for the longest period without a batch, if that period would fill most of the timeline.
+// foldOf returns a fold that compresses the longest period in which no batch ran. It folds nothing unless that
+// period would fill most of the timeline.
 func foldOf(t *pb.Timeline) fold {
 	const shortestSeconds = 5
 	busy := make([]bool, len(t.GetSamples()))
@@ -55,7 +56,8 @@ func (f fold) mark(t *timeline, columnSeconds float64) {
 	t.Legend = append(t.Legend, legendEntry{"folded", "idle for " + seconds(float64(f.to-f.from)*columnSeconds) + ", not to scale"})
 	t.Ticks = []tick{{0, seconds(0)}}
 	for _, column := range []int{f.from, f.to} {
-		if at := float64(scale(float64(f.x(column)), float64(t.Width), 1000)) / 10; at > 10 && at < 90 { // its label fits
+		// Add the tick only if it is far enough from both ends for its label to fit.
+		if at := float64(scale(float64(f.x(column)), float64(t.Width), 1000)) / 10; at > 10 && at < 90 {
 			t.Ticks = append(t.Ticks, tick{at, seconds(float64(column) * columnSeconds)})
 		}
 	}

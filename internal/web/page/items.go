@@ -11,9 +11,9 @@ import (
 // itemTable is a job's table of items.
 type itemTable struct {
 	*pb.ItemTable
-	All, Rest string // the counts by state: of all items, and of the items without a row
-	Troubled  bool   // an item has an error, so the table comes first
-	Workers   bool   // the rows have several workers
+	All, Rest string // item counts by state: All for all items, Rest for the unlisted ones
+	Troubled  bool   // an item has an error, so the page shows this table first
+	Workers   bool   // the listed items ran on more than one worker
 }
 
 // itemsOf returns a job's table of items, or nil if the table would have no rows.

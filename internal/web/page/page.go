@@ -16,9 +16,9 @@ type Frame struct {
 	// Root is the path of the home page, with a final slash. The other views are below it: jobs/ID,
 	// cluster and bad. Forms post to jobs/ID/ACTION and workers/NAME/ACTION.
 	Root string
-	// Local marks the page of `millrace run`. Other commands can't reach that page's job.
+	// Local means that the page belongs to `millrace run`. Other commands can't reach that page's job.
 	Local bool
-	// Saved marks a report, which has no links, forms or script.
+	// Saved means that the page is a saved report, which has no links, forms or script.
 	Saved    bool
 	Overview *pb.Overview   // nil if the coordinator didn't answer
 	Zone     *time.Location // for times of day; nil means UTC
@@ -48,13 +48,13 @@ type Home struct {
 type Job struct {
 	Detail  *pb.JobDetail
 	Result  *Result          // nil if there is nothing to say
-	Output  []*pb.LogEntry   // oldest first; the page shows the end
+	Output  []*pb.LogEntry   // the programs' output, oldest first; the page shows the end
 	Letters []*pb.DeadLetter // the first bad records; the page shows 20
 }
 
 // Result is the start of a job's result. The page shows at most 100 rows, and shortens long values.
 type Result struct {
-	Columns []string // empty for lines of text, which have one value in each row
+	Columns []string // empty if the result is lines of text; each row then has one value
 	Rows    [][]string
 	More    bool   // the result has further rows
 	Note    string // one sentence, such as why there are no rows
@@ -80,7 +80,7 @@ const BadJobs = 10
 type Problem struct {
 	Title, Text string
 	AskForKey   bool // show a form that posts the field "key" to the same address
-	Temporary   bool // the page keeps asking for the view
+	Temporary   bool // the problem may pass, so the page keeps trying to load the view
 }
 
 func (Home) names() (string, string)       { return "home", "Jobs" }

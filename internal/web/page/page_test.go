@@ -34,7 +34,7 @@ func TestEstimatesOfBadRecordsSaySo(t *testing.T) {
 	}
 }
 
-// longest has the lengths of the API's longest lists. Other lists get 3 entries.
+// longest holds the lengths that the test uses for the API's longest lists. Other lists get 3 entries.
 var longest = map[string]int{
 	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": Rows,
 	"JobDetail.strip": 400, "JobDetail.stages": 100, "JobDetail.errors": 10, "StageStats.steps": 10,

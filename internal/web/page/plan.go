@@ -12,7 +12,7 @@ import (
 // The dimensions of the plan's graph, in pixels.
 const (
 	wideNode, narrowNode = 380, 244
-	nodeHeight           = 92 // without steps
+	nodeHeight           = 92 // the height of a node that lists no steps
 	stepHeight           = 20
 	nodePadding          = 14
 	columnGap, layerGap  = 16, 28
@@ -23,7 +23,7 @@ const (
 type graph struct {
 	Width, Height int
 	NodeWidth     int
-	Right         int // the end of a node's text
+	Right         int // the x offset in a node at which its text ends
 	Chain         bool
 	Nodes         []*node
 	Edges         []string // SVG paths
@@ -94,10 +94,11 @@ func (r room) plan(all []*pb.StageStats) graph {
 	return g
 }
 
-// layered makes a node for each stage, and puts it in the layer above its first reader.
+// layered makes a node for each stage, and arranges the nodes in layers. Each node goes into the layer above the
+// highest stage that reads its output.
 func layered(stages []*pb.StageStats) (map[uint32]*node, [][]*node) {
 	nodes := map[uint32]*node{}
-	var layers [][]*node // from the bottom
+	var layers [][]*node // the bottom layer comes first
 	lowest := map[uint32]int{}
 	for _, s := range slices.Backward(stages) {
 		layer, isRead := lowest[s.GetIndex()]
@@ -142,7 +143,8 @@ func (n *node) describe(s *pb.StageStats, letters int) {
 	n.Height += 6
 }
 
-// flow formats a stage's input and output, as far as they were counted.
+// flow formats the amounts of a stage's input and output as "in → out". If one amount is 0, it shows only the
+// other.
 func flow(in, out int64, format func(int64) string) string {
 	if in == 0 || out == 0 {
 		return format(in + out)
@@ -162,7 +164,8 @@ func (g *graph) place(layers [][]*node) {
 	}
 }
 
-// connect adds an arrow. An arrow that skips layers runs along the nearer edge, around their nodes.
+// connect adds an arrow between two nodes. If the arrow skips layers, it runs along the nearer side of the graph,
+// to avoid the nodes in between.
 func (g *graph) connect(from, to *node) {
 	path := fmt.Sprintf("M%d %d", from.X+g.NodeWidth/2, from.Y+from.Height)
 	if from.layer > to.layer+1 {

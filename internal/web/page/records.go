@@ -20,7 +20,7 @@ type table struct {
 
 type tableRow struct {
 	Cells []cell
-	Bar   int // percent
+	Bar   int // the length of the row's bar, in percent
 }
 
 type cell struct {
@@ -70,7 +70,8 @@ func (t *table) chart(column string, values []float64) {
 	}
 }
 
-// numbers returns the values of a column, with 0 for NULL. It returns nil if the column has other text.
+// numbers parses the values of a column as numbers, with 0 for NULL. It returns nil if any other value is not a
+// number.
 func numbers(texts []string) (values []float64) {
 	for _, text := range texts {
 		v, err := strconv.ParseFloat(text, 64)
@@ -91,8 +92,8 @@ func (r room) output(entries []*pb.LogEntry) string {
 	return r.tail(16_000, strings.TrimRight(b.String(), "\n"))
 }
 
-// badRecords formats the number of bad records that have an error. The number may be approximate, because a batch
-// reports only its first errors.
+// badRecords formats the number of bad records that failed with the error e. The number may be approximate,
+// because a batch reports only its first errors.
 func badRecords(job *pb.Job, e *pb.ErrorCount) string {
 	if e.GetBadRecords() > 0 && job.GetStats().GetCounters().GetRecordsSkipped() > protocol.MaxBadRecords {
 		return "about " + number(e.GetBadRecords())

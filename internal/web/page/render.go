@@ -22,8 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// maxBytes is the size above which a page is drawn again with shorter texts. Each item raises this limit by
-// itemBytes.
+// maxBytes is the size above which a page is drawn again with shorter texts. Each row in a job's table of items
+// raises this limit by itemBytes.
 const maxBytes, itemBytes = 195_000, 400
 
 var (
@@ -35,7 +35,8 @@ var (
 	script string
 )
 
-// templates has the templates for each value of room, the largest first.
+// templates holds several variants of the templates, which clip texts to shorter and shorter lengths. See the type
+// room.
 var templates = []func() *template.Template{room(100).templates(), room(40).templates(), room(10).templates()}
 
 // Policy returns the Content-Security-Policy that allows the pages' own style and script.
@@ -71,8 +72,8 @@ func Render(f Frame, v View) ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// templates returns a function that parses the templates at its first call. Line breaks and
-// indentation in the templates are left out.
+// templates returns a function that parses the templates when it is first called. The function strips line breaks
+// and indentation from them.
 func (r room) templates() func() *template.Template {
 	return sync.OnceValue(func() *template.Template {
 		t := template.New("").Funcs(r.functions())

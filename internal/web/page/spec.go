@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// listing is a part of the job as the user wrote it.
+// listing is a piece of a job's definition, such as a query, as the user wrote it.
 type listing struct {
 	Kind, Name string
 	Tokens     []token
@@ -57,7 +57,7 @@ var (
 		inner interval is join left like limit not null on or order over partition qualify right select then union using when where with`)
 )
 
-// highlight splits a query at its keywords.
+// highlight splits a query into keywords and other text, for syntax highlighting.
 func highlight(query string) (tokens []token) {
 	end := 0
 	for _, at := range sqlToken.FindAllStringIndex(query, -1) {
@@ -74,8 +74,8 @@ func jobFile(spec *pb.JobSpec) string {
 	return strings.TrimSpace(yamlMessage(spec.ProtoReflect(), "\n"))
 }
 
-// yamlMessage returns the text after a key's colon. Each line starts with newline, which includes the
-// indentation.
+// yamlMessage formats a message as the YAML value that follows a key's colon. The parameter newline is a line
+// break followed by the indentation, and is written before each field.
 func yamlMessage(m protoreflect.Message, newline string) string {
 	var b strings.Builder
 	fields, inner := m.Descriptor().Fields(), newline+"  "

@@ -101,7 +101,8 @@ func pace(job *pb.Job) string {
 	switch {
 	case job.GetPaused():
 		return ""
-	case stats.GetStream() != nil && stats.GetBatchesRunning() == 0: // its last report is out of date
+	// The stream isn't running, so its last reported status is out of date.
+	case stats.GetStream() != nil && stats.GetBatchesRunning() == 0:
 	case stats.GetStream() != nil:
 		text += " · " + lag(stats.GetStream()) + " behind"
 	case predictable(stats):
@@ -112,7 +113,7 @@ func pace(job *pb.Job) string {
 	return strings.TrimPrefix(text, " · ")
 }
 
-// figure is a number that is shown large.
+// figure is a key number that a job's page shows in large type.
 type figure struct{ Label, Value, Note string }
 
 func figures(job *pb.Job) []figure {

@@ -23,7 +23,7 @@ type room int
 
 func (r room) of(usual int) int { return usual * int(r) / 100 }
 
-// clip keeps the start of a text. The limit counts bytes of HTML.
+// clip shortens a text by cutting off its end. The limit is in bytes, after HTML escaping.
 func (r room) clip(limit int, text string) string {
 	runes := []rune(view.PlainLines(text[:min(len(text), 4*limit)]))
 	if n := r.fitting(limit, runes); n < len(runes) {
@@ -62,7 +62,7 @@ func (r room) fitting(limit int, runes []rune) int {
 
 func first[T any](n int, list []T) []T { return list[:min(n, len(list))] }
 
-// integer converts any of the integer types that templates pass.
+// integer converts a template's argument of any integer type to int64.
 func integer(n any) int64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[int64]()).Int() }
 
 func number(n any) string { return view.Grouped(integer(n)) }

@@ -69,8 +69,8 @@ func appendToLog(line string) error {
 	return errors.Join(err, file.Close())
 }
 
-// pending accumulates short waits for the function sleep: the time that it has yet to wait, and the
-// number of lines that it has yet to log.
+// pending accumulates the short waits of the function sleep. It holds the time that sleep has yet to wait, and the
+// number of lines that sleep has yet to log.
 var pending struct {
 	sync.Mutex
 	owed  time.Duration

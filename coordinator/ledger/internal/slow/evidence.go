@@ -13,13 +13,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// evidence is the data that the signs examine: a copy of a stage's measurements, in which the longest batch may
-// still be running.
+// evidence is the data that is checked for signs of slowness. It is a copy of a stage's measurements, except that
+// its longest batch may be a batch that is still running.
 type evidence struct {
 	Stage
 	Moment
 	stage  *workpb.StagePlan // nil unless the stage processes records
-	others total             // the finished batches, without the longest
+	others total             // the sum over all finished batches except the longest batch
 }
 
 func newEvidence(s Stage, m Moment) *evidence {
@@ -36,7 +36,8 @@ func newEvidence(s Stage, m Moment) *evidence {
 	return e
 }
 
-// wallTime converts a part of the attempts' total time to the same fraction of the stage's wall-clock time.
+// wallTime estimates how much wall-clock time corresponds to a part of the attempts' total time. For example, half
+// of the attempts' time gives half of the stage's wall-clock time.
 func (e *evidence) wallTime(part time.Duration) time.Duration {
 	return scale(e.active, share(part, e.busy+e.Oldest.Took))
 }
@@ -44,7 +45,7 @@ func (e *evidence) wallTime(part time.Duration) time.Duration {
 // heldUp is the time that idle slots have spent waiting for the longest batch.
 func (e *evidence) heldUp() time.Duration { return min(e.lost[Tail], e.longest.Took) }
 
-// leavesSlotsIdle reports whether many slots had nothing to do but to wait for the longest batch.
+// leavesSlotsIdle reports whether many slots were idle while they waited for the longest batch.
 func (e *evidence) leavesSlotsIdle() bool { return share(e.heldUp(), e.active) > idleShare }
 
 func (e *evidence) idleSlots() string {
@@ -75,14 +76,14 @@ func (e *evidence) fileName(s *workpb.Split) string {
 	if f == nil {
 		return fmt.Sprintf("number %d", s.Fragment+1)
 	}
-	name, _, _ := strings.Cut(cmp.Or(f.Name, f.Path), "?") // a URL's query may be a secret
+	name, _, _ := strings.Cut(cmp.Or(f.Name, f.Path), "?") // drop a URL's query, which may be secret
 	return quote(path.Base(name))
 }
 
 func (e *evidence) label() string { return quote(plan.Label(e.Plan, e.Number)) }
 
-// quote formats external text for use in a sentence. It doesn't shorten errors and records, because they are
-// masked later, and a truncated secret would not be recognized.
+// quote prepares external text, such as an error or a record, for use in a sentence. It doesn't shorten errors and
+// records: secrets in them are masked later, and masking would miss a secret that was cut in half.
 func quote(text string) string {
 	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
 }

@@ -9,10 +9,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// linkKind is the kind of the reason that names a link.
+// linkKind is the kind of finding that blames a slow network link.
 const linkKind = "link"
 
-// links has the name and the remedy of each link.
+// links has, for each kind of network link, a description and the advice to give if that link is slow.
 var links = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
 		"Give the coordinator a bucket as --store that the workers can reach, and put large input there instead of uploading it. " +
@@ -27,13 +27,14 @@ var links = [...]struct{ name, advice string }{
 		"Filter, aggregate or drop columns before a join or a sort, or use machines with faster links."},
 }
 
-// hiddenByLink lists the kinds of findings whose advice is misleading if the job loses more time to a link.
+// hiddenByLink lists the kinds of findings that are hidden if a slow network link has cost the job more time than
+// they have. Their advice would be misleading in that case.
 var hiddenByLink = []string{"no_slot", "retries", "concurrency", "slow_worker", "straggler"}
 
 // LinkTimes is the total time that attempts have waited for each kind of link.
 type LinkTimes [len(links)]time.Duration
 
-// Add adds an attempt's report, which may be nil. It ignores an unknown link.
+// Add adds the time that one attempt has waited for a link. It ignores a nil argument and an unknown kind of link.
 func (t *LinkTimes) Add(wait *workpb.LinkWait) {
 	if link := int(wait.GetLink()); link > 0 && link < len(t) {
 		t[link] += wait.GetTime().AsDuration()
@@ -59,14 +60,17 @@ func slowLink(e *evidence) finding {
 	return finding{scale(e.active, waited), fmt.Sprintf("The network is the limit: batches waited %s of their time, mostly for %s.", percent(waited), worst.name), worst.advice}
 }
 
-// A worker's own link is the bottleneck if the worker has more than narrowShare of all link time, and less than
-// narrowSpeed of the other workers' speed.
+// One worker's network link is the bottleneck if two conditions hold. The worker accounts for more than
+// narrowShare of the time that all workers spend on links. And its transfer speed is below narrowSpeed times the
+// speed of the other workers.
 const narrowShare, narrowSpeed = 0.5, 0.2
 
-// narrowLink returns the worker whose own link is the bottleneck, and its relative speed. It returns "" if there
-// is none. A link that all workers share slows them all equally.
+// narrowLink returns the worker whose own network link is the bottleneck, or "" if there is none. It also returns
+// that worker's speed relative to the other workers. A slow link that all workers share doesn't count, because it
+// slows them all equally.
 func (e *evidence) narrowLink() (plan.WorkerID, float64) {
-	if !plan.HasRecords(e.stage) { // speeds aren't comparable, because partitions differ in size
+	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
+	if !plan.HasRecords(e.stage) {
 		return "", 0
 	}
 	each, all := map[plan.WorkerID]total{}, total{}
@@ -76,7 +80,8 @@ func (e *evidence) narrowLink() (plan.WorkerID, float64) {
 	for _, b := range e.HeldUp {
 		each[b.Worker], all = each[b.Worker].plus(b.linkTotal()), all.plus(b.linkTotal())
 	}
-	for id, own := range each { // the order doesn't matter: only one worker can have more than half
+	// Map order doesn't affect the result, because only one worker can have more than half of the time.
+	for id, own := range each {
 		rest := all.minus(own)
 		if share(own.took, all.took) > narrowShare && rest.took > 0 && own.speed() < narrowSpeed*rest.speed() {
 			return id, own.speed() / rest.speed()

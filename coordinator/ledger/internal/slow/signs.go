@@ -15,12 +15,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// signs lists all reasons, causes before their symptoms. docs/reference/speed.md has the same table.
+// signs lists all reasons why a job can be slow. A cause comes before its symptoms. docs/reference/speed.md has
+// the same table.
 var signs = []struct {
 	kind      string
 	appliesTo func(*workpb.StagePlan) bool
 	find      func(*evidence) finding
-	unless    []string // earlier kinds that explain this one
+	unless    []string // the sign is skipped if a sign of one of these kinds was found
 }{
 	{linkKind, finite, slowLink, nil},
 	{"full_disk", finite, fullDisk, nil},
@@ -46,24 +47,26 @@ func stream(s *workpb.StagePlan) bool  { return s.GetCut().GetSerial() }
 func finite(s *workpb.StagePlan) bool  { return !stream(s) }
 func batched(s *workpb.StagePlan) bool { return s != nil && finite(s) }
 
-// The thresholds of the signs.
+// The thresholds at which the signs of slowness are reported.
 const (
 	idleShare, retryShare, limitShare = 0.3, 0.1, 0.5
 
-	// An outlier takes this many times the usual time.
+	// A batch is an outlier if it takes this many times as long as the average batch.
 	outlier = 5
-	// The batches of an exchange get equal bytes, unless a key prevents it. So a small factor shows skew.
+	// A batch is skewed if it has this many times the expected number of records. The factor can be small, because
+	// the batches of an exchange have equal sizes unless one key is very frequent.
 	skewed = 2
-	// A batch is worth splitting if it reaches longBatch or largeBytes. A key is worth splitting if it has
-	// manyRecords.
+	// A batch is worth splitting if it runs for longBatch, or has a size of largeBytes. A frequent key is worth
+	// splitting if its batch has at least manyRecords records.
 	longBatch, largeBytes, manyRecords = 10 * time.Second, 1 << 20, 1000
-	// A worker is slow if it has less than slowSpeed of the other workers' speed, over at least leastBatches
-	// batches.
+	// A worker is slow if its speed is below slowSpeed times the speed of the other workers. The comparison needs
+	// at least leastBatches batches on each side.
 	slowSpeed, leastBatches = 0.5, 3
-	// Startup overhead dominates if there are manyStarts starts that each run for less than shortStart, or that
-	// each read a file smaller than smallBytes.
+	// Startup overhead matters only if a stage has at least manyStarts batches or files. A batch or a file counts
+	// as short if it takes less than shortStart, and a file counts as small if it has fewer than smallBytes.
 	manyStarts, shortStart, smallBytes = 200, 50 * time.Millisecond, 100_000
-	// watermarkGap is how far one partition's event time may be behind another's.
+	// watermarkGap is how far one partition's event time may lag behind the newest partition before the lag is
+	// reported.
 	watermarkGap = time.Minute
 )
 
@@ -136,7 +139,8 @@ func skew(e *evidence) finding {
 		return finding{}
 	}
 	key := "key"
-	if name := e.stage.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") { // the planner's own columns mean nothing to the user
+	// Name the key, unless it is an internal column of the planner, which would mean nothing to the user.
+	if name := e.stage.Reads[keyed].Key; name != "" && !strings.Contains(name, "__") {
 		key += " (" + quote(name) + ")"
 	}
 	part := float64(b.Records) / float64(b.Records+e.others.records)
@@ -182,7 +186,8 @@ func largeFile(e *evidence) finding {
 }
 
 func slowWorker(e *evidence) finding {
-	if !plan.HasRecords(e.stage) { // speeds aren't comparable, because partitions differ in size
+	// Partitions differ in size, so the workers' speeds can't be compared in such a stage.
+	if !plan.HasRecords(e.stage) {
 		return finding{}
 	}
 	var name plan.WorkerID
@@ -202,7 +207,7 @@ func slowWorker(e *evidence) finding {
 	cost := e.wallTime(scale(slowest.took+e.workers[name].longest.took, 1-speed))
 	if e.longest.Worker == name {
 		cost = max(cost, e.heldUp())
-	} else if cost < e.heldUp() { // a batch elsewhere decides when the stage ends
+	} else if cost < e.heldUp() { // a batch on another worker delays the stage more, so don't blame this worker
 		return finding{}
 	}
 	return finding{cost, fmt.Sprintf("Worker %s took %.1f times as long as the others for the same work.", name, 1/speed),
@@ -247,7 +252,7 @@ func smallBatches(e *evidence) finding {
 	}
 	text := fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.done.batches, e.done.meanTime().Round(100*time.Microsecond))
 	switch {
-	case e.stage.GetByItem(): // the user can't choose these batches
+	case e.stage.GetByItem(): // give no advice, because the user can't change the size of these batches
 	case e.fixedSize():
 		return finding{e.active / 2, text, "Ask for larger batches, or leave their size to Millrace."}
 	case e.stage.Cut.GetMaxFiles() > 0 && e.readsFiles():
@@ -276,7 +281,7 @@ func streamLag(e *evidence) finding {
 		lagAdvice(e.Stream)}
 }
 
-// lagAdvice names the part that limits a stream, and the remedy.
+// lagAdvice says which part of a stream is the bottleneck, and what the user can do about it.
 func lagAdvice(s *pb.StreamStatus) string {
 	switch s.GetLimit() {
 	case pb.StreamLimit_STREAM_LIMIT_STEPS:

@@ -1,5 +1,5 @@
-// Package slow answers "why is this job slow?". It compares a stage's measurements with a table of
-// signs, and ranks the findings by the time that they have cost. It has no effect on scheduling.
+// Package slow answers "why is this job slow?". It checks a stage's measurements for known signs of slowness, and
+// ranks the findings by the time that they have cost. It has no effect on scheduling.
 package slow
 
 import (
@@ -17,13 +17,14 @@ const (
 	// A reason is reported only if it has cost at least leastCost, and at least leastShare of its job's time.
 	leastCost  = 2 * time.Second
 	leastShare = 0.05
-	// briefStage is the time below which a stage is not examined.
+	// briefStage is how long a stage must have run or waited before it is checked for signs of slowness.
 	briefStage = 100 * time.Millisecond
-	// maxFindingBytes limits a finding.
+	// maxFindingBytes limits the length of a finding's text.
 	maxFindingBytes = 1_000
 )
 
-// Moment is the current state of a stage, which its accumulated measurements don't include.
+// Moment holds the facts about a stage at the present moment, such as its running batches. The totals in Stage
+// don't include them.
 type Moment struct {
 	Now      plan.Time
 	Oldest   Batch            // the oldest running batch, if any
@@ -31,20 +32,22 @@ type Moment struct {
 	Failures int64            // how many failures had that error
 	Stream   *pb.StreamStatus // nil unless a stream is running
 
-	// RunningTime and RunningOnLinks are sums over the running batches, up to their latest reports.
+	// RunningTime is the total time of the running batches. RunningOnLinks is the part of that time spent waiting
+	// for network links. Both are as of each batch's latest report.
 	RunningTime    time.Duration
 	RunningOnLinks LinkTimes
 	// HeldUp lists the running batches that have waited for a link.
 	HeldUp []Batch
 }
 
-// finding is the result of checking a job for one sign. The zero value means that the job doesn't show the sign.
+// finding is the result of checking a job for one sign of slowness. The zero value means that the job doesn't show
+// the sign.
 type finding struct {
 	cost         time.Duration // an estimate of how much sooner the job could be done
 	text, advice string
 }
 
-// Findings are the signs that a job's stages have shown, one of each kind.
+// Findings lists the signs of slowness that a job's stages have shown, with one entry for each kind of sign.
 type Findings []summary
 
 type summary struct {
@@ -53,13 +56,14 @@ type summary struct {
 	cost  time.Duration // the sum over all stages
 }
 
-// Brief reports whether the stage is too young to show a sign.
+// Brief reports whether the stage has run too briefly to be checked for signs of slowness.
 func (s Stage) Brief(now plan.Time) bool {
 	s.Enter(now, Nothing, 0)
 	return s.active+s.lost[Slot]+s.lost[Reader]+s.lost[Backoff]+s.lost[Room] < briefStage
 }
 
-// With returns the findings together with those of a further stage.
+// With checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
+// for that stage.
 func (all Findings) With(s Stage, m Moment) Findings {
 	e, all := newEvidence(s, m), slices.Clone(all)
 	var shown []string
@@ -86,7 +90,8 @@ func (all Findings) add(kind string, f finding) Findings {
 	return all
 }
 
-// Reasons returns the findings that matter in a job of this duration, the most costly first.
+// Reasons returns the most costly findings, in descending order of cost. It leaves out findings whose cost is
+// small compared to the job's elapsed time.
 func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b summary) int { return cmp.Compare(b.cost, a.cost) })

@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The signs that depend on scheduling are tested in the ledger's script reasons.txt.
+// Some signs of slowness depend on scheduling. They are tested in the ledger's test script reasons.txt, not here.
 
 func kindsOf(reasons []*pb.SlowReason) string {
 	var kinds []string
@@ -29,9 +29,11 @@ func kindsOf(reasons []*pb.SlowReason) string {
 func TestSignsOfManyBatches(t *testing.T) {
 	const files, ms = 1000, time.Millisecond
 	for name, c := range map[string]struct {
-		cut            *workpb.Cut
-		bytes          int64
-		onA, onB, last time.Duration // the last batch runs on b
+		cut   *workpb.Cut
+		bytes int64
+		// onA and onB are the durations of a batch on the workers a and b. The last batch runs on b, and has its
+		// own duration.
+		onA, onB, last time.Duration
 		want           string
 	}{
 		"quick batches of our choice": {nil, 1e6, 40 * ms, 40 * ms, 40 * ms, ""},
@@ -64,7 +66,9 @@ func TestSignsOfManyBatches(t *testing.T) {
 
 func TestALinkIsBlamedInPlaceOfAWorker(t *testing.T) {
 	for name, c := range map[string]struct {
-		onB, linkOnB time.Duration // a batch on a takes a second
+		// onB is the duration of a batch on worker b, and linkOnB is the part of it spent on a link. A batch on
+		// worker a takes one second.
+		onB, linkOnB time.Duration
 		want         string
 	}{
 		"a slow machine":            {9 * time.Second, 0, "slow_worker"},
@@ -160,7 +164,7 @@ func TestAdviceFollowsAStreamsLimit(t *testing.T) {
 
 func TestOnlyTheMostCostlyReasonsAreShown(t *testing.T) {
 	var all Findings
-	for i, kind := range []string{"a", "b", "a", "c", "b", "d"} { // a 40 s, b 70 s, c 40 s, d 60 s
+	for i, kind := range []string{"a", "b", "a", "c", "b", "d"} { // total costs: a 40 s, b 70 s, c 40 s, d 60 s
 		all = all.add(kind, finding{cost: time.Duration(i+1) * 10 * time.Second})
 	}
 	for elapsed, want := range map[time.Duration]string{time.Minute: "b d a", 15 * time.Minute: "b d", time.Hour: ""} {

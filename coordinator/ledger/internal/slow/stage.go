@@ -12,7 +12,7 @@ import (
 // Wait is the reason why a stage doesn't run more batches.
 type Wait uint8
 
-// The waits.
+// The reasons why a stage may wait.
 const (
 	Nothing Wait = iota // it has its share of the slots, or it is paused
 	Slot                // it has no slot at all
@@ -27,26 +27,28 @@ const (
 // Stage measures one stage of a job. Each measurement takes constant time.
 type Stage struct {
 	Plan   *workpb.Plan
-	Number int         // in Plan, from 1; 0 unless the stage processes records
+	Number int         // the stage's number in Plan, from 1; 0 unless it processes records
 	Layout *cut.Layout // nil unless the stage reads the source or a table
 	Limits *pb.StepLimits
 	Slots  int // the number of batches that could run at once
 
 	wait    Wait
 	running int
-	since   plan.Time            // when wait and running last changed
-	lost    [waits]time.Duration // the time that each wait has cost
-	active  time.Duration        // the time with a running batch
+	since   plan.Time            // when the fields wait and running last changed
+	lost    [waits]time.Duration // the time lost for each kind of Wait
+	active  time.Duration        // how long at least one batch was running
 
 	done    total
 	workers map[plan.WorkerID]*workerTotal
 	longest Batch
 
-	busy, rateWait, retrying time.Duration // sums over attempts; busy includes the others
-	onLinks                  LinkTimes     // a part of busy too
+	// busy is the total time of all attempts. It includes rateWait, the time spent waiting for a rate limit, and
+	// retrying, the time spent on failures and retries.
+	busy, rateWait, retrying time.Duration
+	onLinks                  LinkTimes // the part of busy that was spent waiting for network links
 
-	withoutRoom time.Duration // time of the attempts that hit a full disk; a part of busy too
-	fullDisk    string        // the error of the last such attempt
+	withoutRoom time.Duration // the part of busy spent in attempts that hit a full disk
+	fullDisk    string        // the error of the last attempt that hit a full disk
 }
 
 // Batch is a running or a successful attempt.
@@ -56,12 +58,12 @@ type Batch struct {
 	From, To plan.Position
 	Slots    int
 	Records  int64
-	Took     time.Duration // without the time on a link
+	Took     time.Duration // excludes the time spent waiting for a network link
 	OnLink   time.Duration
 	Running  bool
-	// Input is the name that its worker has reported, if any.
+	// Input is the name of the batch's input, if the worker has reported it.
 	Input string
-	// SlowRecord is the record of a call that takes long, if any.
+	// SlowRecord names the record that a slow call is processing. It is empty if no call is slow.
 	SlowRecord string
 }
 
@@ -83,7 +85,7 @@ func (t total) minus(u total) total {
 	return t.plus(total{-u.batches, -u.positions, -u.records, -u.took})
 }
 
-// speed is in positions per second of one slot.
+// speed returns how many positions one slot processes per second.
 func (t total) speed() float64 { return float64(t.positions) / max(t.took, 1).Seconds() }
 
 func (t total) meanTime() time.Duration { return t.took / time.Duration(max(t.batches, 1)) }
@@ -92,23 +94,26 @@ func (t total) meanTime() time.Duration { return t.took / time.Duration(max(t.ba
 // doesn't make the worker look slow.
 type workerTotal struct {
 	longest, usual total
-	onLink         total // all batches, with only their time on a link
+	onLink         total // all batches, counting only their time on network links
 }
 
-// Enter notes the stage's wait and its number of running batches from now on.
+// Enter records a change in the stage's state. From now on, the stage waits for the given reason, and has the
+// given number of running batches.
 func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
 	passed := now.Sub(s.since)
 	if s.running > 0 {
 		s.active += passed
 	}
-	if s.wait == Tail || s.wait == Backoff || s.wait == Room { // only the idle slots lose time
+	// During these waits, other batches may keep running. Count only the share of the slots that were idle.
+	if s.wait == Tail || s.wait == Backoff || s.wait == Room {
 		passed = scale(passed, 1-float64(s.running)/float64(max(s.Slots, s.running, 1)))
 	}
 	s.lost[s.wait] += passed
 	s.since, s.wait, s.running = now, wait, running
 }
 
-// Reported adds an attempt that did not fail as a whole. Some of its calls may have failed.
+// Reported adds the times from an attempt's outcome. It is for attempts that did not fail as a whole, although
+// some of their calls may have failed.
 func (s *Stage) Reported(o *workpb.Outcome) {
 	s.busy += o.Elapsed.AsDuration()
 	s.rateWait += o.RateWait.AsDuration()
@@ -122,7 +127,7 @@ func (s *Stage) Failed(took time.Duration) {
 	s.retrying += took
 }
 
-// FoundNoRoom adds the time and the error of an attempt that has found a disk full.
+// FoundNoRoom adds the time and the error of an attempt that failed because a disk was full.
 func (s *Stage) FoundNoRoom(took time.Duration, reason string) {
 	s.busy += took
 	s.withoutRoom += took

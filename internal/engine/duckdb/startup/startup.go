@@ -1,7 +1,7 @@
 //go:build cgo
 
-// Package startup opens DuckDB's databases, and decides their initial settings. It imports little, so that
-// a command can open the first database while Go initializes the other packages.
+// Package startup opens DuckDB's databases, and decides their initial settings. It has few imports, so that a
+// command can open the first database while Go is still initializing other packages.
 package startup
 
 import (
@@ -23,11 +23,12 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// ahead holds the result of OpenAhead until Open takes it: a function that waits until the database is open.
+// ahead passes a database from OpenAhead to the next Open. It holds a function that waits until the database is
+// open, and then returns it.
 var ahead = make(chan func() (bindings.Database, error), 1)
 
-// OpenAhead opens the database for the next Open in the background. It does nothing if an earlier call's database
-// is still unused.
+// OpenAhead starts opening a database in the background, so that the next call of Open returns sooner. It does
+// nothing if the database from an earlier call is still unused.
 func OpenAhead() {
 	opened := sync.OnceValues(open)
 	select {

@@ -73,7 +73,7 @@ type domain struct {
 	Removed       bool   `json:"removed"`
 }
 
-// sidecar names a file with some of a checkpoint's adds and removes.
+// sidecar names a file that holds some of a checkpoint's add and remove actions.
 type sidecar struct {
 	Path string `json:"path"`
 }
@@ -108,8 +108,8 @@ type remove struct {
 	RowVersion      *int64             `json:"defaultRowCommitVersion,omitzero"`
 }
 
-// changesData reports whether an add or a remove changes the table's rows. The flag is false only for a
-// compaction.
+// changesData reports whether an add or remove action changes the table's rows, given the action's dataChange
+// flag. The flag is false only for a compaction.
 func changesData(flag *bool) bool { return flag == nil || *flag }
 
 // commit is one version's JSON file.
@@ -150,7 +150,8 @@ func (a action) count() (n int) {
 	return n
 }
 
-// operation returns the commit's operation for a message, as in " (DELETE)".
+// operation returns the name of the commit's operation in a form that can be appended to a message, such as "
+// (DELETE)".
 func (c *commit) operation() string {
 	if name, ok := c.info.Operation.(string); ok {
 		return fmt.Sprintf(" (%.40s)", strings.Trim(fmt.Sprintf("%q", name), `"`))

@@ -19,8 +19,10 @@ import (
 )
 
 const (
-	defaultInterval  = 100                // commits between two checkpoints
-	defaultRetention = 7 * 24 * time.Hour // for removes, which tell VACUUM what old versions still need
+	defaultInterval = 100 // commits between two checkpoints
+	// defaultRetention is how long checkpoints keep remove actions. These actions tell VACUUM which files old
+	// versions still need.
+	defaultRetention = 7 * 24 * time.Hour
 )
 
 // readCheckpoint passes a checkpoint's actions to apply. From Parquet files, it reads only the given columns. It
@@ -164,7 +166,7 @@ func (s *state) checkpointActions(live []*add, removed []*remove, now time.Time)
 var retentionUnits = map[string]time.Duration{"second": time.Second, "minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour, "week": 7 * 24 * time.Hour}
 
 // retention returns how long checkpoints keep a remove action. It returns false if the setting is not of the form
-// "interval 2 weeks". Removes are then kept, which does no harm.
+// "interval 2 weeks". Remove actions are then kept forever, which does no harm.
 func (m *metadata) retention() (time.Duration, bool) {
 	setting, ok := m.Configuration["delta.deletedFileRetentionDuration"]
 	if !ok {

@@ -14,13 +14,14 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-// This file converts between actions and the columns of a checkpoint, by the JSON tags of their Go types.
+// This file converts between actions and the Parquet columns of a checkpoint. The columns are named by the JSON
+// tags of the actions' struct fields.
 
-// tagged is a field of an action.
+// tagged describes a struct field of an action, with the name from its JSON tag.
 type tagged struct {
 	name       string
 	index      int
-	isOptional bool // its zero value is NULL
+	isOptional bool // whether the zero value is stored as NULL
 }
 
 // unwritten lists the fields that Millrace's checkpoints don't have.
@@ -41,10 +42,12 @@ func fieldsOf(t reflect.Type) []tagged {
 	return fields
 }
 
-// decoder decodes one row of a column into a Go value, which must be zero. For NULL, the value stays zero.
+// decoder decodes one row of a column into a Go value. That value must be zero before the call, and stays zero if
+// the row is NULL.
 type decoder func(row int, into reflect.Value)
 
-// decoderOf returns the decoder of a column for a Go type. It ignores unknown members of structs.
+// decoderOf returns a decoder that reads a column into values of the Go type t. The decoder ignores struct members
+// that t lacks.
 func decoderOf(column arrow.Array, t reflect.Type) (decoder, error) {
 	if column.NullN() == column.Len() { // skip all-NULL columns, whose type differs between writers
 		return func(int, reflect.Value) {}, nil
@@ -218,7 +221,8 @@ func arrowType(t reflect.Type) arrow.DataType {
 	return arrow.StructOf(fields...)
 }
 
-// encode appends a value to a column of its arrowType.
+// encode appends a value to a column builder. The builder's type must be the result of arrowType for the value's
+// Go type.
 func encode(column array.Builder, v reflect.Value) {
 	if v = reflect.Indirect(v); !v.IsValid() {
 		column.AppendNull()

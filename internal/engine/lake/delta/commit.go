@@ -20,8 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/location"
 )
 
-// maxStalls limits the attempts to commit a version whose file already exists but can't be read. That happens in a
-// bucket, which reports a name as taken while another writer's request for it is still in progress.
+// maxStalls limits how often a commit is retried when the next version's file exists but can't be read. That
+// happens in a bucket, which reports a name as taken while another writer's request for that name is still in
+// progress.
 const maxStalls = 10
 
 // Committed implements lake.Committer.
@@ -51,8 +52,8 @@ func (t *Table) currentOrEmpty(ctx context.Context) (*state, error) {
 	return s, err
 }
 
-// Commit implements lake.Committer. It creates the file of the next version. If another writer is faster, it
-// checks that writer's commit, and tries the version after it.
+// Commit implements lake.Committer. It creates the log file of the next version. If another writer creates that
+// file first, Commit checks the other commit for conflicts, and then tries the following version.
 func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 	var d *draft
 	for stalls := 0; ; {
@@ -104,15 +105,17 @@ func (t *Table) committed(ctx context.Context, s *state, content []byte) error {
 // draft is a change, converted to the log's actions.
 type draft struct {
 	*lake.Change
-	// protocol and metadata describe the table to create. They are nil if the change has a base.
+	// protocol and metadata describe the table to create. They are nil if the change is for an existing table.
 	protocol *protocol
 	metadata *metadata
 	schema   *schema
 	adds     []*add
 	removes  []*add
 
-	partitions map[string]bool // the partitions that the change claims, by partitionKey
-	files      map[string]bool // the base's files in those partitions, by path
+	// partitions holds the partitions from which the change removes files, by partitionKey. Other writers must not
+	// change them.
+	partitions map[string]bool
+	files      map[string]bool // the base snapshot's files in those partitions, by path
 	checked    int64           // the last version that is known not to conflict
 }
 
@@ -149,8 +152,9 @@ func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *dr
 	return d, err
 }
 
-// baseOf returns the state that a change was made for. An append depends only on the base's columns, so it uses
-// the latest state instead. That matters for a stream, whose base version may be long gone.
+// baseOf returns the state of the table that a change was made for. For an append, it returns the latest state
+// instead, because an append depends only on the table's columns. That matters for a stream, whose base version
+// may be long gone.
 func (t *Table) baseOf(ctx context.Context, d *draft, latest *state) (*state, error) {
 	if !d.isAppend() {
 		return t.stateOf(ctx, d.Base)
@@ -189,8 +193,8 @@ func (t *Table) newAdd(s *schema, file *lake.File) (*add, error) {
 	return a, nil
 }
 
-// escape returns a relative path as a URI, spelled as the deltalake library would. If a file has another spelling,
-// that library fails to remove the old rows when it updates the file. The one difference is that escape also
+// escape returns a relative path as a URI, spelled as the deltalake library would spell it. With any other
+// spelling, that library fails to remove the old rows when it updates the file. Unlike the library, escape also
 // escapes a colon, which could look like the end of a URI scheme.
 func escape(path string) string { return respelled.Replace((&url.URL{Path: path}).EscapedPath()) }
 
@@ -198,8 +202,9 @@ var respelled = strings.NewReplacer("%21", "!", "%27", "'", "%28", "(", "%29", "
 
 // partitionKey identifies a file's partition, regardless of how the file's writer spelled the values.
 func (d *draft) partitionKey(a *add) string {
-	values, _ := d.schema.values(a.PartitionValues) // a file with invalid values matches no claimed partition
-	key, _ := json.Marshal(values)                  // can't fail: the values are strings
+	// Ignore the error. A file with invalid values gets a key that matches none of the partitions in d.partitions.
+	values, _ := d.schema.values(a.PartitionValues)
+	key, _ := json.Marshal(values) // can't fail: the values are strings
 	return string(key)
 }
 
@@ -207,8 +212,8 @@ func (d *draft) claims(a *add) bool {
 	return d.Replaces == lake.ReplacesAll || d.partitions[d.partitionKey(a)]
 }
 
-// claim finds the base's files that a change removes. It also records their partitions, and the other files in
-// those partitions.
+// claim finds the files of the base state that a change removes. It also records the partitions of those files,
+// and all other files in these partitions, so that conflicts can be detected later.
 func (t *Table) claim(ctx context.Context, d *draft, base *state) error {
 	live, _, err := t.replay(ctx, base, "add")
 	if err != nil {
@@ -273,7 +278,7 @@ func (t *Table) rebase(ctx context.Context, d *draft, s *state) error {
 	return nil
 }
 
-// checkBase checks that files which were written for a snapshot may be added to a state.
+// checkBase checks that files written for the snapshot base may still be added to the table in state s.
 func (t *Table) checkBase(s *state, base *lake.Snapshot) error {
 	if s.metadata.ID != base.ID {
 		return t.replaced()
@@ -291,7 +296,8 @@ func sameFields(a, b []lake.Field) bool {
 	})
 }
 
-// conflicts reports whether another writer's action changes a claimed partition.
+// conflicts reports whether another writer's action changes one of the partitions that the draft removes files
+// from.
 func (d *draft) conflicts(folder string, a action) bool {
 	if a.Remove != nil {
 		return d.files[identify(folder, a.Remove.Path)]

@@ -37,7 +37,8 @@ func afterCommit(t *testing.T, m *inMemory, table *Table, c *lake.Change) string
 	return outcome(filesAt(t, m, lake.At{}))
 }
 
-// Each change adds a3 to a table with a1, a2 and b1. The other writer commits before the change, or during it.
+// Each case adds the file a3 to a table with the files a1, a2 and b1. Another writer commits either before that
+// change, or during it.
 func TestConflicts(t *testing.T) {
 	const conflict = "!changed by another writer in version 1"
 	for name, c := range map[string]struct {
@@ -148,7 +149,8 @@ func TestOneChangeFollowsAnEpoch(t *testing.T) {
 	expect(t, afterCommit(t, m, table, &lake.Change{Writer: "job", After: new(int64(5)), Epoch: 6, Base: base, Add: newFiles("b")}), "b")
 }
 
-// A writer crashes before or after a file is created, and then starts again without its memory.
+// Each epoch is committed once, even if the writer crashes just before or after it creates a file, and restarts
+// without its cached state.
 func TestEachEpochIsCommittedOnce(t *testing.T) {
 	const writers, epochs = 8, 30
 	m, crash := withCommits(), errors.New("crash")
@@ -215,8 +217,8 @@ func TestAStreamReadsOnlyNewCommits(t *testing.T) {
 	}
 }
 
-// After other writers have cleaned up the log, the name of the idle writer's next version is free again. A commit
-// under that name would be lost.
+// While a writer is idle, other writers commit and clean up the log. The file name for the idle writer's next
+// version is then free again. The writer must not commit under that name, because the commit would be lost.
 func TestAWriterThatWasIdle(t *testing.T) {
 	m := withCommits(plainProtocol + described(`"delta.checkpointInterval":"3"`))
 	idle := Open(m, folder)
@@ -278,7 +280,8 @@ func TestACheckpointKeepsEverything(t *testing.T) {
 	}
 }
 
-// The writer commits version 1, and a checkpoint may hide some of the later ones.
+// In each case, the writer commits version 1 and other commits follow. Undone must also work if a checkpoint has
+// been written since.
 func TestUndone(t *testing.T) {
 	restore := func(parameters string) string {
 		return `{"commitInfo":{"operation":"RESTORE","operationParameters":{` + parameters + `}}}`

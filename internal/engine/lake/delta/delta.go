@@ -70,7 +70,7 @@ func (t *Table) Appended(ctx context.Context, after int64, snapshot *lake.Snapsh
 	return t.files(ctx, snapshot, func(s *state) ([]*add, error) { return t.appended(ctx, after, s) })
 }
 
-// files yields the files that the function list selects from a snapshot's state.
+// files yields some files of a snapshot. It calls list with the snapshot's state to choose them.
 func (t *Table) files(ctx context.Context, snapshot *lake.Snapshot, list func(*state) ([]*add, error)) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		var adds []*add
@@ -90,7 +90,7 @@ func (t *Table) files(ctx context.Context, snapshot *lake.Snapshot, list func(*s
 	}
 }
 
-// file describes an added file.
+// file converts an add action to a lake.File.
 func (t *Table) file(s *schema, a *add) (_ *lake.File, err error) {
 	file := &lake.File{Size: a.Size}
 	if file.Path, err = resolve(t.folder, a.Path); err != nil {
@@ -113,7 +113,7 @@ func (t *Table) file(s *schema, a *add) (_ *lake.File, err error) {
 	return file, nil
 }
 
-// appended returns the files with new rows in the commits after a version.
+// appended returns the files with the rows that were added after the given version, up to state s.
 func (t *Table) appended(ctx context.Context, after int64, s *state) ([]*add, error) {
 	if after < -1 || after > s.version {
 		return nil, t.refuse("is at version %d, so it has no rows after version %d", s.version, after)
@@ -152,8 +152,8 @@ func (t *Table) damaged(format string, args ...any) error {
 	return t.refuse("has a damaged log: "+format, args...)
 }
 
-// missing replaces a "file not found" error with a refusal, because callers take fs.ErrNotExist to mean that the
-// whole table doesn't exist. It returns other errors unchanged.
+// missing replaces a "file not found" error with an error from refuse, because callers take fs.ErrNotExist to mean
+// that the whole table doesn't exist. It returns other errors unchanged.
 func (t *Table) missing(err error, format string, args ...any) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return t.refuse(format, args...)

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// From these protocol versions on, a table lists its features explicitly. The features that older versions imply
-// are all in the lists below.
+// From these protocol versions on, a table lists its features explicitly. Older versions imply a fixed set of
+// features, and the lists below include all of them.
 const (
 	readerWithFeatures = 3
 	writerWithFeatures = 7
@@ -26,8 +26,9 @@ var readable = []string{
 	"v2Checkpoint", "vacuumProtocolCheck", "variantType", "variantType-preview", "variantShredding", "variantShredding-preview",
 }
 
-// writable lists the additional supported writer features. Some of them are refused if the table actually uses
-// them. A change data feed is supported because commits that add and remove whole files need no change files.
+// writable lists the writer features that are supported in addition to those in readable. Some of them may be
+// enabled, but are refused if the table actually uses them. A change data feed is supported because commits that
+// add and remove whole files need no change files.
 var writable = []string{
 	"allowColumnDefaults", "appendOnly", "changeDataFeed", "checkConstraints", "checkpointProtection", "clustering",
 	"domainMetadata", "generatedColumns", "identityColumns", "inCommitTimestamp", "invariants",

@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake"
 )
 
-// useAll reads a table in every way, and may write to it. Each step must work, or be refused.
+// useAll reads a table in every way, and also writes to it if writes is true. Each step must either work, or fail
+// with a fatal error.
 func useAll(t *testing.T, m *inMemory, writes bool) {
 	check := func(files []*lake.File, err error) bool {
 		if got := outcome(nil, err); strings.HasPrefix(got, "failed: ") {
@@ -96,7 +97,8 @@ func FuzzVector(f *testing.F) {
 	})
 }
 
-// Arrow's reader would allocate 32 GB for these children, which ends the process.
+// A footer that claims billions of child columns must be refused. Arrow's reader would allocate 32 GB for them,
+// which ends the process.
 func TestASchemaWithTooManyChildren(t *testing.T) {
 	footer := []byte("\x15\x02\x19\x1c\x48\x01r\x15\xfe\xff\xff\xff\x0f\x00\x16\x00\x19\x0c\x00")
 	m := withCommits()

@@ -20,8 +20,9 @@ import (
 )
 
 const (
-	maxJSONBytes  = 1 << 30    // the maximum size of a commit
-	maxActions    = 20_000_000 // the limit for a checkpoint, and for the commits that are read together
+	maxJSONBytes = 1 << 30 // the maximum size of a commit
+	// maxActions limits the actions in a checkpoint, and the actions in all commits that are read together.
+	maxActions    = 20_000_000
 	parallelReads = 16
 	hintName      = "_last_checkpoint"
 )
@@ -44,7 +45,7 @@ type checkpoint struct {
 type listing struct {
 	last        int64               // the latest version, or -1
 	modified    map[int64]time.Time // the modification time of each commit, by version
-	checkpoints []checkpoint        // the complete ones, oldest first
+	checkpoints []checkpoint        // the complete checkpoints, oldest first
 }
 
 // list lists the log from a version on.
@@ -72,7 +73,7 @@ func (t *Table) list(ctx context.Context, from int64) (*listing, error) {
 		l.last = max(l.last, id.version)
 		if match[2] != "" {
 			l.modified[id.version] = entry.Modified
-		} else if entry.Size > 0 { // a writer that failed may leave an empty file
+		} else if entry.Size > 0 { // skip empty files, which a failed writer may leave behind
 			found[id] = append(found[id], entry.Name)
 		}
 	}
@@ -87,7 +88,7 @@ func (t *Table) list(ctx context.Context, from int64) (*listing, error) {
 	return l, nil
 }
 
-// checkpointFor returns the latest checkpoint that is not after a version.
+// checkpointFor returns the latest checkpoint at or before the given version.
 func (l *listing) checkpointFor(version int64) checkpoint {
 	for _, c := range slices.Backward(l.checkpoints) {
 		if c.version <= version {
@@ -155,8 +156,8 @@ func (t *Table) parseCommit(version int64, content []byte) (*commit, error) {
 	return c, nil
 }
 
-// readCommits reads the commits after one version, up to another. It opens them by name, because a listing can
-// miss a file that is created meanwhile.
+// readCommits reads the commits from version after+1 to version last. It opens them by name, because a listing can
+// miss a file that is created while the listing runs.
 func (t *Table) readCommits(ctx context.Context, after, last int64) (commits []*commit, _ error) {
 	for actions := 0; after < last; after += parallelReads {
 		group := make([]*commit, min(last-after, parallelReads))

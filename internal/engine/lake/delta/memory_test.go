@@ -23,7 +23,7 @@ const (
 	log    = folder + "/_delta_log/"
 )
 
-// inMemory is a storage that counts its requests, and can disturb a writer.
+// inMemory is an in-memory lake.Storage that counts its requests. A test can intercept its writes.
 type inMemory struct {
 	lock         sync.Mutex
 	files        map[string][]byte
@@ -107,13 +107,14 @@ func withFeatures(reader, writer string) string {
 	return `{"protocol":{"minReaderVersion":3,"minWriterVersion":7,"readerFeatures":[` + reader + `],"writerFeatures":[` + writer + `]}}`
 }
 
-// field returns a column of a schema. Its type and the members of its metadata are JSON.
+// field returns the JSON for one column of a schema. The column's type and the members of its metadata are given
+// as JSON.
 func field(name, of, notes string) string {
 	return fmt.Sprintf(`{"name":%q,"type":%s,"nullable":true,"metadata":{%s}}`, name, of, notes)
 }
 
-// described returns the metadata of a table with the string partition column p, the long column id, and the given
-// further columns.
+// described returns a table's metadata action. The table has a string partition column p, a long column id, and
+// any further columns that are given.
 func described(settings string, more ...string) string {
 	return metadataOf(`"p"`, settings, append([]string{field("id", `"long"`, ""), field("p", `"string"`, "")}, more...)...)
 }
@@ -139,7 +140,7 @@ func compacted(actions string) string {
 	return strings.ReplaceAll(actions, `"dataChange":true`, `"dataChange":false`)
 }
 
-// with adds members to an add or a remove.
+// with inserts more JSON members into an add or remove action.
 func with(action, members string) string {
 	return strings.TrimSuffix(action, "}}") + "," + members + "}}"
 }
@@ -164,7 +165,8 @@ func filesAt(t testing.TB, m *inMemory, at lake.At) ([]*lake.File, error) {
 	return collect(table.Files(t.Context(), s))
 }
 
-// outcome returns the names of files, or the text of an error. It marks an error that is not a refusal.
+// outcome returns the names of the files, or the text of the error. The text starts with "refused" for a
+// *processor.Failure, and with "failed" for other errors.
 func outcome(files []*lake.File, err error) string {
 	if errors.As(err, new(*processor.Failure)) && !errors.Is(err, fs.ErrNotExist) {
 		return "refused: " + err.Error()
@@ -178,8 +180,8 @@ func outcome(files []*lake.File, err error) string {
 	return strings.Join(names, " ")
 }
 
-// expect compares an outcome with the expected text. If that text starts with "!", the rest must be part of a
-// refusal.
+// expect compares an outcome with the expected text. If the expected text starts with "!", the outcome must be a
+// refusal that contains the rest of that text.
 func expect(t *testing.T, got, want string) {
 	t.Helper()
 	reason, isRefusal := strings.CutPrefix(want, "!")

@@ -46,7 +46,8 @@ func withinLimit(size int) int {
 	return size
 }
 
-// watched remembers an error from the storage. Arrow's reader would report that error as if the file were damaged.
+// watched wraps a file, and remembers a read error from the storage. Arrow's reader would report such an error as
+// if the file were damaged.
 type watched struct {
 	io.ReaderAt
 	failure error
@@ -61,7 +62,7 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 	return n, err
 }
 
-// readParquet passes the actions in some columns of a file to visit.
+// readParquet reads the given columns of a checkpoint's Parquet file, and calls visit for each action in them.
 func readParquet(ctx context.Context, in *io.SectionReader, columns []string, visit func(action) error) (err error) {
 	defer recoverAs(&err)
 	// Check the footer first. Arrow's reader allocates whatever a footer asks for, even in goroutines whose panics
@@ -73,7 +74,8 @@ func readParquet(ctx context.Context, in *io.SectionReader, columns []string, vi
 	if err != nil {
 		return err
 	}
-	stored.MetaData().FileMetaData.KeyValueMetadata = nil // so that the types don't depend on the writer
+	// Drop any Arrow schema that the writer has recorded, so that the column types don't depend on the writer.
+	stored.MetaData().FileMetaData.KeyValueMetadata = nil
 	leaves, missing := leavesOf(stored, columns), stored.NumRows()
 	if missing > maxActions {
 		return fmt.Errorf("it has %d rows, and the limit is %d", missing, maxActions)
@@ -109,12 +111,12 @@ func readParquet(ctx context.Context, in *io.SectionReader, columns []string, vi
 	return nil
 }
 
-// leavesOf returns the Parquet columns of some actions.
+// leavesOf returns the indexes of the Parquet leaf columns below the given top-level columns.
 func leavesOf(stored *file.Reader, columns []string) (leaves []int) {
 	for i := range stored.MetaData().Schema.NumColumns() {
 		leaf := stored.MetaData().Schema.Column(i)
 		path := leaf.ColumnPath()
-		// Arrow reads INT96 as nanoseconds, which overflow outside the years 1678 to 2262.
+		// Skip INT96 columns. Arrow reads them as nanoseconds, which overflow outside the years 1678 to 2262.
 		isReadable := leaf.PhysicalType() != parquet.Types.Int96 && leaf.TypeLength() <= decimalBytes
 		if isReadable && slices.Contains(columns, path[0]) && !slices.Contains(path, "partitionValues_parsed") {
 			leaves = append(leaves, i)

@@ -17,8 +17,8 @@ import (
 
 var histories = flag.Uint64("histories", 1, "the number of generated histories")
 
-// sparkTables are tables in testdata, each stored with Spark's result for it. The script delta-tables creates
-// them.
+// sparkTables name the tables in testdata that Spark has written. Each is stored with the rows that Spark reads
+// from it. The script delta-tables creates them.
 var sparkTables = []string{"vectors", "renamed", "ids", "widened", "types", "sidecars"}
 
 // peer calls the functions of testdata/peer.py, which uses deltalake and DuckDB.
@@ -77,8 +77,8 @@ func TestSparksTablesGiveSparksAnswers(t *testing.T) {
 	}
 }
 
-// If Millrace makes a checkpoint from Spark's checkpoint, other readers must still find the deleted rows and the
-// settings in it.
+// Millrace writes a new checkpoint on top of Spark's checkpoint. Other readers must still find the table's deleted
+// rows and settings in the new checkpoint.
 func TestOthersReadOurCheckpointsOfSparksTables(t *testing.T) {
 	p := startPeer(t)
 	for _, name := range []string{"vectors", "sidecars"} {

@@ -146,7 +146,8 @@ func TestTimeTravel(t *testing.T) {
 		recorded(40)+withFeatures("", `"inCommitTimestamp"`)+added("d")+
 			described(`"delta.enableInCommitTimestamps":"true","delta.inCommitTimestampEnablementVersion":"3"`),
 		recorded(50)+added("e"))
-	for version, second := range []int64{10, 30, 20, 1, 99} { // one clock was behind
+	// The files' times are out of order, as if one writer's clock were behind.
+	for version, second := range []int64{10, 30, 20, 1, 99} {
 		m.modified[log+commitName(int64(version))] = time.Unix(second, 0)
 	}
 	for second, want := range map[int64]string{

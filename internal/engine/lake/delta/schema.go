@@ -22,7 +22,7 @@ const (
 	maxNesting     = 64
 )
 
-// primitives has the DuckDB type of each of Delta's plain types, except decimals.
+// primitives maps each of Delta's primitive types, except decimals, to its DuckDB type.
 var primitives = map[string]string{
 	"boolean": "BOOLEAN", "byte": "TINYINT", "short": "SMALLINT", "integer": "INTEGER", "long": "BIGINT", "float": "FLOAT", "double": "DOUBLE",
 	"string": "VARCHAR", "binary": "BLOB", "date": "DATE", "timestamp": "TIMESTAMP WITH TIME ZONE", "timestamp_ntz": "TIMESTAMP",
@@ -35,7 +35,7 @@ type schema struct {
 	fields      []lake.Field
 	partitionBy []string
 	partitions  []*column          // in the order of partitionBy
-	columns     map[string]*column // the other top-level columns of plain types, by their stored names
+	columns     map[string]*column // the other top-level columns of primitive types, by stored name
 	prefixBytes int                // strings of this length may be truncated in statistics
 	mapping     string             // see metadata.mapping
 	obstacle    string             // names a rule that keeps Millrace from writing
@@ -46,7 +46,9 @@ type column struct {
 	name, stored     string
 	kind             string // Delta's type, or "decimal"
 	precision, scale int
-	wasFloat         bool // widened from float, so old text would parse to a different double
+	// wasFloat means that the column was widened from float to double. Text that was written before that would now
+	// parse to a different value.
+	wasFloat bool
 }
 
 // object is a JSON object of a schema. Its members have no fixed types.
@@ -99,7 +101,7 @@ func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 	return s, nil
 }
 
-// plain returns a column of a plain type, or nil if Delta has no such type.
+// plain returns a column of the named primitive type, or nil if Delta has no such type.
 func plain(name string) *column {
 	if primitives[name] != "" {
 		return &column{kind: name}
@@ -120,7 +122,7 @@ func (c *column) duckType() string {
 
 // parseMembers reads the fields of a struct. The prefix is the struct's path, for messages.
 func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.Field, _ error) {
-	taken := map[any]bool{} // names, stored names and IDs
+	taken := map[any]bool{} // the names, stored names and IDs that were seen so far
 	type storedName string
 	for _, f := range member[[]any](of, "fields") {
 		name, notes := member[string](f, "name"), member[object](f, "metadata")
@@ -208,7 +210,8 @@ func (s *schema) parseType(name string, of, nullable any, path string, depth int
 	switch c, nested := plain(named), member[string](of, "type"); {
 	case c != nil:
 		f.Type = c.duckType()
-	case named == "void": // files don't have the column, so it is NULL
+	// Files don't store a void column, so it is always NULL.
+	case named == "void":
 		f.Type, s.obstacle = "INTEGER", "the type void in the column "+path
 	case nested == "struct":
 		f.Type = "STRUCT"

@@ -25,7 +25,8 @@ const (
 	maxCatchUp = 20
 )
 
-// state is a version of a table, without the files of its checkpoint. It doesn't change once it is complete.
+// state describes one version of a table. It doesn't include the list of files from the version's checkpoint. A
+// state is immutable once it has been built.
 type state struct {
 	version    int64
 	time       time.Time
@@ -60,7 +61,8 @@ func (s *state) apply(a action) {
 	}
 }
 
-// advance returns the state after further commits. It refuses a state that can't be read.
+// advance returns the state that results from applying further commits to a state. It fails if Millrace can't read
+// the resulting version.
 func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
 	s := new(*from)
 	s.commits, s.txns, s.domains = slices.Concat(s.commits, commits), maps.Clone(s.txns), maps.Clone(s.domains)
@@ -154,8 +156,10 @@ func (t *Table) current(ctx context.Context) (s *state, err error) {
 
 // catchUp reads the commits after a state without listing the log. It returns nil if the log must be listed.
 //
-// Old commits are always deleted first. So as long as the state's own commit exists, a missing successor has never
-// existed. If the state's commit is gone or different, the log was cleaned up, or the table was recreated.
+// Log cleanup always deletes the oldest commits first. So as long as the state's own commit exists, a missing next
+// commit has simply not been written yet. If the state's commit is gone or different, the log was cleaned up, or
+// the
+// table was recreated.
 func (t *Table) catchUp(ctx context.Context, s *state) (*state, error) {
 	var commits []*commit
 	for len(commits) <= maxCatchUp {
@@ -227,8 +231,9 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 		since, _ := strconv.ParseInt(s.metadata.Configuration["delta.inCommitTimestampEnablementVersion"], 10, 64)
 		recorded, _ = slices.BinarySearch(versions, since)
 	}
-	// In-commit timestamps increase, so use a binary search for them. File times need not increase, so there the
-	// first later time ends the search.
+	// In-commit timestamps always increase, so use a binary search for the commits that have them. Older commits
+	// have only file modification times, which may be out of order. Those commits are scanned up to the first one
+	// that is too late.
 	count := recorded + sort.Search(len(versions)-recorded, func(i int) bool {
 		c, failed := t.readCommit(ctx, versions[recorded+i])
 		err = cmp.Or(err, failed)
@@ -247,8 +252,8 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 	return t.atVersion(ctx, versions[count-1])
 }
 
-// replay returns the live files of a state, oldest first, and the removes that no later add has undone. It reads
-// only the given columns of the checkpoint.
+// replay returns the live files of a state, oldest first. It also returns the remove actions of the files that
+// have not been added again. It reads only the given columns of the checkpoint.
 func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live []*add, removed []*remove, _ error) {
 	// The same path with a different deletion vector is a different logical file.
 	type logicalFile struct{ path, vector string }

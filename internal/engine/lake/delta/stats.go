@@ -21,12 +21,13 @@ const (
 	exactDigits = 15
 	// lastJulianYear is the last year for which Spark may use the Julian calendar.
 	lastJulianYear = 1582
-	// lastYearOfOddZones is the last year in which a time zone's offset had seconds.
+	// lastYearOfOddZones is the last year in which some time zone had a UTC offset that was not a whole number of
+	// minutes.
 	lastYearOfOddZones = 1972
 )
 
-// readStats returns a file's row count, or -1, and its bounds. It ignores unreadable statistics, because
-// statistics are optional.
+// readStats returns a file's row count (-1 if unknown) and the bounds of its columns. It ignores unreadable
+// statistics, because statistics are optional.
 func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 	text := cmp.Or(a.Stats, string(a.ParsedStats))
 	if !json.Valid([]byte(text)) {
@@ -44,7 +45,9 @@ func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 			s.readBounds(part, values, bounds)
 		}
 	}
-	if !isTight { // the count may or may not include deleted rows
+	// The NULL counts may or may not include deleted rows. So trust a count only if it says that no rows or all
+	// rows are NULL.
+	if !isTight {
 		for name, b := range bounds {
 			if b.Nulls != 0 && b.Nulls != rows {
 				bounds[name] = lake.Bounds{Min: b.Min, Max: b.Max, Nulls: -1}
@@ -54,7 +57,7 @@ func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 	return rows, bounds
 }
 
-// readBounds adds one part of the statistics to the bounds.
+// readBounds adds one part of a file's statistics (minValues, maxValues or nullCount) to bounds.
 func (s *schema) readBounds(part, values string, bounds map[string]lake.Bounds) {
 	for name, value := range members(values) {
 		c := s.columns[name]
@@ -97,13 +100,16 @@ func (s *schema) bound(c *column, value string, isUpper bool) *string {
 	switch c.kind {
 	case "binary":
 		ok = false
-	case "float", "double": // NaN is DuckDB's greatest number, and some writers leave it out of the maximum
+	// Don't trust a maximum. NaN is DuckDB's greatest number, and some writers leave it out of the maximum.
+	case "float", "double":
 		ok = !isUpper && !c.wasFloat && text != "NaN"
 	case "decimal":
 		ok = len(strings.TrimLeft(strings.Replace(text, ".", "", 1), "-0")) <= exactDigits
 	case "string":
 		ok = value[0] == '"' && !strings.ContainsRune(text, 0)
-		whole := strings.TrimRight(text, "\uFFFD") // Spark's truncation mark, or half of a character
+		// A trailing U+FFFD is not part of the value. It is Spark's mark for a truncated string, or half of a
+		// character.
+		whole := strings.TrimRight(text, "\uFFFD")
 		if mayBeCut := len(text) >= s.prefixBytes || whole != text; ok && mayBeCut && isUpper {
 			text, ok = above(strings.TrimSuffix(whole, "\x7F")) // \x7F is another truncation mark
 		} else {
@@ -116,8 +122,8 @@ func (s *schema) bound(c *column, value string, isUpper bool) *string {
 	return &text
 }
 
-// timeBound is like bound, for a timestamp. It allows for writers that drop the microseconds, or the seconds in
-// the offsets of old time zones.
+// timeBound is like bound, but for a timestamp. It widens the bound, because some writers drop the microseconds,
+// or drop the seconds from the UTC offsets of historical time zones.
 func (c *column) timeBound(text string, isUpper bool) *string {
 	at, ok := parseTime(text)
 	if !ok || at.Year() <= lastJulianYear {
@@ -133,7 +139,8 @@ func (c *column) timeBound(text string, isUpper bool) *string {
 	return new(c.formatTime(at.Add(-margin)))
 }
 
-// above returns a string that is greater than all strings with a prefix. It reports false if there is none.
+// above returns a string that is greater than all strings with the given prefix. It returns false if there is no
+// such string.
 func above(prefix string) (string, bool) {
 	for prefix != "" {
 		last, size := utf8.DecodeLastRuneInString(prefix)
@@ -209,7 +216,8 @@ func (s *schema) formatStats(file *lake.File) string {
 	return string(text)
 }
 
-// statistic returns a bound as a JSON value, or nil.
+// statistic converts a bound to a JSON value for a file's statistics. It returns nil if the bound must be left
+// out.
 func (c *column) statistic(bound *string, isUpper bool) any {
 	if bound == nil {
 		return nil
@@ -235,7 +243,8 @@ func (c *column) statistic(bound *string, isUpper bool) any {
 			return nil
 		}
 		return text
-	case "timestamp", "timestamp_ntz": // in milliseconds, rounded outwards
+	// Statistics have only milliseconds, so round a lower bound down and an upper bound up.
+	case "timestamp", "timestamp_ntz":
 		at, _ := parseTime(text)
 		if isUpper {
 			at = at.Add(999 * time.Microsecond)
@@ -246,7 +255,9 @@ func (c *column) statistic(bound *string, isUpper bool) any {
 			return at.Format("2006-01-02T15:04:05.000Z")
 		}
 		return at.Format("2006-01-02T15:04:05.000")
-	case "float", "double": // write a float's exact double value, which stays right if the type is widened
+	// Write a float as the double with exactly the same value, so that the bound stays correct if the column is
+	// widened.
+	case "float", "double":
 		x, _ := strconv.ParseFloat(text, 64)
 		if c.kind == "float" {
 			x = float64(float32(x))

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// The layouts of times that both Delta and DuckDB read.
+// These are time layouts that both Delta and DuckDB can parse.
 const (
 	localLayout = "2006-01-02 15:04:05.000000"
 	zonedLayout = "2006-01-02T15:04:05.000000Z"
@@ -43,8 +43,8 @@ func (s *schema) values(stored map[string]*string) (map[string]*string, error) {
 			return nil, fmt.Errorf("has the partition value %.200q for %.200q, which is no %s", *text, c.name, c.duckType())
 		}
 	}
-	// Some writers omit NULL values, so a missing value is fine by itself. But if there is also a value under an
-	// unknown name, that may be the missing value.
+	// Some writers omit NULL values, so a missing value alone is fine. But if the file also has a value under an
+	// unknown name, that might be the missing value, so report an error.
 	if found < len(s.partitions) && found < len(stored) {
 		return nil, fmt.Errorf("has partition values for other columns than %.200q", s.partitionBy)
 	}
@@ -64,8 +64,9 @@ func lookUp(values map[string]*string, name string) (*string, bool) {
 	return nil, false
 }
 
-// canonical returns the canonical spelling of a value, which DuckDB casts exactly. Except for binary values, it is
-// also Delta's spelling of a partition value. It returns false if the text is not a value of the column's type.
+// canonical returns the canonical spelling of a value. DuckDB casts that spelling to the column's type without
+// loss. Except for binary values, Delta spells partition values in the same way. The result is false if the text
+// is not a value of the column's type.
 func (c *column) canonical(text string) (string, bool) {
 	switch c.kind {
 	case "string":

@@ -46,11 +46,13 @@ func (v *vector) id() string {
 	return fmt.Sprintf("%s%s@%d", v.Storage, v.Where, *v.Offset)
 }
 
-// deletes describes the deletion vector of a file. The argument rows is the file's row count, or -1. If the vector
-// is stored in a file, the returned byte range includes the length before the vector and the checksum after it.
+// deletes describes the deletion vector of a data file. The argument rows is the data file's row count, or -1 if
+// unknown. If the vector is stored in a file, the returned byte range also covers the length field before the
+// vector, and the checksum after it.
 func (t *Table) deletes(a *add, rows int64) (d lake.Deletes, err error) {
 	v := a.Vector
-	d = lake.Deletes{Kind: lake.DeltaVector, Count: v.Count, Offset: 1, Length: int64(v.Bytes) + 8} // byte 0 is the file's version
+	// The offset defaults to 1, because byte 0 of a vector file holds the format version.
+	d = lake.Deletes{Kind: lake.DeltaVector, Count: v.Count, Offset: 1, Length: int64(v.Bytes) + 8}
 	if v.Offset != nil {
 		d.Offset = int64(*v.Offset)
 	}
@@ -77,7 +79,7 @@ func (t *Table) deletes(a *add, rows int64) (d lake.Deletes, err error) {
 	return d, err
 }
 
-// decodeZ85 returns nil if the text is not valid.
+// decodeZ85 decodes text in the Z85 encoding. It returns nil if the text is not valid.
 func decodeZ85(text string) (decoded []byte) {
 	if len(text)%5 != 0 {
 		return nil

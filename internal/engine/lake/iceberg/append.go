@@ -30,7 +30,7 @@ type appending struct {
 	change *lake.Change
 	id     int64 // the ID of the new snapshot
 
-	// These belong to the latest attempt.
+	// These fields are set anew for each attempt to commit.
 	reader
 	schema   *schema
 	sequence int64
@@ -38,7 +38,8 @@ type appending struct {
 	added *manifest // the manifest of the new files, which later attempts reuse
 }
 
-// prepare writes the files for a snapshot after the table's current one, and returns the request that commits it.
+// prepare writes the manifest files for a new snapshot on top of the table's current snapshot. It returns the
+// catalog request that commits the new snapshot.
 func (a *appending) prepare(ctx context.Context, r reader) (request object, err error) {
 	if a.schema, err = r.writable(); err != nil {
 		return nil, err
@@ -70,7 +71,9 @@ func (a *appending) prepare(ctx context.Context, r reader) (request object, err 
 		header["parent-snapshot-id"] = fmt.Sprint(parent.ID)
 	}
 	list, err := writeAvro(listSchema(), header, manifests)
-	if err != nil { // a manifest list of format version 1 may lack counts
+	// Writing can fail because manifests from a list in format version 1 may lack the counts that version 2
+	// requires.
+	if err != nil {
 		return nil, processor.Fatal("can't append to %s, because its manifest list is incomplete (%v): rewrite it, as with Spark's rewrite_manifests", r.name, err)
 	}
 	path := a.newPath(fmt.Sprintf("snap-%d-", s.ID))
@@ -130,8 +133,8 @@ func (a *appending) newPath(prefix string) string {
 	return location.Join(a.folder, metadataFolder, prefix+strings.ToLower(rand.Text())+".avro")
 }
 
-// spell respells a path in the table's bucket or file system in the catalog's style, so that other engines can
-// open it with their settings.
+// spell rewrites a path to use the same scheme and prefix as the table's location in the catalog, so that other
+// engines can open it with their settings. A path outside the table's bucket or file system is returned unchanged.
 func (m *metadata) spell(path string) string {
 	theirs, ours := strings.TrimRight(m.Location, "/"), m.folder
 	key := location.Of(ours).Key
@@ -141,7 +144,7 @@ func (m *metadata) spell(path string) string {
 	return path
 }
 
-// merge replaces our own small manifests by one, if there are enough of them.
+// merge combines the small manifests that Millrace has written into one manifest, if there are enough of them.
 func (a *appending) merge(ctx context.Context, manifests []*manifest) ([]*manifest, error) {
 	var small, others []*manifest
 	for _, m := range manifests {
@@ -240,13 +243,15 @@ func (d *dataFile) addStatistics(id int32, t primitive, b lake.Bounds) {
 	}
 	if upper := t.encodeBound(b.Max); len(upper) > 0 {
 		if d.Upper = append(d.Upper, statistic[[]byte]{id, upper}); t.isFloat() {
-			// The column has no NaN, because NaN would exceed the upper bound.
+			// Record that the column has no NaN. If it had one, there would be no upper bound, because NaN is the
+			// greatest value.
 			d.NaNs = append(d.NaNs, statistic[int64]{id, 0})
 		}
 	}
 }
 
-// encodeBound returns a bound, or nil if Iceberg can't express it.
+// encodeBound converts the text of a bound to Iceberg's binary form. It returns nil if Iceberg can't express the
+// bound.
 func (t primitive) encodeBound(text *string) []byte {
 	if text == nil || len(*text) > maxBoundBytes || t.name == "uuid" {
 		return nil
@@ -258,7 +263,8 @@ func (t primitive) encodeBound(text *string) []byte {
 	return t.encode(value)
 }
 
-// writeManifest writes a manifest whose entries are all added, or all existing.
+// writeManifest writes a manifest. Either all of its entries have the status "added", or all have the status
+// "existing".
 func (a *appending) writeManifest(ctx context.Context, entries []*entry) (*manifest, error) {
 	spec := append([]partitionField{}, a.specs[a.SpecID]...)
 	m := &manifest{SpecID: a.SpecID, Sequence: a.sequence, MinSequence: a.sequence, Snapshot: &a.id, Partitions: &[]partitionSpan{}}

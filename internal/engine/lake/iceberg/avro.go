@@ -30,7 +30,8 @@ const (
 // not enough, because the file is compressed.
 const maxRecords = 1 << 20
 
-// manifest is a record of a manifest list. Version 1 has no content and no sequence numbers, and may lack the counts.
+// manifest is one record of a manifest list. In format version 1, the record lacks the content field and the
+// sequence numbers, and may lack the counts.
 type manifest struct {
 	Path         string           `avro:"manifest_path"`
 	Length       int64            `avro:"manifest_length"`
@@ -47,13 +48,13 @@ type manifest struct {
 	DeletedRows  *int64           `avro:"deleted_rows_count"`
 	Partitions   *[]partitionSpan `avro:"partitions"`
 	Key          []byte           `avro:"key_metadata"`
-	// Spark's names before Iceberg 1.4.
+	// Spark used these field names before Iceberg 1.4.
 	OldAdded    *int32 `avro:"added_data_files_count"`
 	OldExisting *int32 `avro:"existing_data_files_count"`
 	OldDeleted  *int32 `avro:"deleted_data_files_count"`
 }
 
-// partitionSpan encloses the values of one partition field in a manifest.
+// partitionSpan is a range that contains all values of one partition field in a manifest.
 type partitionSpan struct {
 	HasNull bool    `avro:"contains_null"`
 	HasNaN  *bool   `avro:"contains_nan"`
@@ -85,8 +86,8 @@ type dataFile struct {
 	Lower     []statistic[[]byte] `avro:"lower_bounds"`
 	Upper     []statistic[[]byte] `avro:"upper_bounds"`
 	Key       []byte              `avro:"key_metadata"`
-	// A delete file may name the one data file that it applies to. A deletion vector always does, and also gives
-	// its position within its own file.
+	// Of is set if a delete file applies to just one data file, and names that file. A deletion vector always sets
+	// it. The next fields then give the vector's position within the delete file.
 	Of     string `avro:"referenced_data_file"`
 	Offset *int64 `avro:"content_offset"`
 	Length *int64 `avro:"content_size_in_bytes"`
@@ -101,7 +102,8 @@ type statistic[T any] struct {
 	Value T     `avro:"value"`
 }
 
-// readAvro calls begin with a file's schema. Then it calls each for every record, until each returns false.
+// readAvro reads an Avro file. It calls the function begin with the file's schema. Then it calls the second
+// function for every record, and stops when that function returns false.
 func readAvro[T any](content []byte, begin func(*avro.Schema) error, each func(*T) bool) error {
 	options := []avro.SchemaOpt{avro.WithLaxNames(nil)}
 	for _, raw := range []string{"date", "time-micros", "timestamp-micros", "timestamp-nanos", "decimal", "uuid"} {
@@ -175,7 +177,7 @@ func partitionNames(schema *avro.Schema, spec []partitionField) (names []string,
 	return names, nil
 }
 
-// writeAvro returns a file with some records.
+// writeAvro encodes records as an Avro file, and returns its content.
 func writeAvro[T any](record object, header map[string]string, records []*T) ([]byte, error) {
 	text, err := json.Marshal(record)
 	if err != nil {
@@ -228,7 +230,8 @@ func listSchema() object {
 		optional(507, "partitions", object{"type": "array", "items": span, "element-id": 508}))
 }
 
-// manifestSchema returns the schema of a manifest of data files of version 2, given the fields of its partitions.
+// manifestSchema returns the Avro schema of a manifest that lists data files, in format version 2. The argument
+// holds the partition fields.
 func manifestSchema(partition []object) object {
 	statistics := func(id int32, name string, keyID int32, t string) object {
 		pair := record(fmt.Sprintf("k%d_v%d", keyID, keyID+1), required(keyID, "key", "int"), required(keyID+1, "value", t))
@@ -243,7 +246,7 @@ func manifestSchema(partition []object) object {
 		optional(3, "sequence_number", "long"), optional(4, "file_sequence_number", "long"), required(2, "data_file", file))
 }
 
-// avroType returns the type of the partition field with an ID.
+// avroType returns the Avro type for a partition field of type t with the given field ID.
 func (t primitive) avroType(id int32) any {
 	switch name := fmt.Sprint("fixed_", id); t.name {
 	case "date":

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// requestTimeout limits one request to a catalog, with its answer.
+	// requestTimeout limits one request to a catalog, including the time to read the response.
 	requestTimeout = 2 * time.Minute
 	// urlForm is the advice for a malformed URL.
 	urlForm = "write iceberg://HOST/NAMESPACE/TABLE, and after ? any of warehouse=NAME, path=/PATH/OF/THE/API and tls=true or false, with & between them"
@@ -30,8 +30,11 @@ const (
 
 // inCatalog is a table in a REST catalog.
 //
-// Requests go only to the address in the table's URL. The catalog's settings are used only if they affect a
-// request's path. Other endpoints, and credentials for the table's files, are ignored.
+// Requests go only to the address in the table's URL. Of the settings that the catalog sends, only those that
+// affect
+// a request's path are used. If the catalog names other endpoints, or sends credentials for the table's files,
+// they
+// are ignored.
 type inCatalog struct {
 	table
 	client    *network.Client
@@ -44,13 +47,15 @@ type inCatalog struct {
 	routes    atomic.Pointer[routes]
 }
 
-// routes has the escaped paths of requests, below /v1.
+// routes holds the URL paths of the catalog's endpoints. The paths are escaped, and relative to /v1.
 type routes struct{ namespaces, tables, table string }
 
 // InCatalog returns the table iceberg://HOST/NAMESPACE/TABLE of a REST catalog. It makes no connection.
 //
-// A namespace may have several levels. The URL's parameters are warehouse, path (the part of the catalog's URI
-// after its host) and tls, which is true by default except on loopback. The address's password is sent as a bearer token.
+// A namespace may have several levels. The URL may have the parameters warehouse, path and tls. The path is the
+// part
+// of the catalog's URI after the host. TLS is on by default, except for loopback addresses. If the address has a
+// password, it is sent as a bearer token.
 func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lake.Committer, error) {
 	to, err := url.Parse(tableURL)
 	if namesHost := err == nil && to.Scheme == "iceberg" && to.Hostname() != ""; !namesHost || to.Fragment != "" {
@@ -162,7 +167,7 @@ func (c *inCatalog) loadTable(ctx context.Context) (*metadata, error) {
 	}
 	m, err := c.callForTable(ctx, r.table, nil)
 	// Trust a 404 only if it comes from the catalog itself. A proxy in front of a stopped catalog may answer 404
-	// too, which must not make a writer's epoch seem lost.
+	// too. The table would then seem to be gone, together with the record of which epochs were committed.
 	if answer, _ := errors.AsType[refusal](err); answer.status == http.StatusNotFound && answer.isCatalogs {
 		return nil, noTable(c.name + ": the catalog has no such table")
 	}
@@ -179,7 +184,8 @@ func (c *inCatalog) callForTable(ctx context.Context, path string, body any) (*m
 	if err != nil {
 		return nil, err
 	}
-	// The catalog must not make this process send requests to a web server of its choice.
+	// Refuse a table whose location is a web URL. Otherwise the catalog could make this process send requests to
+	// any web server.
 	if err := location.Check(m.folder); err != nil || location.Of(m.folder).IsWeb() {
 		return nil, m.unsupported("its files at "+location.Redacted(m.folder), "it reads tables in folders and in buckets at s3://, gs:// or az://")
 	}
@@ -226,7 +232,7 @@ func (c *inCatalog) call(ctx context.Context, path string, body, answer any) (er
 // refusal is a catalog's answer with an error status.
 type refusal struct {
 	status     int
-	isCatalogs bool // the response has the format of a catalog's error
+	isCatalogs bool // whether the response is in a catalog's error format, unlike a proxy's
 	error           // a *processor.Failure if a retry would fail in the same way
 }
 

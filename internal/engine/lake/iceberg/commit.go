@@ -19,14 +19,15 @@ import (
 const (
 	// writtenFormat is the only Iceberg format version that commits support.
 	writtenFormat = 2
-	// epochProperty is the prefix of the table property that holds a writer's last epoch. The writer's name
-	// follows it. The epoch can't go into a snapshot's summary, because snapshots expire.
+	// epochProperty is the first part of the name of the table property that holds a writer's last epoch. The
+	// second part is the writer's name. The epoch can't go into a snapshot's summary, because snapshots expire.
 	epochProperty = "millrace.epoch."
-	// writerProperty names a snapshot's writer in its summary.
+	// writerProperty is the key in a snapshot's summary that holds the name of the snapshot's writer.
 	writerProperty = "millrace.writer"
-	// maxRaces limits how often one commit may lose against other writers.
+	// maxRaces limits how often one commit is retried because another writer committed first.
 	maxRaces = 200
-	// maxFailures limits the failed requests of one commit while no other writer changes the table.
+	// maxFailures limits how often one commit's request may fail for reasons other than a race with another
+	// writer.
 	maxFailures = 3
 	// longestPause limits the random pause between two attempts.
 	longestPause = time.Second
@@ -41,7 +42,7 @@ func (c *inCatalog) CheckWritable(*lake.Snapshot) error {
 		_, err := m.writable()
 		return err
 	}
-	return nil // Commit checks again
+	return nil // no metadata is loaded yet, so leave the check to Commit
 }
 
 // writable returns the current schema. It returns an error if the table has a feature that an append would have to
@@ -117,7 +118,7 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 		case s == nil || s.Parent == nil || s.Sequence < own.Sequence:
 			return true, nil
 		}
-		if s = m.byID[*s.Parent]; s == nil { // it has expired
+		if s = m.byID[*s.Parent]; s == nil { // the parent snapshot has expired
 			break
 		}
 	}
@@ -180,11 +181,13 @@ func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*met
 		}
 		spec.Fields = append(spec.Fields, partitionField{ID: firstPartitionID + int32(i), Name: name, Source: change.Columns[at].ID, Transform: "identity"})
 	}
-	// Only the catalog knows how it spells the folder, with abfss:// or file: for example.
+	// Stage the table first, to learn how the catalog spells the folder, for example with abfss:// or file:. Then
+	// create it with that spelling.
 	if m, err = c.create(ctx, object{"schema": schema, "stage-create": true}); err == nil {
 		m, err = c.create(ctx, object{"schema": schema, "partition-spec": spec, "location": m.spell(change.Folder)})
 	}
-	if err != nil { // another writer may have come first, or the answer was lost
+	// The table may exist despite the error, if another writer created it first or the response was lost.
+	if err != nil {
 		if m, loadErr := c.load(ctx); loadErr == nil {
 			return m, nil
 		}
@@ -192,7 +195,7 @@ func (c *inCatalog) loadOrCreate(ctx context.Context, change *lake.Change) (*met
 	return m, err
 }
 
-// checkUnchanged refuses a table that is not the one that the files were written for.
+// checkUnchanged fails unless the table is still the same as when the change's files were written.
 func (m *metadata) checkUnchanged(change *lake.Change) error {
 	now, err := m.snapshotAt(lake.At{})
 	if err != nil {
@@ -237,8 +240,8 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 			return err
 		}
 		if previous != nil {
-			// Catalogs return different statuses for a stale request, so also check whether the table has changed
-			// to detect a race.
+			// Decide whether the last attempt lost a race. The status alone is not enough, because catalogs return
+			// different statuses for a stale request. So also check whether the table has changed.
 			if m.LastSequence != previous.LastSequence || statusOf(failure) == http.StatusConflict {
 				races++
 			} else {

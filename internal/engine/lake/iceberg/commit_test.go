@@ -23,7 +23,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
-// lab is a table in the real catalog. Its namespace is the name of the test. Its data files exist only as names.
+// lab is a test table in a real catalog server. The table's namespace is the name of the test. Its data files are
+// only named in manifests, and are never written.
 type lab struct {
 	*testing.T
 	address string
@@ -80,9 +81,9 @@ func (l lab) update(updates ...object) {
 	check(l, l.table.call(l.Context(), l.table.routes.Load().table, object{"requirements": []object{}, "updates": updates}, nil))
 }
 
-// proxy starts a proxy to the catalog, and returns its address. It calls post for each POST request. That function
-// may forward the request by calling pass, now or later. It returns the status for the client, or 0 to send the
-// catalog's response.
+// proxy starts a proxy to the catalog, and returns the proxy's address. The proxy calls post for each POST
+// request. The function post may forward the request by calling pass, now or later. It returns the status for the
+// client, or 0 to send the catalog's response.
 func (l lab) proxy(post func(pass func() int) int) string {
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, answer, status := must(io.ReadAll(r.Body)), []byte(nil), 0
@@ -142,7 +143,8 @@ func racesAndLostAnswers(l lab) {
 	}
 }
 
-// A request that reaches the catalog after its own retry is refused, even if it adds no file.
+// A delayed request that reaches the catalog after its retry has succeeded must be refused, even if it adds no
+// file.
 func lateRequest(l lab) {
 	check(l, l.table.Commit(l.Context(), l.change("w", 5)))
 	held := make(chan func() int, maxFailures)
@@ -165,7 +167,7 @@ func lateRequest(l lab) {
 	}
 }
 
-// A stream's manifests are merged, and its epoch outlasts its snapshots.
+// A stream's manifests are merged, and the table still knows the stream's epoch after its snapshots have expired.
 func longStream(l lab) {
 	const epochs = 2 * mergeAt
 	check(l, l.table.Commit(l.Context(), l.change("job", 0)))
@@ -197,7 +199,7 @@ func longStream(l lab) {
 	}
 }
 
-// pyiceberg runs a script in which t is the table.
+// pyiceberg runs a Python script in which the variable t is the table.
 func (l lab) pyiceberg(script string) string {
 	l.Helper()
 	const load = "import sys\nfrom pyiceberg.catalog.rest import RestCatalog\nt = RestCatalog('c', uri=sys.argv[1]).load_table((sys.argv[2], 't'))\n"
@@ -209,8 +211,8 @@ func (l lab) pyiceberg(script string) string {
 }
 
 func partitionsOfEveryType(l lab) {
-	// The field text is DuckDB's text of the value, and python is what pyiceberg reads. The field back is what we
-	// read back, if that differs from text.
+	// Each case has three spellings of a value: text is DuckDB's, python is what pyiceberg reads, and back is what
+	// Millrace reads back. The last is set only if it differs from text.
 	cases := []struct{ duck, text, python, back string }{
 		{"BOOLEAN", "true", "True", ""},
 		{"INTEGER", "-7", "-7", ""},

@@ -20,9 +20,11 @@ import (
 // maxPosition limits the row number of a deleted row, and thereby the size of the bitmap.
 const maxPosition = 1 << 32
 
-// Deleted returns the numbers of the rows that a deletion vector or a file of positional deletes removes.
+// Deleted returns the numbers of the deleted rows, which it reads from a deletion vector or from a file of
+// positional deletes.
 func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roaring64.Bitmap, error) {
-	if d.Kind == lake.IcebergVector { // Iceberg has adopted Delta's encoding
+	// Iceberg encodes deletion vectors exactly as Delta does.
+	if d.Kind == lake.IcebergVector {
 		return delta.Deleted(ctx, storage, d)
 	}
 	opened, err := storage.Open(ctx, d.Path)
@@ -35,7 +37,8 @@ func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roarin
 	return rows, cmp.Or(context.Cause(ctx), in.failure, err)
 }
 
-// watched remembers a read error. A retry may fix such an error, so it must not be mistaken for a damaged file.
+// watched wraps a file, and remembers a read error. A retry may fix such an error, so it must not be mistaken for
+// a damaged file.
 type watched struct {
 	lake.Opened
 	failure error
@@ -50,7 +53,8 @@ func (w *watched) ReadAt(p []byte, offset int64) (int, error) {
 	return n, err
 }
 
-// readPositions adds the deleted rows of one data file.
+// readPositions reads a file of positional deletes, and adds the rows that it deletes from one data file to the
+// bitmap.
 func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *roaring64.Bitmap) error {
 	if err := excerpt.Check(ctx, "it", in); err != nil {
 		return err
@@ -91,7 +95,8 @@ func fits(group *file.RowGroupReader, column int, size int64) bool {
 	return err == nil && chunk.TotalCompressedSize() <= size
 }
 
-// lacksPath reports whether a row group's statistics rule out a data file.
+// lacksPath reports whether a row group's statistics prove that it has no deletes for the data file with this
+// path.
 func lacksPath(group *file.RowGroupReader, column int, path string) bool {
 	chunk, err := group.MetaData().ColumnChunk(column)
 	if err != nil {

@@ -21,23 +21,25 @@ const (
 // deleteIndex finds the delete files that apply to a data file.
 type deleteIndex struct {
 	*metadata
-	byPath      map[string][]deleteFile // the delete files for a single data file, by its path in the manifests
+	// byPath holds the delete files that apply to just one data file, keyed by that file's path as the manifests
+	// spell it.
+	byPath      map[string][]deleteFile
 	byPartition map[string][]deleteFile // other positional deletes
 	equality    map[string]int64        // the highest sequence number of equality deletes, by partition
 	matches     atomic.Int64
 }
 
-// deleteFile is a live entry of a manifest of deletes.
+// deleteFile is a live entry in a manifest that lists delete files.
 type deleteFile struct {
 	lake.Deletes
 	isEquality   bool
 	sequence     int64
 	partition    string
-	lower, upper string // bounds for the paths of its data files; empty if unknown
+	lower, upper string // bounds on the paths of the data files that it applies to; empty if unknown
 }
 
-// everyPartition is the partition key of a delete file in an unpartitioned spec. The equality deletes of such a
-// file apply to all partitions.
+// everyPartition is the partition key of a delete file that was written without partitioning. If such a file has
+// equality deletes, they apply to all partitions.
 const everyPartition = ""
 
 // readDeletes reads the manifests of a snapshot's delete files.

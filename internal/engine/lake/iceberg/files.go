@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// listing lists data files, with their values and bounds for some columns.
+// listing lists a table's data files. For some columns, it also gives each file's partition values and bounds.
 type listing struct {
 	reader
 	columns map[int32]column // the columns of primitive types, by field ID
@@ -60,8 +60,8 @@ func (l *listing) all(ctx context.Context, id int64, yield func(*lake.File) bool
 
 func hasData(m *manifest) bool { return m.Content == dataContent }
 
-// once wraps yield so that it returns an error if a file appears twice. The Iceberg specification leaves the rows
-// of such a table undefined.
+// once wraps yield in a function that fails if a file appears twice. The Iceberg specification leaves the rows of
+// such a table undefined.
 func (l *listing) once(yield func(*lake.File) bool) func(*lake.File) error {
 	seen := map[string]bool{}
 	return func(f *lake.File) error {
@@ -92,9 +92,9 @@ func (l *listing) appended(ctx context.Context, after, last int64, yield func(*l
 	return inOrder(ctx, chain, l.addedBy, l.once(yield))
 }
 
-// addedBy returns the files that a snapshot has added. It returns an error if the snapshot removes rows. The
-// operation's name is not enough to tell: an overwrite of a new partition, or a merge that only inserts, removes
-// no rows.
+// addedBy returns the files that a snapshot has added. It returns an error if the snapshot removes rows. It checks
+// the manifests and not the operation's name, because some overwrites and merges remove no rows: for example, an
+// overwrite of a new partition.
 func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File, err error) {
 	changesRows := processor.Fatal("the snapshot %d of the Iceberg table %s updates or deletes rows, and --incremental reads only appended rows", s.ID, l.name)
 	if slices.ContainsFunc([]string{"deleted-data-files", "deleted-records", "added-delete-files"}, s.counts) {
@@ -105,7 +105,7 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 		return nil, err
 	}
 	for _, m := range manifests {
-		if m.Snapshot != nil && *m.Snapshot != s.ID { // an older manifest
+		if m.Snapshot != nil && *m.Snapshot != s.ID { // skip manifests that an older snapshot added
 			continue
 		}
 		err := l.entries(ctx, m, func(e *entry) error {
@@ -129,7 +129,7 @@ func (l *listing) addedBy(ctx context.Context, s *snapshot) (files []*lake.File,
 	return files, nil
 }
 
-// file describes a data file, without its deleted rows.
+// file converts a manifest's description of a data file to a lake.File. It doesn't fill in the file's deletes.
 func (l *listing) file(d *dataFile) (*lake.File, error) {
 	if err := l.checkFormat(d, "data", "PARQUET"); err != nil {
 		return nil, err
@@ -182,7 +182,8 @@ func addTransformBounds(f *lake.File, c column, transform string, value any) {
 		return
 	}
 	if lower, upper := c.t.transformBounds(transform, value); lower != nil {
-		const nulls = 0 // the transform of NULL is NULL
+		// The file has no NULLs in this column, because a NULL would be in the NULL partition.
+		const nulls = 0
 		f.Bounds[c.name] = lake.Bounds{Min: cmp.Or(b.Min, c.t.bound(lower)), Max: cmp.Or(b.Max, c.t.bound(upper)), Nulls: nulls}
 	}
 }
@@ -207,7 +208,8 @@ func (l *listing) bounds(d *dataFile) map[string]lake.Bounds {
 	}
 	for _, s := range d.Upper {
 		update(s.ID, func(t primitive, b lake.Bounds) lake.Bounds {
-			// Iceberg's bounds leave out NaN, which DuckDB orders above all numbers.
+			// Use a float's upper bound only if the file is known to have no NaN. Iceberg's bounds leave out NaN,
+			// which DuckDB orders above all numbers.
 			if !t.isFloat() || slices.Contains(d.NaNs, statistic[int64]{s.ID, 0}) {
 				b.Max = t.bound(t.decode(s.Value))
 			}

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// uncompressed returns a file without compression, so that changing one byte changes one value.
+// uncompressed rewrites a file without compression, so that changing one byte changes just one value.
 func uncompressed(path string, content []byte) []byte {
 	if !strings.HasSuffix(path, ".avro") {
 		return must(gunzip(content))
@@ -70,7 +70,7 @@ func FuzzTable(f *testing.F) {
 	})
 }
 
-// readAll lists a table in both ways, reads its deletes, and returns the errors.
+// readAll lists a table's files with both Files and Appended, reads the files' deletes, and returns the errors.
 func readAll(t *testing.T, storage memory) []error {
 	opened := Open(storage, "/t")
 	s, err := opened.Snapshot(t.Context(), lake.At{})
@@ -103,7 +103,7 @@ func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
 	longtest.Skip(t)
 	storage := sparkTable("positions")
 	files := must(current(t.Context(), Open(storage, "/t")))
-	var d lake.Deletes // the largest file has dictionaries
+	var d lake.Deletes // find the largest delete file, because it has dictionaries
 	for _, f := range files {
 		for _, other := range f.Deletes {
 			if len(storage[other.Path]) > len(storage[d.Path]) {
@@ -120,7 +120,8 @@ func TestLargeNumbersInPositionalDeletesCostNoMemory(t *testing.T) {
 		}
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		_, _ = Deleted(t.Context(), memory{d.Path: changed}, d) // it may be refused, or be harmless
+		// Ignore the result. The change may cause an error, or may be harmless.
+		_, _ = Deleted(t.Context(), memory{d.Path: changed}, d)
 		if runtime.ReadMemStats(&after); after.TotalAlloc-before.TotalAlloc > 1<<30 {
 			t.Fatalf("a large number at byte %d takes %d bytes", at, after.TotalAlloc-before.TotalAlloc)
 		}

@@ -67,7 +67,8 @@ func wantError(t testing.TB, err error, text string) {
 	}
 }
 
-// sparkTable returns a table of scripts/iceberg-tables in the folder /t.
+// sparkTable returns a storage with one of the tables that scripts/iceberg-tables has made. The table is in the
+// folder /t.
 func sparkTable(name string) memory {
 	m, files := memory{}, os.DirFS("testdata/"+name)
 	must(0, fs.WalkDir(files, ".", func(p string, d fs.DirEntry, err error) error {
@@ -98,9 +99,9 @@ func current(ctx context.Context, table lake.Table) ([]*lake.File, error) {
 	return collect(table.Files(ctx, s))
 }
 
-// made is a table in /t that iceberg-go writes, for the cases that no available writer produces. Its spec 0 has no
-// fields, and its spec 1 partitions by the column p. Snapshot n has the sequence number n, and was committed n
-// seconds after 1970.
+// made is a test table in /t that is written with iceberg-go. It covers cases that no available engine produces.
+// Partition spec 0 has no fields, and spec 1 partitions by the column p. Snapshot n has the sequence number n, and
+// was committed n seconds after 1970.
 type made struct {
 	memory
 	json      object

@@ -105,8 +105,8 @@ func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) erro
 
 func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
-// complete fills in the fields that an entry inherits from its manifest, and reports whether the entry is then
-// valid.
+// complete fills in the fields that an entry inherits from its manifest, and reports whether the entry is valid
+// afterwards.
 func (e *entry) complete(m *manifest, partitionNames []string) bool {
 	if e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot); e.Status == added || m.Sequence == 0 {
 		e.Sequence, e.FileSequence = cmp.Or(e.Sequence, &m.Sequence), cmp.Or(e.FileSequence, &m.Sequence)

@@ -46,12 +46,12 @@ type metadata struct {
 	Refs         struct {
 		Main map[string]json.RawMessage `json:"main"`
 	} `json:"refs"`
-	// Version 1 may have these in place of the lists.
+	// In format version 1, these fields may replace the lists of schemas and partition specs.
 	OnlySchema json.RawMessage  `json:"schema"`
 	OnlySpec   []partitionField `json:"partition-spec"`
 
-	name   string // the table, for messages
-	path   string // the metadata file, for messages
+	name   string // the table's name, for error messages
+	path   string // the metadata file's path, for error messages
 	folder string // where the table is. It differs from Location if the table was copied or moved.
 	byID   map[int64]*snapshot
 	specs  map[int32][]partitionField
@@ -130,7 +130,7 @@ func (m *metadata) index() error {
 	m.specs = map[int32][]partitionField{}
 	for _, spec := range m.Specs {
 		for i, f := range spec.Fields {
-			spec.Fields[i].ID = cmp.Or(f.ID, firstPartitionID+int32(i)) // version 1 may leave it out
+			spec.Fields[i].ID = cmp.Or(f.ID, firstPartitionID+int32(i)) // format version 1 may omit the ID
 		}
 		m.specs[spec.ID] = spec.Fields
 	}
@@ -195,7 +195,8 @@ func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
 	return found, nil
 }
 
-// choose returns the ID of a snapshot. A time is looked up in the history, which knows about rollbacks and branches.
+// choose returns the ID of the snapshot that at selects. It looks up a time in the table's history, which accounts
+// for rollbacks and branches.
 func (m *metadata) choose(at lake.At) (int64, error) {
 	id := m.Current
 	if at.Version != nil {

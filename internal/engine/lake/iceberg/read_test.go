@@ -23,7 +23,7 @@ import (
 
 var sparkTables = []string{"positions", "vectors", "evolved"}
 
-// ids returns the first column of a data file, which has integers.
+// ids returns the integers in the first column of a data file.
 func ids(content []byte) (list []int64) {
 	pf := must(file.NewParquetReader(bytes.NewReader(content)))
 	for i := range pf.NumRowGroups() {
@@ -181,7 +181,9 @@ func TestRefusals(t *testing.T) {
 	cutAfterHeader := func(name string) func(*made) {
 		return func(m *made) {
 			content := m.memory[name]
-			m.memory[name] = content[:bytes.Index(content, content[len(content)-16:])+16] // the marker that ends each block
+			// Cut the file after the first sync marker, which ends the header. The file's last 16 bytes are the
+			// same marker.
+			m.memory[name] = content[:bytes.Index(content, content[len(content)-16:])+16]
 			m.snapshots[0].Summary["total-data-files"] = "1"
 		}
 	}
@@ -302,7 +304,7 @@ func TestAppended(t *testing.T) {
 	}
 	_, err = appended(1)
 	wantError(t, err, "expired")
-	m.snapshots[0].Parent = new(int64(3)) // a cycle
+	m.snapshots[0].Parent = new(int64(3)) // make the snapshots' parents form a cycle
 	_, err = appended(1)
 	wantError(t, err, "no longer has all snapshots")
 }

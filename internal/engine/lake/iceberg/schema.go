@@ -25,9 +25,9 @@ var duckTypes = map[string]string{
 	"timestamp": "TIMESTAMP", "timestamptz": timestampTZ, "timestamp_ns": "TIMESTAMP_NS", "string": "VARCHAR", "uuid": "UUID", "binary": "BLOB",
 }
 
-// primitive is a type without parts.
+// primitive is one of Iceberg's primitive types, as opposed to a struct, a list or a map.
 type primitive struct {
-	name             string // Iceberg's name, without parameters; empty for any other type
+	name             string // Iceberg's name for the type, without parameters; empty if it isn't primitive
 	precision, scale int    // of a decimal
 }
 
@@ -54,20 +54,22 @@ func (t primitive) isTimestamp() bool { return strings.HasPrefix(t.name, "timest
 type schema struct {
 	text    json.RawMessage
 	columns []lake.Field
-	fixed   string // a field of Iceberg's type "fixed", which is read as BLOB; empty if none
+	// fixed names a field of Iceberg's type "fixed", which is read as BLOB. It is empty if there is no such field.
+	fixed string
 
 	of     *metadata
 	stored map[int32][]string // the name mapping; nil if the table has none
 }
 
-// mappedField is a part of a name mapping, which gives field IDs to the columns of imported files.
+// mappedField is one entry of Iceberg's name mapping. The mapping assigns field IDs to the columns of imported
+// files, which have only names.
 type mappedField struct {
 	ID     int32 `json:"field-id"`
 	Names  []string
 	Fields []mappedField
 }
 
-// schema reads a schema, and refuses what it doesn't support.
+// schema parses the table's schema with the given ID. It fails if the schema uses an unsupported feature.
 func (m *metadata) schema(id int) (_ *schema, err error) {
 	s := &schema{of: m}
 	if len(m.Schemas) == 0 {
@@ -119,7 +121,8 @@ func (s *schema) addNames(mapping []mappedField) {
 	}
 }
 
-// partsOf returns the parts of a nested type, each in the form of a struct's field.
+// partsOf returns the children of a struct, list or map type. It describes each child as if it were a field of a
+// struct.
 func partsOf(t object) (parts []any) {
 	part := func(name string) any {
 		return object{"name": name, "id": t[name+"-id"], "type": t[name], "required": name == "key" || t[name+"-required"] == true}
@@ -135,7 +138,8 @@ func partsOf(t object) (parts []any) {
 	return parts
 }
 
-// children converts the parts of a nested type. The map taken holds the field IDs that were already seen.
+// children converts the children of a nested type to lake.Fields. The map taken holds the field IDs that were
+// already seen.
 func (s *schema) children(t object, parent string, depth int, taken map[int32]bool) (list []lake.Field, err error) {
 	if depth > maxDepth {
 		return nil, damaged(s.of.path, errors.New("its schema is nested too deeply"))
@@ -152,7 +156,9 @@ func (s *schema) children(t object, parent string, depth int, taken map[int32]bo
 		}
 		f := lake.Field{Name: name, Required: given["required"] == true, ID: int32(id), Stored: s.stored[int32(id)]}
 		if taken[f.ID] = true; s.stored != nil && len(f.Stored) == 0 {
-			f.Stored = []string{""} // match no name: an imported file's column of this name is another field
+			// The name mapping doesn't list this field, so make it match no name. If an imported file has a column
+			// with the same name, that column is a different field.
+			f.Stored = []string{""}
 		}
 		if nested, isNested := given["type"].(object); isNested {
 			f.Type = strings.ToUpper(fmt.Sprint(nested["type"]))

@@ -1,8 +1,8 @@
 // Package iceberg reads Apache Iceberg tables of versions 1 to 3, and appends to them through a REST catalog.
 // It decides which files and rows belong to a snapshot, and reads no data file.
 //
-// It reads and writes manifests with an Avro library. Only its tests use iceberg-go, whose root package alone adds
-// 4 to 7 ms to every start of the program.
+// It reads and writes manifests with an Avro library. The library iceberg-go is used only in tests, because merely
+// importing its root package adds 4 to 7 ms to every start of the program.
 package iceberg
 
 import (
@@ -32,15 +32,16 @@ const (
 	metadataSuffix = ".metadata.json"
 )
 
-// table is the part of a table that doesn't depend on how its current metadata is found.
+// table implements reading for all Iceberg tables, whether their current metadata comes from a folder, a file or a
+// catalog.
 type table struct {
 	storage lake.Storage
 	load    func(context.Context) (*metadata, error)
 	loaded  atomic.Pointer[metadata] // the metadata from the last call of Snapshot
 }
 
-// Open returns the table in a folder that has metadata/version-hint.text, or the table that a metadata file
-// describes. The path is absolute. Open does no I/O.
+// Open returns the table at an absolute path. The path is either a folder that has metadata/version-hint.text, or
+// one of the table's metadata files. Open does no I/O.
 func Open(storage lake.Storage, folderOrMetadataFile string) lake.Table {
 	path := location.Clean(folderOrMetadataFile)
 	return &table{storage: storage, load: func(ctx context.Context) (*metadata, error) {
@@ -71,7 +72,8 @@ func (t *table) Files(ctx context.Context, s *lake.Snapshot) iter.Seq2[*lake.Fil
 	return t.Appended(ctx, noSnapshot, s)
 }
 
-// Appended implements lake.Table. If after is noSnapshot, the table was empty then, so all rows are new.
+// Appended implements lake.Table. If the argument after is noSnapshot, the table used to be empty, so all rows are
+// new.
 func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) iter.Seq2[*lake.File, error] {
 	return func(yield func(*lake.File, error) bool) {
 		l, err := t.listing(ctx, s)
@@ -91,7 +93,7 @@ func (t *table) Appended(ctx context.Context, after int64, s *lake.Snapshot) ite
 	}
 }
 
-// listing prepares to list a snapshot's files, with metadata that has the snapshot.
+// listing prepares to list a snapshot's files. It makes sure that the loaded metadata contains the snapshot.
 func (t *table) listing(ctx context.Context, s *lake.Snapshot) (_ *listing, err error) {
 	m := t.loaded.Load()
 	if m == nil || m.id() != s.ID || m.byID[s.Version] == nil {
@@ -144,7 +146,8 @@ func loadFolder(ctx context.Context, storage lake.Storage, folder string) (*meta
 	} else if path == "" {
 		return nil, damaged(hintPath, fmt.Errorf("there is no metadata file for its version %q", hint))
 	}
-	// A writer commits by creating the next file, and may crash before it updates the hint.
+	// Look for newer versions than the hint names. A writer commits by creating the next file, and may crash
+	// before it updates the hint.
 	if version, err := strconv.ParseUint(hint, 10, 32); err == nil {
 		for lag := uint64(1); ; lag++ {
 			next, err := firstExisting(ctx, storage, in, numberedNames(strconv.FormatUint(version+lag, 10)))
@@ -161,7 +164,8 @@ func loadFolder(ctx context.Context, storage lake.Storage, folder string) (*meta
 	return loadFile(ctx, storage, path)
 }
 
-// findVersion returns the metadata file for a hint, or "". Spark's hint is a number, and others write a name.
+// findVersion returns the metadata file that a version hint refers to, or "" if there is none. Spark writes a
+// number as the hint, and other writers write a file name.
 func findVersion(ctx context.Context, storage lake.Storage, folder, hint string) (string, error) {
 	if isMetadataFile(hint) {
 		return firstExisting(ctx, storage, folder, []string{hint})
@@ -225,7 +229,8 @@ func damaged(path string, reason error) error {
 	return processor.Fatal("%s, a file of an Iceberg table, is damaged: %.300s", path, strings.ToValidUTF8(reason.Error(), "?"))
 }
 
-// decode runs a library's decoder. A file's content must not crash the process, so a panic counts as damage.
+// decode runs a function that decodes a file with a third-party library. It reports a panic as a damaged file,
+// because a file's content must not crash the process.
 func decode(path string, decoder func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {

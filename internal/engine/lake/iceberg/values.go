@@ -15,9 +15,9 @@ import (
 	"unicode/utf8"
 )
 
-// A value has the Go type that Avro decodes it to: bool, int32, int64, float32, float64, string, []byte, or nil.
-// Its column may have been widened since the value was written. So a long can be an int32, and so can a timestamp
-// that used to be a date.
+// In this file, a value has the Go type that Avro decodes it to: bool, int32, int64, float32, float64, string,
+// []byte, or nil. The value's column may have been widened since the value was written. So a column of type long
+// may have int32 values. So may a timestamp column that used to be a date column.
 
 const (
 	secondsPerDay   = 24 * 60 * 60
@@ -143,7 +143,7 @@ func shortest(b []byte) []byte {
 	return b
 }
 
-// encode returns a value as a bound.
+// encode returns a value in the binary form that Iceberg uses for bounds.
 func (t primitive) encode(value any) []byte {
 	switch v := value.(type) {
 	case string:
@@ -201,7 +201,8 @@ func (t primitive) transformBounds(transform string, value any) (lower, upper an
 		if err != nil || n < 1 {
 			return nil, nil
 		}
-		// Truncating the smallest integers overflows, and gives a partition near the largest ones.
+		// Give no bounds if the end of the range overflows. Truncating the smallest integers wraps around, so they
+		// land in a partition near the largest integers.
 		switch v := value.(type) {
 		case int32:
 			if last := v + int32(n-1); last >= v {
@@ -272,10 +273,11 @@ func (t primitive) compare(a, b any) int {
 		return cmp.Compare(a, b.(int64))
 	case float32:
 		return t.compare(float64(a), float64(b.(float32)))
-	case float64: // -0 comes before 0
+	case float64: // also compare the signs, because Iceberg orders -0 before 0
 		return cmp.Or(cmp.Compare(a, b.(float64)), cmp.Compare(math.Copysign(1, a), math.Copysign(1, b.(float64))))
 	case []byte:
-		if t.name == "decimal" { // both have the same size
+		// Both decimals have the same length, so compare the signed first byte, and then all bytes.
+		if t.name == "decimal" {
 			return cmp.Or(cmp.Compare(int8(a[0]), int8(b.([]byte)[0])), bytes.Compare(a, b.([]byte)))
 		}
 	}

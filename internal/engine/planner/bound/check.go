@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// classes are disjoint sets of columns.
+// classes is a union-find structure that partitions columns into disjoint sets.
 type classes []columnID
 
 func newClasses(n int) classes {
@@ -29,26 +29,26 @@ func (c classes) join(a, b columnID) { c[c.find(a)] = c.find(b) }
 
 func (c classes) same(a, b columnID) bool { return c.find(a) == c.find(b) }
 
-// share describes an operator input that is divided among batches. It lists the columns of the hash key that
+// share describes how one input of an operator is divided among batches. It lists the columns of the hash key that
 // assigns each row to a batch. If the list is empty, a row may be in any batch.
 //
-// If an operator's rows have no share, every batch sees all rows. With one share, each row is in exactly one
-// batch.
-// With several shares, rows that would combine inputs from different batches are missing. That is correct
-// only if a later condition equates the keys, because the condition would remove those rows anyway.
+// An operator's output has a list of shares. With no share, every batch sees all rows. With one share, each row is
+// in exactly one batch. With several shares, the output lacks the rows that would combine inputs from different
+// batches. Several shares are valid only if a later condition equates their keys, because that condition would
+// remove the missing rows anyway.
 type share []columnID
 
-// checker checks one Choice.
+// checker checks whether a plan still gives the same answer when its tables are divided according to a Choice.
 type checker struct {
 	*Plan
 	choice Choice
-	// equal has an entry for each column of the hash key. The entry groups the columns that are known to be equal in
-	// that key column's type.
+	// equal has an entry for each column of the hash key. The entry records which of the plan's columns are known
+	// to be equal after conversion to the type in which that part of the key is hashed.
 	equal []classes
-	// isComplete reports whether each group's rows are all in one batch. If it is set, it replaces the test by hash
-	// keys.
+	// isComplete reports whether all rows of each group are in one batch. It is optional. If it is set, the
+	// checker calls it instead of comparing the group's columns with the hash key.
 	isComplete func(o *operator, group []columnID) bool
-	// plainJoins means that divided tables may meet only in inner and left joins by `=`.
+	// plainJoins means that two divided tables may be joined only by an inner or left join on `=`.
 	plainJoins bool
 }
 
@@ -89,8 +89,9 @@ func (c *checker) check() error {
 // CheckSplit is like Check, for the choice that splits one table at arbitrary rows.
 func (p *Plan) CheckSplit(table int) error { return p.Check(Choice{Tables: map[int][]int{table: nil}}) }
 
-// Needed returns the divided tables without whose rows a batch produces no output. If such a table lacks a key
-// value, the rows with that value can be dropped from the other divided tables. The choice must be valid.
+// Needed returns the divided tables that must have rows in a batch for the batch to produce output. If a key value
+// doesn't occur in one of these tables, rows with that value can be dropped from the other divided tables. The
+// choice must be valid.
 func (p *Plan) Needed(choice Choice) (tables []int) {
 	var visit func(o *operator)
 	visit = func(o *operator) {
@@ -137,13 +138,14 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 }
 
 // isLateralOverDivided reports whether o is a lateral inner join in which only the subquery reads a divided table,
-// and that table is split without a key. Each row of the table then finds all of its matches in its own batch.
+// and that table is split at arbitrary rows. Every batch then has the whole left side, so each row of the divided
+// table finds all of its matches.
 func (c *checker) isLateralOverDivided(o *operator, children [][]share) bool {
 	lateral := o.name == "DELIM_JOIN" && text(o.node, "join_type") == "INNER"
 	return lateral && len(c.choice.Types) == 0 && len(children[0]) == 0
 }
 
-// groupers has the names that error messages use for the operators that group rows.
+// groupers maps each operator that groups rows to its name in error messages.
 var groupers = map[string]string{
 	aggregate: "an aggregate", window: "a window function", distinct: "DISTINCT", order: "ORDER BY", limit: "LIMIT",
 	"SAMPLE": "a sample", "UNION": "UNION", "INTERSECT": "INTERSECT", "EXCEPT": "EXCEPT",
@@ -163,7 +165,8 @@ func (c *checker) divided(table int) []share {
 	return []share{s}
 }
 
-// merge records equalities that hold in all rows, and then merges the shares whose keys are known to be equal.
+// merge records the given equalities, which must hold in all rows. It then returns the shares without duplicates.
+// Two shares are duplicates if their keys are known to be equal.
 func (c *checker) merge(shares []share, equalities []equality) (merged []share) {
 	for _, e := range equalities {
 		for _, equal := range c.equal {
@@ -190,7 +193,7 @@ func (c *checker) each(s share, holds func(i int) bool) bool {
 	return len(s) > 0
 }
 
-// within reports whether rows that are equal in the columns of a group always land in the same batch.
+// within reports whether rows with the same values in the group's columns always land in the same batch.
 func (c *checker) within(o *operator, s share, group []columnID) bool {
 	if c.isComplete != nil {
 		return c.isComplete(o, group)
@@ -200,7 +203,7 @@ func (c *checker) within(o *operator, s share, group []columnID) bool {
 	})
 }
 
-// meets reports whether a join's equalities match only rows of the same batch.
+// meets reports whether a join's equalities guarantee that matching left and right rows are in the same batch.
 func (c *checker) meets(left, right share, equalities []equality) bool {
 	return len(right) > 0 && c.each(left, func(i int) bool {
 		return slices.ContainsFunc(equalities, func(e equality) bool {
@@ -216,14 +219,15 @@ func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
 		return left, nil
 	}
 	equalities := c.equalities(o)
-	// The mark's value is used, as in NOT IN, so a NULL key in any batch could change it.
+	// If the query uses the value of the mark join's result, as NOT IN does, a NULL key in any batch could change
+	// that value. So only the equalities that match NULL with NULL count.
 	if o.mark >= 0 && c.columns[o.mark].read {
 		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e equality) bool { return !e.nullSafe })
 	}
 	if o.children[0].name == "DELIM_GET" {
-		// The left side supplies the outer values of a correlated subquery. A batch computes wrong rows here for
-		// values that belong to other batches. That is harmless: the subquery's own join must match on the same
-		// key, so it drops those rows.
+		// In this case, the left side supplies the outer query's values to a correlated subquery. Each batch
+		// computes wrong rows for the values that belong to other batches. Those rows are harmless: the join with
+		// the outer query must match on the same key, so it drops them.
 		var key share
 		for i := range right[0] {
 			if at := slices.IndexFunc(equalities, func(e equality) bool { return c.equal[i].same(e.right, right[0][i]) }); at >= 0 {
@@ -247,7 +251,8 @@ func (c *checker) keepAll(o *operator, children [][]share) ([]share, error) {
 	if len(all) == 0 {
 		return nil, nil
 	}
-	// Without a key, the children read the same table, and the batches would mix the order of their rows.
+	// The children can't be divided without a hash key: they would all read the same table, and the batches would
+	// interleave their rows. With a key, each child must have exactly one share.
 	apart := len(c.choice.Types) == 0 || slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 })
 	if apart || o.combines == fullJoin && !c.meets(all[0], all[1], o.equal) {
 		return nil, errors.New("a full join or a union needs all records of a table at once")

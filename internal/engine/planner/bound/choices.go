@@ -9,11 +9,12 @@ import (
 
 // Choice is a way to divide a query's tables among batches.
 type Choice struct {
-	// Tables maps each divided table to the indexes of its hash key's columns. A table without a key is split at
-	// arbitrary rows, and must be the only divided table. Every batch reads the remaining tables in full.
+	// Tables maps each divided table to the indexes of the columns that form its hash key. A table with an empty
+	// key is split at arbitrary rows, and must be the only divided table. Tables that aren't in the map are read
+	// in full by every batch.
 	Tables map[int][]int
-	// Types names a column for each part of the key. All tables hash that part in this column's type, because DuckDB's
-	// hash depends on the type.
+	// Types has one entry for each part of the key: the column whose type all tables use to hash that part. The
+	// tables must agree on a type, because DuckDB's hash depends on it.
 	Types []Column
 }
 
@@ -22,9 +23,9 @@ type Column struct{ Table, Index int }
 
 func (p *Plan) typeOf(c Column) object { return p.columns[p.tables[c.Table][c.Index]].typ }
 
-// Choices returns the valid ways to divide a query: first those that split a single table, and then those that use
-// a hash key, longer keys first. The bytes argument gives the size of each table. One key can yield several
-// choices, which differ in which of the tables with that key are divided.
+// Choices returns the valid ways to divide a query. Choices that split a single table come first. Choices with a
+// hash key follow, longer keys first. One key can yield several choices, because a table that has the key may also
+// be left undivided. The bytes argument gives the size of each table.
 func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	var tables []int
 	related := newClasses(len(p.columns))
@@ -64,7 +65,8 @@ func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	return choices
 }
 
-// maxWhole is how many of the largest tables a choice may leave undivided even though they have the hash key.
+// maxWhole limits the choices that are tried for a hash key: up to this many of the largest tables may stay
+// undivided even though they have the key.
 const maxWhole = 2
 
 func (o *operator) each(visit func(*operator)) {
@@ -74,8 +76,9 @@ func (o *operator) each(visit func(*operator)) {
 	}
 }
 
-// candidates returns possible hash keys: the columns on which two tables are joined, the columns of each group,
-// and then each of these columns alone. A longer key has more values, so it spreads rows more evenly.
+// candidates returns the possible hash keys, longest first, because a longer key spreads rows more evenly. The
+// join columns of two tables form a candidate, and so do the columns by which an operator groups its rows. Each of
+// these columns is also a candidate on its own.
 func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 	owner, stored := map[columnID]int{}, map[columnID]bool{}
 	for _, table := range tables {
@@ -126,7 +129,8 @@ func (p *Plan) origin(id columnID) columnID {
 	return id
 }
 
-// hashOn adds a table to c if the table has a related column for every column of key, and reports whether it did.
+// hashOn adds a table to the divided tables of c, and reports whether that was possible. For every column of key,
+// the table must have a column in the same set of `related`.
 func (p *Plan) hashOn(c *Choice, table int, key []columnID, related classes) bool {
 	var indexes []int
 	types := slices.Clone(c.Types)

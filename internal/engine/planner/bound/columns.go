@@ -5,7 +5,8 @@ import (
 	"reflect"
 )
 
-// fresh returns a new column for each type. A nil type is unknown.
+// fresh adds a new column to the plan for each given type, and returns the IDs. A nil type means that the type is
+// unknown.
 func (p *Plan) fresh(types ...object) (ids []columnID) {
 	for _, typ := range types {
 		ids, p.columns = append(ids, columnID(len(p.columns))), append(p.columns, column{typ: typ, from: -1})
@@ -21,7 +22,7 @@ func (p *Plan) nullable(of ...columnID) (ids []columnID) {
 	return ids
 }
 
-// use notes that the answer depends on the values of columns.
+// use records that the query's answer depends on the values of the given columns.
 func (p *Plan) use(ids ...columnID) {
 	for _, id := range ids {
 		for ; id >= 0; id = p.columns[id].from {
@@ -39,7 +40,7 @@ func (p *Plan) at(in []columnID, index int) columnID {
 	return in[index]
 }
 
-// pick returns the columns at a list of indexes, or all if the list is empty.
+// pick returns the columns of `in` at the given indexes. If the list of indexes is empty, it returns all columns.
 func (p *Plan) pick(in []columnID, indexes any) (out []columnID) {
 	list, _ := indexes.([]any)
 	if len(list) == 0 {
@@ -85,7 +86,8 @@ func (p *Plan) keys(o *operator, expressions []object, in []columnID) []columnID
 	return ids
 }
 
-// reads records the columns and the volatile functions that the expressions in v use.
+// reads marks the columns that the expressions in v use. If the expressions call a volatile function, it records
+// the function's name in o.
 func (p *Plan) reads(o *operator, v any, in []columnID) {
 	switch v := v.(type) {
 	case []any:
@@ -97,10 +99,12 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 			p.use(p.at(in, number(v["index"])))
 		}
 		if name := text(v, "name"); text(v, "expression_class") == "BOUND_FUNCTION" && IsVolatile(name) {
-			o.volatile = max(o.volatile, name) // max makes the choice independent of the map's order
+			// Taking the max makes the recorded name independent of the map's iteration order.
+			o.volatile = max(o.volatile, name)
 		}
 		for key, e := range v {
-			if key == "function_data" { // references inside a lambda point to its own arguments
+			// References inside a lambda point to the lambda's arguments, not to the input columns.
+			if key == "function_data" {
 				p.reads(o, e, nil)
 			} else {
 				p.reads(o, e, in)
@@ -109,8 +113,8 @@ func (p *Plan) reads(o *operator, v any, in []columnID) {
 	}
 }
 
-// keyRanks ranks the types of join keys. Keys of two types are hashed in the type with the higher rank. That is
-// possible only within a family: the ranks 101 to 199, or 201 to 299.
+// keyRanks ranks the types of join keys. If two keys have different types, both are hashed in the type with the
+// higher rank. The two types must be in the same family: numbers (101 to 199) or times (201 to 299).
 var keyRanks = map[any]int{
 	"TINYINT": 101, "UTINYINT": 102, "SMALLINT": 103, "USMALLINT": 104, "INTEGER": 105, "UINTEGER": 106,
 	"BIGINT": 107, "UBIGINT": 108, "HUGEINT": 109, "DECIMAL": 110, "FLOAT": 111, "DOUBLE": 112,
@@ -131,7 +135,8 @@ func isExact(typ object) bool { return rank(typ) > 0 && rank(typ) <= keyRanks["D
 
 func scale(typ object) int { return number(field(typ, "type_info")["scale"]) }
 
-// keepsKey reports whether c is a cast whose result equals its operand when both are converted to the key's type.
+// keepsKey reports whether c is a cast that doesn't change a hash key: its operand and its result are equal once
+// both are converted to the key's type.
 func (p *Plan) keepsKey(c *column, key object) bool {
 	if !c.cast {
 		return false
@@ -163,6 +168,6 @@ func text(n object, key string) string {
 // number converts a JSON value of the plan to an integer. It returns 0 if the value is absent.
 func number(v any) int {
 	digits, _ := v.(json.Number)
-	n, _ := digits.Int64() // the largest integer if it is out of range
+	n, _ := digits.Int64() // a number that is out of range becomes the largest integer
 	return int(n)
 }

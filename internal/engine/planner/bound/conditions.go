@@ -3,18 +3,21 @@ package bound
 import "slices"
 
 // Conditions returns the conditions that depend only on the given table's columns and may be applied as soon as
-// the table is scanned. Equal conditions have the same text in all plans.
+// the table is scanned. Each condition is returned as a digest, so equal conditions give the same string in all
+// plans.
 func (p *Plan) Conditions(table int) (found []string) {
 	if table < 0 {
 		return nil
 	}
 	m := p.meaningsOver(table)
-	// passes reports whether the table's rows reach an operator, and the operator treats each row separately.
+	// passes reports whether the table's rows reach o, and o treats each row separately. It also collects the
+	// conditions that it finds on the way.
 	var passes func(o *operator) bool
 	passes = func(o *operator) bool {
 		from := slices.IndexFunc(o.children, passes)
 		kept := from >= 0 && (o.combines == innerJoin || o.combines == leftJoin && from == 0)
-		if !kept || len(o.groups) > 0 || o.name == "CTE_REF" { // a WITH query may have other readers
+		// Stop at a WITH query, because its other readers may need the rows that a condition removes.
+		if !kept || len(o.groups) > 0 || o.name == "CTE_REF" {
 			return o.table == table
 		}
 		for _, e := range conjuncts(o) {
@@ -46,7 +49,8 @@ func referencesIn(v any, in []columnID) (ids []columnID) {
 	case object:
 		ids = columnsIn([]object{v}, in)
 		for key, e := range v {
-			if key != "function_data" { // references inside a lambda point to its own arguments
+			// Skip lambdas. Their references point to the lambda's arguments, not to the input columns.
+			if key != "function_data" {
 				ids = append(ids, referencesIn(e, in)...)
 			}
 		}

@@ -9,11 +9,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Forms returns the form of each column of the answer. A column that copies a table's column has that column's
-// form, and other columns get nil. The tables argument lists the columns of each stand-in table.
+// Forms returns the form of each column of the answer. A form holds the Arrow details that DuckDB's types lack,
+// such as a tensor's shape. A column keeps its form if the query copies it from a table, and other columns get
+// nil. The tables argument lists the columns of each stand-in table.
 func (p *Plan) Forms(tables [][]*workpb.Column) []*workpb.Form {
 	known := make(forms, len(p.columns))
-	for id, c := range p.columns { // a column's ID is higher than those of its inputs
+	// One pass is enough, because a column has a higher ID than the columns from which it is computed.
+	for id, c := range p.columns {
 		switch at := id - int(c.by.first); {
 		case c.expression != nil:
 			known[id] = known.of(c.expression, c.in)
@@ -37,10 +39,10 @@ func (p *Plan) Forms(tables [][]*workpb.Column) []*workpb.Form {
 	return answer
 }
 
-// forms has the form of each columnID.
+// forms holds the form of each column, indexed by columnID.
 type forms []*workpb.Form
 
-// onlyNulls stands for the constant NULL, which fits any form.
+// onlyNulls is the form of the constant NULL. It is compatible with every other form.
 var onlyNulls = &workpb.Form{}
 
 func common(a, b *workpb.Form) *workpb.Form {
@@ -94,7 +96,7 @@ func (known forms) of(e object, in []columnID) *workpb.Form {
 	return nil
 }
 
-// membersOf returns the names in the type of a STRUCT expression.
+// membersOf returns the field names of an expression of type STRUCT.
 func membersOf(e object) (names []string) {
 	for _, member := range objects(field(field(e, "return_type"), "type_info"), "child_types") {
 		names = append(names, text(member, "first"))
@@ -102,8 +104,9 @@ func membersOf(e object) (names []string) {
 	return names
 }
 
-// asArray returns the form of an expression e that casts or unnests a value. Usually it returns `own` unchanged.
-// But if the value is a numpy array and the result is a list, the result is a numpy array too.
+// asArray returns the form of an expression e that casts or unnests an operand. The value argument is the
+// operand's form, and `own` is the form to return by default. If the operand is a numpy array and the result is a
+// list, the result becomes a numpy array too.
 func asArray(value, own *workpb.Form, e object) *workpb.Form {
 	switch id := text(field(e, "return_type"), "id"); {
 	case value == onlyNulls:

@@ -7,8 +7,8 @@ import (
 )
 
 // Some operators can be reordered without changing the result: inner joins, filters, and joins that handle each
-// left row independently. The meaning of their rows is therefore a sorted list of terms: one for each input, each
-// condition, and each join of the last kind.
+// left row independently, such as left joins. To make the order irrelevant, this file describes the rows of such
+// operators by a sorted list of terms. Each input, each condition and each left-style join contributes one term.
 
 // SameJoined is like Same, but ignores the order of joins and filters. The tables argument maps each table's
 // number in the other plan to its number in this plan. SameJoined can't distinguish two equal lists of constants.
@@ -17,7 +17,8 @@ func (p *Plan) SameJoined(other *Plan, tables []int) bool {
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
 }
 
-// joinedMeanings returns meanings that ignore the order of joins.
+// joinedMeanings returns a meanings that ignores the order of joins. It identifies each table by the result of the
+// number function.
 func (p *Plan) joinedMeanings(number func(table int) int) *meanings {
 	m := p.meanings()
 	m.anyOrder = true
@@ -46,13 +47,14 @@ func (p *Plan) joinedMeanings(number func(table int) int) *meanings {
 	return m
 }
 
-// commutes reports whether an operator can change places with others of its kind.
+// commutes reports whether o is a filter or a join that can be reordered without changing the result.
 func (o *operator) commutes() bool {
 	joins := strings.HasSuffix(o.name, "_JOIN") && o.combines != fullJoin && len(o.groups) == 0
 	return joins || o.name == "FILTER" || o.name == "CROSS_PRODUCT"
 }
 
-// terms returns the terms of an operator's rows.
+// terms describes an operator's rows by a list whose order doesn't matter. The list has one meaning for each
+// input, condition and left-style join among the reorderable operators from o downwards.
 func (m *meanings) terms(o *operator) (terms []meaning) {
 	switch {
 	case o.name == projection || o.name == window:
@@ -68,7 +70,8 @@ func (m *meanings) terms(o *operator) (terms []meaning) {
 	return append(terms, m.ofConditions(o)...)
 }
 
-// ofMaker returns the part of an operator's meaning that affects the columns which the operator creates.
+// ofMaker returns the meaning of o as the creator of a column. If o is a join whose order is ignored, the meaning
+// covers only its type, its right side and its conditions.
 func (m *meanings) ofMaker(o *operator) meaning {
 	if !m.anyOrder || !o.commutes() {
 		return m.ofRows(o)
@@ -144,7 +147,7 @@ func (m *meanings) implied(e object, in []columnID) (found []object) {
 	return found
 }
 
-// readImplied notes the equalities that a condition implies.
+// readImplied adds the equalities that a condition implies to o.equal.
 func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
 	m := p.meanings()
 	for _, id := range in {
@@ -153,7 +156,8 @@ func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
 	}
 	for _, e := range m.implied(condition, in) {
 		left, right := field(e, "left"), field(e, "right")
-		// Only an equality between the two sides of the join counts. Put its left operand first.
+		// Unless the join is an inner join, an equality counts only if it compares the left side with the right
+		// side. Swap the operands if necessary, so that the left side comes first.
 		if o.combines != innerJoin {
 			isOf := func(e object, side int) bool { return containsAll(o.children[side].out, referencesIn(e, in)) }
 			if isOf(left, 1) {

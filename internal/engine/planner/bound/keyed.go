@@ -7,16 +7,16 @@ import "slices"
 type Keyed struct {
 	// Groupings counts the aggregations, grouping sets, window functions and DISTINCTs over the table's rows.
 	Groupings int
-	// Ranks means that an output row may depend on records outside a single GROUP BY group, as with a window
-	// function.
+	// Ranks means that an output row may depend on more records than those of one GROUP BY group. A window
+	// function is an example.
 	Ranks bool
 	// Columns are the indexes of the answer's columns that hold the key.
 	Columns []int
 }
 
-// KeyedBy returns an error if the plan combines rows of a table that have different keys. The key argument is the
-// plan of a query that reads only that table and selects equivalent spellings of the key. The order of the answer
-// is ignored.
+// KeyedBy returns an error if the plan combines rows of a table that have different keys. The key is given as the
+// plan of a second query, which reads only that table. Each output column of that query is an equivalent way to
+// write the key. KeyedBy ignores the order of the answer.
 func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
 	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumns(key.root.out)
 	isKey := func(id columnID) bool { return slices.Contains(wanted, own.ofColumn(id)) }

@@ -9,13 +9,13 @@ import (
 	"strconv"
 )
 
-// meaning is a digest of how a column, or the rows of an operator, are computed. It ignores names and intermediate
-// projections. If two plans have the same tables in the same places, and call no volatile function, then equal
-// meanings imply equal values.
+// meaning is a digest that identifies how a column or an operator's rows are computed. It ignores names and
+// intermediate projections. Equal meanings in two plans imply equal values, provided that the plans have the same
+// tables in the same places and call no volatile function.
 type meaning string
 
-// digest returns the meaning of a list. Each part is prefixed with its length, so different lists are encoded
-// differently.
+// digest hashes a list of parts into a meaning. Each part is prefixed with its length, so different lists are
+// encoded differently.
 func digest(parts ...any) meaning {
 	text := make([]byte, 0, 512)
 	for _, part := range parts {
@@ -34,7 +34,7 @@ func digest(parts ...any) meaning {
 	return meaning(hex.EncodeToString(sum[:]))
 }
 
-// meanings computes and caches the meanings in one plan.
+// meanings computes and caches the meaning of each column and operator in one plan.
 type meanings struct {
 	plan    *Plan
 	columns map[columnID]meaning
@@ -47,8 +47,8 @@ func (p *Plan) meanings() *meanings {
 	return &meanings{plan: p, columns: map[columnID]meaning{}, rows: map[*operator]meaning{}}
 }
 
-// meaningsOver returns a meanings in which each column of the given table has the same meaning wherever the query
-// reads that table.
+// meaningsOver returns a meanings that identifies the given table's columns by their index alone. The position of
+// the table's scan in the plan doesn't affect them.
 func (p *Plan) meaningsOver(table int) *meanings {
 	m := p.meanings()
 	for i, id := range p.tables[table] {
@@ -63,7 +63,7 @@ func (p *Plan) Same(other *Plan) bool {
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
 }
 
-// groupingCall is the class that this package gives a call of GROUPING.
+// groupingCall is a made-up expression class, which this package uses for calls of SQL's GROUPING function.
 const groupingCall = "GROUPING"
 
 func (m *meanings) ofColumns(ids []columnID) (list []meaning) {
@@ -118,7 +118,8 @@ func (m *meanings) ofValue(v any, in []columnID) meaning {
 		for _, key := range slices.Sorted(maps.Keys(v)) {
 			switch {
 			case v["expression_class"] != nil && slices.Contains(incidental, key):
-			case key == "function_data": // references inside a lambda point to its own arguments
+			// References inside a lambda point to the lambda's arguments, not to the input columns.
+			case key == "function_data":
 				parts = append(parts, key, m.ofValue(v[key], nil))
 			default:
 				parts = append(parts, key, m.ofValue(v[key], in))
@@ -175,8 +176,8 @@ func (m *meanings) ofRows(o *operator) meaning {
 	return m.rows[o]
 }
 
-// normalizers are the functions that GROUP BY applies to keys of some types before comparing them. GROUP BY ALL
-// finds the same groups without them.
+// normalizers are the functions that GROUP BY applies to keys such as intervals before comparing them. GROUP BY
+// ALL forms the same groups without calling them, so ofKeys ignores them.
 var normalizers = []string{"normalized_interval", "timetz_byte_comparable"}
 
 // ofKeys returns the meanings of a group's keys, sorted and without duplicates.

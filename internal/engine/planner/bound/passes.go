@@ -8,8 +8,8 @@ import (
 // carriers are the functions and operators that don't inspect the values of their arguments.
 var carriers = []string{"struct_pack", "struct_update", "first", "any_value", "OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL"}
 
-// OnlyPasses reports whether the query does nothing with marked values except copy them or pass them to the
-// allowed functions. A marked value is a STRUCT with a member whose name begins with mark.
+// OnlyPasses reports whether the query merely copies marked values or passes them to the allowed functions. A
+// value is marked if it is a STRUCT and one of its field names has the prefix mark.
 func (p *Plan) OnlyPasses(mark string, allowed ...string) bool {
 	var passes func(v any, mayBeMarked bool) bool
 	passes = func(v any, mayBeMarked bool) bool {

@@ -15,15 +15,16 @@ import (
 // object is an operator, an expression or a type, as json_serialize_plan writes it.
 type object = map[string]any
 
-// Plan is a simplified tree of a query's operators. It says which rows each operator must see together.
+// Plan is a simplified tree of a query's operators. For each operator, it records which rows must be in the same
+// batch.
 type Plan struct {
 	document object
 	root     *operator
-	columns  []column           // by ID
+	columns  []column           // indexed by columnID
 	tables   [][]columnID       // the columns of each stand-in table; nil for a table that isn't scanned
-	with     map[int]*withQuery // by DuckDB's index
+	with     map[int]*withQuery // the WITH queries, keyed by DuckDB's table index
 	leaves   int                // the number of leaf operators read so far
-	err      error              // the first part of the plan that is not understood
+	err      error              // the error for the first part of the plan that is not understood
 }
 
 // withQuery is the plan of a WITH query.
@@ -36,7 +37,7 @@ type withQuery struct {
 // unchanged.
 type columnID int
 
-// column describes a columnID.
+// column describes the column that a columnID identifies.
 type column struct {
 	typ object
 	// from is the source column if this column is a cast, or a copy with additional NULLs. Otherwise it is -1.
@@ -45,14 +46,14 @@ type column struct {
 	// read means that an expression or the answer uses the value. tested means that a filter keeps only the rows in
 	// which the column is true.
 	read, tested bool
-	// by is the operator that creates the column. expression computes the column from the columns listed in `in`.
-	// It is nil for a scan or a copy.
+	// by is the operator that creates the column. The expression field says how the column is computed, and `in`
+	// lists the columns that the expression can refer to. The expression is nil for a scanned or copied column.
 	by         *operator
 	expression object
 	in         []columnID
 }
 
-// equality says that two columns are equal. If it is nullSafe, NULL equals NULL.
+// equality says that two columns are equal. If nullSafe is set, two NULLs count as equal.
 type equality struct {
 	left, right columnID
 	nullSafe    bool
@@ -65,10 +66,10 @@ const (
 	// innerJoin combines each row of a child with each row of the other children. A projection or a filter counts
 	// as an inner join with a single child.
 	innerJoin combination = iota
-	// leftJoin needs all right-side matches of a left row to produce that row's output. It covers left, semi, anti
-	// and mark joins, and correlated subqueries.
+	// leftJoin is a join that needs all matches of a left row to produce that row's output. Left, semi, anti and
+	// mark joins are of this kind, and so are correlated subqueries.
 	leftJoin
-	// fullJoin also keeps the unmatched rows of both sides.
+	// fullJoin is a join that keeps the unmatched rows of both sides.
 	fullJoin
 	// union appends the rows of its children.
 	union
@@ -82,8 +83,8 @@ type operator struct {
 	children []*operator
 	in, out  []columnID
 	first    columnID // the first column that this operator creates
-	leaf     int      // its number among the leaf operators
-	table    int      // the table that it scans; -1 for none
+	leaf     int      // the operator's number among the leaves, if it is a leaf
+	table    int      // the table that the operator scans; -1 for none
 	equal    []equality
 	// groups are sets of columns. Rows that are equal in all columns of a set must be in the same batch.
 	groups [][]columnID
@@ -91,14 +92,16 @@ type operator struct {
 	mark   columnID   // the mark column of a mark join; -1 otherwise
 	// correlated means that the operator is part of a subquery that is computed for each value of the outer query.
 	correlated bool
-	volatile   string // a volatile function that it calls
+	volatile   string // the name of a volatile function that the operator calls, if any
 }
 
-// firstTable identifies stand-ins in a plan: the stand-in for table n claims to have firstTable + n rows.
+// firstTable is the base of the row counts that identify stand-ins in a plan. The stand-in for table n is a call
+// of repeat_row with firstTable + n rows.
 const firstTable = 1 << 50
 
-// StandIn returns a table function call that replaces the table with the given number while the query is bound.
-// The values argument has one expression for each column, of that column's type.
+// StandIn returns the SQL of a table function call that takes the place of a table while DuckDB binds the query.
+// The table argument is the table's number. The values argument has one expression for each column, which gives
+// the column its type.
 func StandIn(table int, values []string) string {
 	return fmt.Sprintf("repeat_row(%s, num_rows := %d)", strings.Join(values, ", "), firstTable+table)
 }
@@ -143,7 +146,7 @@ func QuoteInfinity(document string) string {
 
 var quoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`).Replace
 
-// The names of the operators of a SELECT.
+// DuckDB's names for the operators that make up a SELECT.
 const (
 	aggregate  = "AGGREGATE_AND_GROUP_BY"
 	window     = "WINDOW"
@@ -157,11 +160,12 @@ const (
 // unused WITH query.
 func (p *Plan) Reads(table int) bool { return p.tables[table] != nil }
 
-// operator reads an operator and its children.
+// operator converts a JSON node and its descendants to a tree of operators.
 func (p *Plan) operator(n object) *operator {
 	o := &operator{name: strings.TrimPrefix(text(n, "type"), "LOGICAL_"), node: n, table: -1, mark: -1}
 	children := objects(n, "children")
-	if o.name == "MATERIALIZED_CTE" { // the WITH query becomes the child of its readers
+	// Drop this node. The WITH query becomes a child of each operator that reads it.
+	if o.name == "MATERIALIZED_CTE" {
 		p.with[number(n["table_index"])] = &withQuery{root: p.operator(children[0])}
 		return p.operator(children[1])
 	}
@@ -185,7 +189,8 @@ func (p *Plan) operator(n object) *operator {
 	return o
 }
 
-// describe fills in an operator's output columns, and which of its input rows must be in one batch.
+// describe fills in an operator's output columns. It also records which of the operator's input rows must be in
+// the same batch.
 func (p *Plan) describe(o *operator, n object, in []columnID) {
 	switch o.out = in; o.name {
 	case "GET":
@@ -226,7 +231,7 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 	case "RECURSIVE_CTE":
 		p.use(in...)
 		o.groups, o.out = [][]columnID{nil}, p.fresh(make([]object, number(n["column_count"]))...)
-	case "PIVOT": // spreads each row's lists over columns
+	case "PIVOT": // a PIVOT turns the lists in each row into columns
 		p.use(in...)
 		o.out = p.fresh(objects(field(n, "bound_pivot"), "types")...)
 	case "CROSS_PRODUCT":
@@ -244,7 +249,8 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 func (p *Plan) readWith(o *operator, n object) {
 	with, types := p.with[number(n["cte_index"])], objects(n, "chunk_types")
 	switch {
-	case with == nil: // a recursive query reads its own rows
+	// The WITH query isn't registered yet, so this is a recursive query that reads its own rows.
+	case with == nil:
 		o.out = p.fresh(types...)
 		return
 	case len(with.root.out) != len(types):
@@ -269,7 +275,7 @@ const rowID = math.MaxInt
 // scan handles the scan of a table or a table function. A lateral table function has a child operator, and passes
 // on some of the child's columns.
 func (p *Plan) scan(o *operator, n object, in []columnID) {
-	// Treat all of the child's columns as used, because DuckDB doesn't number them.
+	// Treat all of the child's columns as used, because the plan doesn't say which of them the function reads.
 	for _, child := range o.children {
 		child.each(func(below *operator) {
 			if p.use(below.out...); below.table >= 0 {
@@ -299,7 +305,7 @@ func (p *Plan) scan(o *operator, n object, in []columnID) {
 	}
 }
 
-// filter reads conditions that must all be true.
+// filter records the equalities and the column uses in a list of conditions that must all be true.
 func (p *Plan) filter(o *operator, conditions []object, in []columnID) {
 	for _, e := range conditions {
 		switch kind := text(e, "type"); kind {
@@ -318,7 +324,7 @@ func (p *Plan) filter(o *operator, conditions []object, in []columnID) {
 	}
 }
 
-// compare notes that an operator compares two columns.
+// compare marks two compared columns as used. If the comparison is an equality, it adds it to o.equal.
 func (p *Plan) compare(o *operator, kind string, l, r columnID) {
 	p.use(l, r)
 	if nullSafe := kind == "COMPARE_NOT_DISTINCT_FROM"; nullSafe || kind == "COMPARE_EQUAL" {
@@ -356,11 +362,11 @@ func (p *Plan) aggregate(o *operator, n object, in []columnID) {
 	}
 }
 
-// outerValues is the JSON field of a join that lists the outer columns read by a correlated subquery. If
-// numbersRows is true for the join, the join's conditions don't mention these columns.
+// outerValues is the name of a JSON field of a join. The field lists the outer query's columns that a correlated
+// subquery reads. If numbersRows is true for the join, these columns don't appear in the join's conditions.
 const outerValues = "duplicate_eliminated_columns"
 
-// join reads a join. DuckDB has turned right joins into left ones.
+// join fills in o for a join. DuckDB has already turned right joins into left joins.
 func (p *Plan) join(o *operator, n object, in []columnID) {
 	left, right := o.children[0].out, o.children[1].out
 	for _, e := range objects(n, "conditions") {
@@ -401,7 +407,8 @@ func numbersRows(join *operator) bool {
 		number(field(conditions[0], "left")["index"]) == len(left.in)
 }
 
-// setOperation reads a UNION, INTERSECT or EXCEPT. The last two join on all columns, and count equal rows.
+// setOperation fills in o for a UNION, INTERSECT or EXCEPT. INTERSECT and EXCEPT are treated as joins on all
+// columns. They also count duplicates, so equal rows must be in the same batch.
 func (p *Plan) setOperation(o *operator, n object, in []columnID) {
 	p.use(in...)
 	left, right := o.children[0].out, o.children[1].out

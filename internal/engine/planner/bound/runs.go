@@ -7,8 +7,8 @@ import (
 
 // This file determines which parts of a query's answer may change between the runs of an incremental job.
 
-// TypedUses returns the column uses in which the result may depend on a number's type as well as its value. For
-// example, 7 // 2 differs from 7.0 // 2.
+// TypedUses is like Uses, but considers only the expressions whose result may depend on a number's type as well as
+// its value. For example, 7 // 2 differs from 7.0 // 2.
 func (p *Plan) TypedUses() *Uses {
 	typed := p.newUses(nil)
 	p.newUses(func(e object, in []columnID) {
@@ -44,9 +44,10 @@ func (p *Plan) UsesTimeZone() (uses bool) {
 	return uses
 }
 
-// Lasting reports which columns of the answer are lasting. Columns are lasting if a combination of their values
-// that appears in one run's answer also appears in all later runs. The `given` argument marks the table's own
-// lasting columns. Lasting returns nil if any row may vanish.
+// Lasting reports which columns of the answer are lasting. A set of columns is lasting if its rows never
+// disappear: once a run of an incremental job outputs a combination of their values, all later runs output it too.
+// The `given` argument says which columns of the input table are lasting. Lasting returns nil if a whole row may
+// disappear.
 func (p *Plan) Lasting(table int, given []bool, isClock func(function string, arguments int) bool) (columns []bool) {
 	l := &lasting{plan: p, table: table, isClock: isClock, known: map[columnID]bool{}}
 	for i, id := range p.tables[table] {
@@ -68,8 +69,7 @@ type lasting struct {
 	known   map[columnID]bool
 }
 
-// rows reports whether the set of the table's rows that reach an operator's output depends only on lasting
-// columns.
+// rows reports whether only lasting columns determine which of the table's rows reach the output of o.
 func (l *lasting) rows(o *operator) bool {
 	if len(o.children) == 0 {
 		return o.table == l.table
@@ -94,7 +94,7 @@ func (l *lasting) column(id columnID) bool {
 	case isKnown:
 	case c.expression != nil:
 		lasts = l.value(c.expression, c.in)
-	case c.from >= 0 && c.by.name == aggregate: // a key of grouping sets
+	case c.from >= 0 && c.by.name == aggregate: // the column is a copy of a key in a grouping set
 		lasts = l.column(c.from)
 	}
 	l.known[id] = lasts
@@ -122,7 +122,8 @@ func (l *lasting) value(v any, in []columnID) bool {
 				return false
 			}
 		}
-		return l.value(v["function_data"], nil) // references inside a lambda point to its own arguments
+		// Check a lambda's body without input columns, because its references point to the lambda's arguments.
+		return l.value(v["function_data"], nil)
 	}
 	return true
 }

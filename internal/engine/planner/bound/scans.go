@@ -12,11 +12,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Scans are the scans of tables in an optimized plan. They have the columns and the conditions that DuckDB has
-// pushed into them.
+// Scans lists the table scans of an optimized plan. Each scan includes the columns and conditions that DuckDB has
+// pushed down into it.
 type Scans []object
 
-// ReadScans reads the result of json_serialize_plan with optimize, for a query over real tables.
+// ReadScans returns the table scans in a result of json_serialize_plan. The plan must be optimized, and the query
+// must read real tables rather than stand-ins.
 func ReadScans(document string) (Scans, error) {
 	root, err := decode(document)
 	return scansBelow(root), err
@@ -32,7 +33,8 @@ func scansBelow(n object) (found Scans) {
 	return found
 }
 
-// maxTests limits the comparisons in the conditions on one table, because all of them run for each row group.
+// maxTests limits the number of comparisons in the conditions on one table, because every comparison is evaluated
+// for each row group.
 const maxTests = 1000
 
 // Selection returns the columns and rows that the scans of a table read. It considers only the columns for which
@@ -65,8 +67,8 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 		}
 		selection.Rows.Operands = append(selection.Rows.Operands, all)
 	}
-	// No scan of the table was found. Drop the condition: if the plan hides a scan, that scan should fail rather
-	// than silently find no rows.
+	// No scan of the table was found, so the condition would reject every row. Remove it. If the plan does have a
+	// scan that was missed here, that scan should fail rather than silently find no rows.
 	if len(selection.Rows.Operands) == 0 {
 		selection.Rows = nil
 	}
@@ -75,7 +77,7 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 	return selection
 }
 
-// filtered is a column with a filter.
+// filtered converts DuckDB's filter on one column to a Condition.
 type filtered struct {
 	column *workpb.Column
 	typ    object
@@ -89,12 +91,13 @@ var operators = map[string]string{
 	"IS_NULL": "IS NULL", "OPERATOR_IS_NULL": "IS NULL", "IS_NOT_NULL": "IS NOT NULL", "OPERATOR_IS_NOT_NULL": "IS NOT NULL",
 }
 
-// condition converts a filter to a Condition. A part that is not understood gets no operator, which lets all rows
-// pass.
+// condition converts a filter to a Condition. If a part of the filter is not understood, it becomes a Condition
+// without an operator, which accepts all rows.
 func (c *filtered) condition(filter object) *workpb.Condition {
 	combined := &workpb.Condition{}
 	switch kind := text(filter, "filter_type"); kind {
-	case "OPTIONAL_FILTER": // another operator applies this filter again
+	// An optional filter is safe to use, because another operator of the plan applies it too.
+	case "OPTIONAL_FILTER":
 		return c.condition(field(filter, "child_filter"))
 	case "CONSTANT_COMPARISON":
 		return c.comparison(operators[text(filter, "comparison_type")], field(filter, "constant"))
@@ -114,7 +117,8 @@ func (c *filtered) condition(filter object) *workpb.Condition {
 	return combined
 }
 
-// expression converts a BOOLEAN column, its negation, or a test for NULL.
+// expression converts an expression filter to a Condition. It understands a BOOLEAN column, NOT of such a column,
+// and a test for NULL.
 func (c *filtered) expression(e object) *workpb.Condition {
 	of := objects(e, "children")
 	ofColumn := text(e, "expression_class") == "BOUND_OPERATOR" && len(of) == 1 && text(of[0], "type") == "BOUND_REF"
@@ -145,13 +149,14 @@ func (c *filtered) test(operator, value string) *workpb.Condition {
 
 // storedValue formats a constant as Condition.value expects it.
 func storedValue(v any) (string, bool) {
-	const longest = 1 << 10 // bytes
+	const longest = 1 << 10 // the maximum length of a string, in bytes
 	switch v := v.(type) {
 	case json.Number:
 		return v.String(), true
 	case bool:
 		return map[bool]string{false: "0", true: "1"}[v], true
-	case string: // JSON decoding replaces invalid bytes
+	// Reject a string with U+FFFD, because JSON decoding may have put it in place of invalid bytes.
+	case string:
 		return v, len(v) <= longest && !strings.ContainsRune(v, utf8.RuneError)
 	case object: // the two halves of a 128-bit integer
 		upper, hasUpper := new(big.Int).SetString(fmt.Sprint(v["upper"]), 10)

@@ -5,19 +5,22 @@ import (
 	"slices"
 )
 
-// Select is the outermost SELECT of a plan. The clauses that need all rows can be deferred to a merge.
+// Select is the outermost SELECT of a plan. It identifies the clauses that need all rows, such as ORDER BY, so
+// that a merge can apply them after the batches.
 type Select struct {
 	plan *Plan
 	// Rows is the input of the SELECT's DISTINCT, ORDER BY and LIMIT, or nil if it has none of these clauses.
 	Rows *Plan
 	// Records is the input of the SELECT's aggregates, or nil if it doesn't aggregate.
 	Records *Plan
-	// Windows means that it has a window function.
+	// Windows means that the SELECT has a window function.
 	Windows bool
 
 	modifiers []*operator // outermost first
 	aggregate *operator
-	volatile  string // a volatile function in its keys, in its aggregates, or above them
+	// volatile names a volatile function that the SELECT calls in its keys, in its aggregates or after
+	// aggregating. It is empty if there is none.
+	volatile string
 }
 
 // Select returns the plan's outermost SELECT.
@@ -29,7 +32,7 @@ func (p *Plan) Select() *Select {
 	for ; o.isModifier(); o = o.children[0] {
 		s.modifiers, s.Rows = append(s.modifiers, o), p.below(o)
 	}
-	if o.name != projection { // a set operation
+	if o.name != projection { // the query is a set operation, such as UNION
 		return s
 	}
 	// Walk down the operators of this SELECT. The walk doesn't enter subqueries: a subquery in an expression is on
@@ -47,13 +50,14 @@ func (p *Plan) Select() *Select {
 	return s
 }
 
-// belowProjection are the operators of a SELECT between its projection and its tables.
+// belowProjection lists the operators that can appear between a SELECT's projection and its tables.
 var belowProjection = []string{"UNNEST", "FILTER", window, aggregate, "CROSS_PRODUCT", "COMPARISON_JOIN", "ANY_JOIN", "DELIM_JOIN"}
 
 func (o *operator) isModifier() bool { return o.name == limit || o.name == order || o.name == distinct }
 
-// dropsSortKeys reports whether o is merely the projection that removes the sort keys of the SELECT below it,
-// rather than a separate SELECT. It relies on DuckDB numbering the operators of one SELECT together.
+// dropsSortKeys reports whether o is the projection that DuckDB adds to remove a SELECT's sort keys, rather than
+// the start of a separate SELECT. The test relies on DuckDB giving consecutive table indexes to the operators of
+// one SELECT.
 func dropsSortKeys(o *operator) bool {
 	const distance = 5
 	if o.name != projection || !o.children[0].isModifier() {
@@ -81,7 +85,7 @@ type Modifiers struct {
 	Limit, Offset int64
 }
 
-// SortKey is a column by which a SELECT sorts. A term such as ALL stands for several.
+// SortKey is a column by which a SELECT sorts. ORDER BY ALL yields one SortKey for each column.
 type SortKey struct {
 	// Column is the key's index in the answer, or -1 if the answer doesn't include it.
 	Column                 int
@@ -113,7 +117,7 @@ func (s *Select) Modifiers() (m Modifiers, err error) {
 	return m, err
 }
 
-// rowCount returns the number of a LIMIT or OFFSET; -1 if there is none.
+// rowCount returns the value of a LIMIT or OFFSET, or -1 if the clause is absent.
 func rowCount(n object) (int64, error) {
 	switch text(n, "type") {
 	case "UNSET":
@@ -129,7 +133,8 @@ func rowCount(n object) (int64, error) {
 func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 	for _, term := range objects(o.node, "orders") {
 		e := field(term, "expression")
-		// Skip the function through which DuckDB compares some types. The merge's ORDER BY will apply it again.
+		// For some types, DuckDB wraps the sort key in a function before comparing it. Skip that function, because
+		// the merge's ORDER BY will add it again.
 		for len(objects(e, "children")) == 1 {
 			e = objects(e, "children")[0]
 		}
@@ -145,8 +150,8 @@ func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 	return keys, nil
 }
 
-// Find looks for a sort key in the plan of another query, which has the same rows plus appended columns. It
-// returns the key's index among the appended columns, or -1.
+// Find looks for a sort key in `in`, the plan of a second query. That query must return the same rows as this
+// SELECT, with extra columns at the end. Find returns the key's index among the extra columns, or -1.
 func (s *Select) Find(key SortKey, in *Plan) int {
 	own, others := s.plan.meanings(), in.meanings()
 	if own.ofRows(s.Rows.root) != others.ofRows(in.root) {
@@ -195,7 +200,7 @@ func hasCollation(v any) bool {
 func (s *Select) CheckGroups() error {
 	o := s.aggregate
 	switch {
-	// Splitting may evaluate an expression twice, or evaluate two equal expressions only once.
+	// A volatile function prevents the split, which may change how often an expression is evaluated.
 	case s.volatile != "":
 		return errors.New(s.volatile + " returns a different value on each call")
 	case hasCollation(o.node["groups"]) || hasCollation(o.node["expressions"]):
@@ -221,10 +226,10 @@ func (s *Select) Aggregates() (names []string) {
 	return names
 }
 
-// Keys returns the number of keys of a SELECT that aggregates.
+// Keys returns the number of grouping keys. The SELECT must aggregate.
 func (s *Select) Keys() int { return len(s.aggregate.keys) }
 
-// HasSets reports whether a SELECT that aggregates has ROLLUP, CUBE or several GROUPING SETS.
+// HasSets reports whether the SELECT has ROLLUP, CUBE or several GROUPING SETS. The SELECT must aggregate.
 func (s *Select) HasSets() bool { return len(s.aggregate.groups) > 1 }
 
 // IsKey reports whether a column of the answer is a grouping key. It is meant for a SELECT with GROUP BY ALL.

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// Splittable returns the tables whose rows with a frequent key may be spread over several batches. Each of these
-// batches then needs all rows with that key from the other tables. The choice must be valid. The result is empty
-// unless the tables are joined only by inner and left joins on `=`. In such joins a NULL key matches nothing, so
-// no batch needs all rows with a NULL key.
+// Splittable returns the tables in which the rows of a very frequent key may be spread over several batches. Each
+// of these batches must then get all rows with that key from the other tables. The choice must be valid. The
+// result is empty unless all joins between divided tables are inner or left joins on `=`. In such joins a NULL key
+// matches nothing, so the rows with a NULL key needn't be in one batch.
 func (p *Plan) Splittable(choice Choice) []int {
 	if len(choice.Tables) < 2 || p.castTables(choice) > 1 {
 		return nil
@@ -21,7 +21,7 @@ func (p *Plan) Splittable(choice Choice) []int {
 }
 
 // castTables counts the tables whose key is cast to another type for hashing. A value that doesn't fit that type
-// is hashed as NULL, although it may still match a value in a second such table.
+// is hashed as NULL. If two tables are cast, such a value could miss its match in the other table.
 func (p *Plan) castTables(choice Choice) (n int) {
 	for table, key := range choice.Tables {
 		if !slices.EqualFunc(key, choice.Types, func(index int, hashed Column) bool { return sameType(p.typeOf(Column{table, index}), p.typeOf(hashed)) }) {
@@ -31,7 +31,8 @@ func (p *Plan) castTables(choice Choice) (n int) {
 	return n
 }
 
-// equalities returns the equalities of an operator on which divided tables may be joined.
+// equalities returns the equalities of o that may be used to join divided tables. Unless plainJoins is set, these
+// are all of its equalities.
 func (c *checker) equalities(o *operator) []equality {
 	plainLeft := (o.name == "COMPARISON_JOIN" || o.name == "ANY_JOIN") && text(o.node, "join_type") == "LEFT"
 	switch {

@@ -15,22 +15,22 @@ const (
 	Unread Use = iota
 	// Copied columns go into the answer unchanged, and affect nothing else.
 	Copied
-	// Computed columns affect the answer's rows, or values that the query computes.
+	// Computed columns affect which rows the answer has, or are inputs to a computed value.
 	Computed
 )
 
-// Uses says which columns of its tables a query reads. It traces the answer's columns, and the expressions that select
-// its rows, back to the scans.
+// Uses says which table columns a query reads. It is built by tracing the answer's columns and the query's
+// conditions back to the scans.
 type Uses struct {
 	plan    *Plan
 	columns map[columnID][]demand
 	visited map[*operator]bool
-	// observe is called for each expression that is used, with the columns that its references point to. It may be
-	// nil.
+	// observe is called for each expression on which the answer depends, and may be nil. Column references in e
+	// are indexes into `in`.
 	observe func(e object, in []columnID)
 }
 
-// demand is the use of a column, or of a field in it.
+// demand describes how a query uses a column, or one field of a STRUCT column.
 type demand struct {
 	use  Use
 	path fieldPath
@@ -59,7 +59,7 @@ func (p *Plan) newUses(observe func(object, []columnID)) *Uses {
 	return &Uses{plan: p, columns: map[columnID][]demand{}, visited: map[*operator]bool{}, observe: observe}
 }
 
-// answer notes the columns on which the plan's answer depends.
+// answer records the columns on which the plan's answer depends, and returns u.
 func (u *Uses) answer() *Uses {
 	u.rows(u.plan.root)
 	for _, id := range u.plan.root.out {
@@ -91,7 +91,7 @@ func (u *Uses) Read(table int) (read []int) {
 	return read
 }
 
-// rows notes the columns that decide which rows an operator gives.
+// rows records the columns that determine which rows an operator outputs.
 func (u *Uses) rows(o *operator) {
 	if u.visited[o] {
 		return
@@ -111,7 +111,8 @@ func (u *Uses) rows(o *operator) {
 	case "INTERSECT", "EXCEPT", "RECURSIVE_CTE", "PIVOT", "GET":
 		u.computed(o.in)
 	default:
-		for key, v := range o.node { // includes fields that this package doesn't know
+		// Search all JSON fields for expressions, including fields that this package doesn't know.
+		for key, v := range o.node {
 			if key != "children" && key != "conditions" {
 				u.value(v, o.in, "")
 			}
@@ -166,7 +167,8 @@ func (u *Uses) value(v any, in []columnID, path fieldPath) {
 			u.value(of, in, pathOf(name)+path)
 		} else {
 			for key, e := range v {
-				if key != "function_data" { // references inside a lambda point to its own arguments
+				// Skip lambdas. Their references point to the lambda's arguments, not to the input columns.
+				if key != "function_data" {
 					u.value(e, in, "")
 				}
 			}

@@ -32,14 +32,17 @@ func (p *Plan) Varies() bool {
 	return p.root.has(func(o *operator) bool { return p.varies(o) != "" })
 }
 
-// varies names the part of an operator that may return different rows each time, or returns "" if there is none.
+// varies checks whether an operator may return different rows each time it runs. It returns the cause for an error
+// message, such as "random()" or "a sample", or "" if the rows don't vary.
 func (p *Plan) varies(o *operator) string {
 	switch {
 	case o.volatile != "":
 		return o.volatile + "()"
 	case o.name == "SAMPLE":
 		return "a sample"
-	case len(o.groups) == 0 || o.correlated: // a correlated subquery may choose among equal rows for each outer row
+	// These operators count as stable. A correlated subquery is allowed to break ties differently for each outer
+	// row.
+	case len(o.groups) == 0 || o.correlated:
 		return ""
 	case !slices.ContainsFunc(o.children, (*operator).isUnordered):
 		return ""
@@ -55,7 +58,8 @@ func (o *operator) isUnordered() bool {
 	})
 }
 
-// dependsOnOrder names the part of an operator that depends on the order of its input; "" if there is none.
+// dependsOnOrder checks whether an operator's result depends on the order of its input. It returns the cause for
+// an error message, such as "a LIMIT without a total order", or "" if the order doesn't matter.
 func (p *Plan) dependsOnOrder(o *operator) string {
 	switch o.name {
 	case limit:
@@ -90,8 +94,8 @@ func (p *Plan) dependsOnOrder(o *operator) string {
 	return ""
 }
 
-// decide reports whether the keys determine a row: rows that are equal in the keys are equal in all columns that the
-// query uses.
+// decide reports whether the keys determine a whole row. That is the case if each of the given columns is a key, a
+// constant, or unused by the query.
 func (p *Plan) decide(keys, columns []columnID) bool {
 	return !slices.ContainsFunc(columns, func(id columnID) bool {
 		c := &p.columns[id]
@@ -121,7 +125,8 @@ func sortKeys(n object) (keys []object) {
 	return keys
 }
 
-// columnsIn returns the column of each expression that is a plain column reference.
+// columnsIn returns the columns that the expressions refer to. It skips every expression that isn't a plain column
+// reference.
 func columnsIn(expressions []object, in []columnID) (ids []columnID) {
 	for _, e := range expressions {
 		if index := number(e["index"]); text(e, "expression_class") == "BOUND_REF" && index < len(in) {
@@ -151,8 +156,8 @@ func sortsArguments(call object, in []columnID) bool {
 // the aggregate of a SELECT, it has no groupings_index.
 func (o *operator) isScalarSubquery() bool { return number(o.node["groupings_index"]) == math.MaxInt }
 
-// isKeyValue reports whether DuckDB has added a call to keep a key's original value. It does that for keys that it
-// compares in a normalized form, such as intervals.
+// isKeyValue reports whether DuckDB itself added an aggregate call in order to keep the original value of a
+// grouping key. DuckDB does that for keys that it compares in a normalized form, such as intervals.
 func isKeyValue(call object) bool {
 	return text(call, "name") == "first" && text(call, "alias") == "__collated_group"
 }

@@ -37,27 +37,27 @@ type Catalog struct {
 	// Spec is a rewritten copy of the job's spec. Each of its queries is one SELECT that reads tables by name, and
 	// its table_options include the options given in the queries.
 	Spec *pb.JobSpec
-	// Tables are the named tables, and then the files that the queries name. Each has only its name
-	// and its source.
+	// Tables lists the job's named tables, followed by a table for each set of files that a query reads directly.
+	// Only the name and the source of each table are set.
 	Tables []*workpb.Table
 	// Notes are the warnings about the job's queries.
 	Notes []*pb.Note
 
 	db      derive.Querier
 	files   []namedFiles
-	parsed  map[string]*script.Query // by text
-	tableOf map[*script.Ref]string   // the table for each place where a query names files
+	parsed  map[string]*script.Query // parsed queries, keyed by their text
+	tableOf map[*script.Ref]string   // maps each reference to files in a query to its table's name
 }
 
-// namedFiles is a table that a query names by its paths.
+// namedFiles is a table for files that a query reads directly, as in FROM 'data.csv'.
 type namedFiles struct {
 	name string
 	// source holds only the settings that the query itself specifies.
 	source *pb.Source
 }
 
-// Read finds the tables of a job that has passed jobspec.Check. DB may be nil if the job has no query.
-// A query that is wrong gives a *derive.Refusal.
+// Read finds the tables of a job that has passed jobspec.Check. The db argument may be nil if the job has no
+// query. Read returns a *derive.Refusal for an invalid query.
 func Read(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, error) {
 	c := newCatalog(db, spec)
 	for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
@@ -118,7 +118,8 @@ func (c *Catalog) parse(ctx context.Context, sql string) (q *script.Query, err e
 	return q, err
 }
 
-// resolve adds a table for the files that a script names, and replaces the script with a query over these tables.
+// resolve adds tables for the files that the script in *sql reads. It then replaces *sql with a single query that
+// reads these tables by name.
 func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 	q, err := c.parse(ctx, *sql)
 	if err != nil {
@@ -147,16 +148,16 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 	return err
 }
 
-// knows reports whether a name means the input, a named table or a stage.
+// knows reports whether a name refers to the input, a named table or a stage.
 func (c *Catalog) knows(name string) bool {
 	return jobspec.IsInputName(name) || jobspec.HasTable(c.Spec, name) ||
 		slices.ContainsFunc(jobspec.Stages(c.Spec), func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) })
 }
 
-// nameFiles returns the name of the table that a reader reads, and adds the table if it is new.
+// nameFiles returns the name of the table for r's files. It adds the table to the catalog if it is new.
 func (c *Catalog) nameFiles(r *reader) string {
-	// Replace a path that the job's tables map to another file. For read_csv('/dev/stdin'), that file is the
-	// client's copy of the pipe.
+	// The job's tables may map a path to another file, which is then read instead. For example, '/dev/stdin' maps
+	// to the client's copy of the pipe.
 	for i, path := range r.source.GetFiles() {
 		r.source.Files[i] = cmp.Or(c.Spec.GetTables()[path], path)
 	}
@@ -195,7 +196,7 @@ func (c *Catalog) add(name string, given *pb.Source) {
 	c.Tables = append(c.Tables, &workpb.Table{Name: name, Source: src})
 }
 
-// unknownOptions returns a fault for each of the table_options that names no table.
+// unknownOptions returns a fault for each entry of table_options that doesn't match a table.
 func (c *Catalog) unknownOptions() (faults jobspec.Faults) {
 	var names []string
 	for _, t := range c.Tables {
@@ -235,8 +236,8 @@ func (c *Catalog) Reads(ctx context.Context, sql string) (names []string, err er
 	return names, nil
 }
 
-// Outline returns the script.Query.Outline of one of the job's own queries. In the outline, the source's table is
-// called `input`, and other files are called by their base names.
+// Outline returns the outline of one of the job's own queries; see script.Query.Outline. In the outline, the table
+// given by source appears as `input`, and other files appear under their base names.
 func (c *Catalog) Outline(ctx context.Context, sql, source string) (string, error) {
 	q, err := c.parse(ctx, sql)
 	if err != nil {
@@ -269,8 +270,8 @@ func (c *Catalog) AsInput(ctx context.Context, sql, table string) (string, error
 	})
 }
 
-// FirstTables returns the tables that can be the source of a job without an input. There are none if its
-// first query reads nothing, as SELECT 42 does.
+// FirstTables returns the tables that the job's first stage reads. If the job has no input, one of them can serve
+// as its source. The result is empty for a query such as SELECT 42.
 func (c *Catalog) FirstTables(ctx context.Context) ([]*workpb.Table, error) {
 	first := c.Spec.GetStages()[0]
 	names, err := c.Reads(ctx, first.GetSql())

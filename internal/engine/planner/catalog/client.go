@@ -54,11 +54,12 @@ func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 				faults = append(faults, jobspec.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
 			}
 		}
-		if len(faults) > 0 { // some tables are unknown
+		// An invalid query may hide some tables, so the remaining checks would be unreliable.
+		if len(faults) > 0 {
 			return nil
 		}
 		faults = c.unknownOptions()
-		// jobspec.Check already reports a missing input.
+		// The job either has an input, or jobspec.Check already reports that the input is missing.
 		if jobspec.LacksInput(spec) || jobspec.HasInput(spec) {
 			return nil
 		}
@@ -72,7 +73,7 @@ func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
 
 // check returns the first fault of a query.
 func (c *Catalog) check(ctx context.Context, sql *string) error {
-	if strings.TrimSpace(*sql) == "" { // jobspec.Check reports it
+	if strings.TrimSpace(*sql) == "" { // jobspec.Check already reports an empty query
 		return nil
 	}
 	if err := c.resolve(ctx, sql); err != nil {
@@ -85,8 +86,9 @@ func (c *Catalog) check(ctx context.Context, sql *string) error {
 	return err
 }
 
-// Mentions reports whether the predicate is true for any word or string in a job's queries. It doesn't need
-// DuckDB, so a client uses it to avoid calling the other functions here, which wait for DuckDB to start.
+// Mentions reports whether the predicate is true for any word or string in a job's queries. Unlike the other
+// functions in this file, it doesn't wait for DuckDB to start. A client can call it first to find out whether it
+// needs them.
 func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
 	for _, sql := range jobspec.Queries(spec) {
 		if script.Mentions(*sql, is) {
@@ -96,7 +98,7 @@ func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
 	return false
 }
 
-// FirstTables is Catalog.FirstTables, for a client.
+// FirstTables is like Catalog.FirstTables, for a client that has only the job's spec.
 func FirstTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.Table, err error) {
 	if len(jobspec.Queries(spec)) == 0 {
 		return newCatalog(nil, spec).FirstTables(ctx)

@@ -26,14 +26,14 @@ func readerFormat(function string) pb.Format {
 	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Functions, function) })
 }
 
-// reader is a path in a query, or a call such as read_csv.
+// reader describes files that a query reads directly, either by a path or by a call such as read_csv.
 type reader struct {
-	// name is the name for the table, unless another table already uses it.
+	// name is the preferred name for the files' table. A number is appended if the name is taken.
 	name   string
 	source *pb.Source
 	// columns restricts which columns of the files the query sees. Nil means all.
 	columns []string
-	// filename is the name of the column with the file's path.
+	// filename is the name of the column that holds each row's file path.
 	filename string
 	// types has the type of each column in source.Csv.Names, by position.
 	types []string
@@ -43,8 +43,8 @@ type reader struct {
 	choices []location.Choice
 }
 
-// readerOf returns the reader for a reference that names either an unknown table or an older snapshot of a known
-// table.
+// readerOf returns the reader for a table reference in a query. The reference must name files, or an older
+// snapshot of one of the job's tables.
 func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 	switch {
 	case ref.Call && readerFormat(ref.Name) == 0:
@@ -79,7 +79,8 @@ func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err err
 		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
 		}
-		if ref.Path && location.CheckTable(ref.Name) != nil { // the fault names the URL, without its secrets
+		// Leave out ref.Name, which may hold secrets. The fault already shows the URL without them.
+		if ref.Path && location.CheckTable(ref.Name) != nil {
 			return nil, q.Refuse(ref, "%s", f.String())
 		}
 		return nil, q.Refuse(ref, "%s: %s", protocol.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
@@ -108,10 +109,11 @@ func (c *Catalog) readerAt(q *script.Query, ref *script.Ref) (*reader, error) {
 
 var fieldPrefix = strings.NewReplacer("source.csv.", "", "source.", "")
 
-// maxNameBytes limits the path in the name of a reader's table.
+// maxNameBytes limits the length of a path when it becomes part of a table's name.
 const maxNameBytes = 1000
 
-// newReader maps the arguments of a call to a source.
+// newReader returns the reader for a call such as read_csv(...). It converts the call's arguments to source
+// options.
 func newReader(function string, arguments []script.Value) (*reader, error) {
 	r := &reader{source: &pb.Source{Format: readerFormat(function)}}
 	known := optionsOf(r.source.GetFormat())
@@ -168,14 +170,15 @@ func (r *reader) finishCSV() {
 		c.Delimiter, c.Quote, c.Comment = cmp.Or(c.Delimiter, new(",")), cmp.Or(c.Quote, new(`"`)), cmp.Or(c.Comment, new(""))
 		c.Header, c.Skip = cmp.Or(c.Header, new(false)), cmp.Or(c.Skip, new(uint32(0)))
 	}
-	// Extra fields may be dropped only with strict_mode = false. Otherwise they stay visible, as do the columns
-	// that come from folder names.
+	// The `columns` option hides a file's other fields only with strict_mode = false. Otherwise the query sees all
+	// fields, and also the columns that come from folder names.
 	if c := r.source.GetCsv(); c == nil || c.Strict == nil || c.GetStrict() {
 		r.columns = nil
 	}
 }
 
-// selectFrom returns the SQL that shows the reader's table with the columns that the call asks for.
+// selectFrom returns the SQL that replaces the call in the query. It reads the given table, and selects or renames
+// columns as the call's options require.
 func (r *reader) selectFrom(table string) string {
 	list := slices.Clone(r.columns)
 	switch {
@@ -199,10 +202,10 @@ func (r *reader) declare(name, typ string) {
 	r.source.Types = strings.TrimPrefix(r.source.GetTypes()+", "+duckdb.QuoteName(name)+" "+typ, ", ")
 }
 
-// option applies a value to a reader. Its error text is appended to the words "the option NAME".
+// option applies one named argument of a call to a reader. The caller prefixes its error with "the option NAME".
 type option func(*reader, script.Value) error
 
-// optionsOf returns the options of the functions that read a format, by name.
+// optionsOf returns the options that a format's table functions accept, keyed by option name.
 func optionsOf(f pb.Format) map[string]option {
 	all := map[string]option{}
 	add := func(names string, set option) {
@@ -268,7 +271,7 @@ func optionsOf(f pb.Format) map[string]option {
 	return all
 }
 
-// unneeded is an option that only tunes DuckDB's own reader.
+// unneeded ignores an option. It is used for options that only tune DuckDB's own reader.
 func unneeded(*reader, script.Value) error { return nil }
 
 // choice is an option that chooses a table's snapshot.
@@ -305,8 +308,8 @@ func number(set func(*reader, uint32)) option {
 	}
 }
 
-// oneOf returns an option that accepts only the allowed values, and has no effect. These values describe what the
-// reader does anyway.
+// oneOf returns an option that accepts only the allowed values and then ignores them, because they describe the
+// reader's normal behavior.
 func oneOf(advice string, allowed ...string) option {
 	return func(_ *reader, v script.Value) error {
 		if slices.Contains(allowed, sqlname.Fold(v.Text)) {
@@ -317,18 +320,20 @@ func oneOf(advice string, allowed ...string) option {
 }
 
 func setEscape(r *reader, escape string) {
-	// An empty escape keeps the default, a doubled quote, which also works for text without escapes.
+	// An empty escape leaves the default in place. The default escapes a quote by doubling it, and also works for
+	// text without escapes.
 	if escape != "" {
 		r.csv().Escape = &escape
 	}
 }
 
 func setNulls(r *reader, v script.Value) error {
-	r.csv().Nulls = slices.DeleteFunc(v.Texts(), func(s string) bool { return s == "" }) // an empty field is always NULL
+	// Drop "" from the list, because an empty field is always NULL.
+	r.csv().Nulls = slices.DeleteFunc(v.Texts(), func(s string) bool { return s == "" })
 	return nil
 }
 
-// setFilename takes a boolean, or the name of the column.
+// setFilename applies the filename option, whose value is a boolean or a column name.
 func setFilename(r *reader, v script.Value) error {
 	switch v.Text {
 	case "true", "1":
@@ -350,7 +355,8 @@ func setCompression(r *reader, v script.Value) error {
 	return nil
 }
 
-// setTypes takes a struct of types by column, or a list of types by position.
+// setTypes applies the types option. Its value is either a struct that maps column names to types, or a list of
+// types in column order.
 func setTypes(r *reader, v script.Value) error {
 	if len(v.Items) == 0 {
 		return errors.New("needs a struct, as in {'id': 'BIGINT'}")
@@ -368,7 +374,8 @@ func setTypes(r *reader, v script.Value) error {
 	return nil
 }
 
-// setColumns takes a struct that lists all columns. CSV columns are matched by position, and JSON columns by name.
+// setColumns applies the columns option, whose value is a struct that lists all columns with their types. CSV
+// columns are matched by position, and JSON columns by name.
 func setColumns(r *reader, v script.Value) error {
 	for _, column := range v.Items {
 		if column.Name == "" {

@@ -8,9 +8,9 @@ import (
 
 // part is a column of a partial result. It holds intermediate state for one or more aggregates.
 type part struct {
-	name    string // quoted
-	partial string // an expression over the input
-	combine string // an expression over the partials, with %s for this column
+	name    string // the column's name, quoted
+	partial string // the expression that computes the column from a batch of input
+	combine string // the expression that combines partials, with %s for this column
 	wire    string // the type in which a HUGEINT is transferred; empty for the default
 	typ     string // the type of the partial expression
 }
@@ -19,14 +19,14 @@ type part struct {
 type aggregate struct {
 	node    node
 	name    string   // in lower case
-	args    []string // in SQL
+	args    []string // the SQL of each argument
 	filter  string   // the SQL of the FILTER condition; empty if there is none
 	argType string   // the type of the first argument
 	typ     string   // the type of the result
-	final   string   // its value, as an expression over the combined parts
+	final   string   // the expression that computes the result from the combined parts
 }
 
-// call returns the SQL for a function of some arguments, with the aggregate's filter.
+// call returns the SQL for function(args), followed by the aggregate's FILTER clause if it has one.
 func (a *aggregate) call(function, args string) string {
 	if a.filter == "" {
 		return fmt.Sprintf("%s(%s)", function, args)
@@ -34,7 +34,7 @@ func (a *aggregate) call(function, args string) string {
 	return fmt.Sprintf("%s(%s) FILTER (WHERE %s)", function, args, a.filter)
 }
 
-// where returns the aggregate with a further condition in its filter.
+// where returns a copy of the aggregate whose filter also requires the given condition.
 func (a *aggregate) where(condition string) *aggregate {
 	narrower := *a
 	if narrower.filter = condition; a.filter != "" {
@@ -50,8 +50,8 @@ func (a *aggregate) withoutNulls() *aggregate { return a.where("(" + a.args[0] +
 // of the list doesn't matter, and NULLs in it are ignored.
 func (a *aggregate) combinesList() bool { return a.name == sketched || moments[a.name].name != "" }
 
-// partName matches the name of a part. Such a name appears as an aggregate's argument when a merge is itself
-// split.
+// partName matches the name of a column that holds an aggregate's partial state, such as __p0. A query aggregates
+// such a column when it is a merge that is being split again.
 var partName = regexp.MustCompile(`^__p\d+$`)
 
 // combinable are the aggregates whose partial results are combined by the same function, such as min.
@@ -60,8 +60,9 @@ var combinable = map[string]bool{
 	"bit_xor": true, "product": true, "any_value": true,
 }
 
-// moments are the aggregates that are computed from the count (n), the mean (m) and the sum of squared deviations
-// (s). Each entry has a formula, in which %[1]s is a struct of n, m and s, and the name that DuckDB's errors use.
+// moments are the aggregates that can be computed from the count (n), the mean (m) and the sum of squared
+// deviations (s). Each entry has a formula and the aggregate's name in DuckDB's error messages. In the formula,
+// %[1]s stands for a struct of n, m and s.
 var moments = map[string]moment{
 	"var_samp":    {varSamp, "VARSAMP"},
 	"variance":    {varSamp, "VARSAMP"},
@@ -79,7 +80,8 @@ const (
 
 type moment struct{ value, name string }
 
-// distinctable are the aggregates whose value over distinct values doesn't depend on their order.
+// distinctable are the aggregates that can be split when called with DISTINCT. Their results don't depend on the
+// order of the values.
 var distinctable = map[string]bool{
 	"count": true, "sum": true, "avg": true, "mean": true, "median": true, "bit_xor": true, "product": true,
 	"var_samp": true, "variance": true, "var_pop": true, "stddev": true, "stddev_samp": true, "stddev_pop": true,
@@ -97,7 +99,7 @@ type parts struct {
 	seen map[string]*part
 }
 
-// add returns the name of the column for a partial expression.
+// add adds a column for a partial expression unless an equal column exists, and returns the column's name.
 func (p *parts) add(partial, combine, wire string) string {
 	key := partial + "\x00" + combine
 	if p.seen[key] == nil {
@@ -136,7 +138,8 @@ func (p *parts) takeApart(a *aggregate) error {
 		p.takeMoments(a)
 	case name == sketched && one:
 		p.takeSketch(a)
-	case name == "list" && one && partName.MatchString(a.args[0]): // see combinesList
+	// This call occurs in a merge that collects partial states into a list. See combinesList.
+	case name == "list" && one && partName.MatchString(a.args[0]):
 		a.final = p.add(a.withoutNulls().call(name, a.args[0]), "flatten(list(%s))", "")
 	case extremeBy[name] != "" && len(a.args) == 2:
 		p.takeExtremeBy(a, extremeBy[name])
@@ -160,11 +163,12 @@ func sumWire(kind string) string {
 	return ""
 }
 
-// extremeBy maps aggregates such as arg_min and max_by to the extreme that they look for, min or max.
+// extremeBy maps aggregates such as arg_min and max_by to "min" or "max".
 var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
 
-// takeExtremeBy splits an aggregate such as arg_min. The partial holds both the value and its key. DuckDB ignores
-// rows in which either is NULL. Among equal keys it keeps the first, and so does the merge.
+// takeExtremeBy splits an aggregate such as arg_min(value, key). The partial holds both the value and the key.
+// DuckDB ignores rows in which either is NULL. If several rows have the same key, both DuckDB and the merge keep
+// the first row.
 func (p *parts) takeExtremeBy(a *aggregate, extreme string) {
 	by := p.add(a.withoutNulls().call(extreme, a.args[1]), extreme+"(%s)", "")
 	a.final = p.add(a.call("arg_"+extreme, strings.Join(a.args, ", ")), fmt.Sprintf("arg_%s(%%s, %s)", extreme, by), "")
@@ -198,7 +202,8 @@ func (p *parts) takeAverage(a *aggregate) error {
 	switch n, _ := fmt.Sscanf(kind, "DECIMAL(%d,%d)", &width, &scale); {
 	case kind == "FLOAT" || kind == "DOUBLE" || kind == "UHUGEINT":
 		a.final = fmt.Sprintf("%s / %s", sum, count)
-	case n == 2 && scale <= 18: // the sum's digits, divided by the count and the scale
+	// Remove the decimal point from the sum, and divide by count * 10^scale.
+	case n == 2 && scale <= 18:
 		a.final = fmt.Sprintf("CAST(CAST(replace(CAST(%s AS VARCHAR), '.', '') AS HUGEINT) AS DOUBLE) / CAST(CAST(%s AS HUGEINT) * 1%s AS DOUBLE)",
 			sum, count, strings.Repeat("0", scale))
 	case sumWire(kind) != "" || kind == "HUGEINT":

@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// kept is an output of a step, as the next step reads it.
+// kept is a processor.Output that keeps a step's record batches, so that the next step can read them.
 type kept struct{ batches []arrow.RecordBatch }
 
 func (k *kept) Write([]byte) (int, error) { return 0, errors.New("bytes where records are meant") }

@@ -20,7 +20,7 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	plan, err := d.boundPlan(ctx, root)
 	switch input := inputNumber(root); {
 	case err != nil:
-		plan = nil // a subquery may still be split
+		plan = nil // go on without the plan, because a subquery may still be splittable
 	case !plan.Reads(input):
 		return nil, because(bound.ErrUnread)
 	case plan.CheckSplit(input) == nil:
@@ -59,7 +59,8 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 	return parts, err
 }
 
-// adopt copies the result of split into the derivation. If the query is unsplittable, it runs as one batch.
+// adopt copies the result of split into the derivation. If split found the query unsplittable, adopt sets the
+// derivation to run as one batch.
 func (of *Derivation) adopt(parts *Derivation, err error) error {
 	if why, ok := errors.AsType[unsplittable](err); ok {
 		parts = &Derivation{Kind: One, Reason: protocol.OneBatchLabel + string(why)}
@@ -71,8 +72,8 @@ func (of *Derivation) adopt(parts *Derivation, err error) error {
 	return nil
 }
 
-// WithPartials returns the derivation with the queries that were left out because of Table.NoPartials. The
-// resulting kind may turn out to be One.
+// WithPartials completes a derivation that was made with Table.NoPartials, and returns a copy that has the missing
+// queries. If the query turns out to be unsplittable, the copy's Kind is One.
 func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation, error) {
 	if of.postponed == nil {
 		return of, nil
@@ -81,13 +82,14 @@ func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation,
 	if err != nil {
 		return nil, err
 	}
-	d, out := *of.postponed, *of // copy both, because a Memo shares them
+	// Work on copies, because a Memo may have handed the originals to other callers.
+	d, out := *of.postponed, *of
 	d.q, d.in.NoPartials = q, false
 	err = out.adopt(d.split(ctx, root, 1, of.ResultColumns))
 	return &out, err
 }
 
-// parseMerge parses a merge. A query is unsplittable if DuckDB can't parse its merge.
+// parseMerge parses the SQL of a merge query. It returns an unsplittable error if DuckDB can't parse it.
 func (d *deriver) parseMerge(ctx context.Context, merge string) (node, error) {
 	n, err := parseOne(ctx, d.q, merge)
 	if err != nil {
@@ -108,7 +110,8 @@ func (d *deriver) verify(ctx context.Context, query string, over, want []*workpb
 	return nil
 }
 
-// mergeQuery prints the merge, with casts to the result's names and types where they differ.
+// mergeQuery returns the SQL of the merge query. If the merge's columns differ from the wanted result in name or
+// type, it renames and casts them.
 func (d *deriver) mergeQuery(ctx context.Context, root node, over, result []*workpb.Column) (string, error) {
 	query, err := printOne(ctx, d.q, root)
 	if err != nil {

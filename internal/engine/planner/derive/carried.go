@@ -13,20 +13,22 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Earlier is the table with the state that earlier runs have left.
+// Earlier is the name of the table that holds the state from an incremental job's earlier runs.
 const Earlier = "__earlier"
 
-// Carried is a query whose state an incremental job carries from run to run. For a query that computes totals, the
-// state is one partial over all input so far, and each run outputs the whole answer. For a DISTINCT, the state is
-// the set of keys seen so far, and each run outputs the rows with new keys.
+// Carried describes a query whose state an incremental job keeps between runs. If the query computes totals, the
+// state is one partial result over all input so far, and each run outputs the whole answer. If the query is a
+// DISTINCT, the state is the set of keys seen so far, and each run outputs the rows with new keys.
 type Carried struct {
-	// Partial, Combine and Merge are as in Derivation. Merge reads the answer of Update.
+	// Partial, Combine and Merge are as in Derivation, except that Merge reads the result of the update query (see
+	// Update).
 	Partial, Combine, Merge string
 	// Columns are the columns of the partials and of Update's result.
 	Columns []*workpb.Column
-	// State has the state's columns in their own types, and Stored in the types that Arrow carries.
+	// State lists the state's columns with their original types. Stored lists the same columns with the types in
+	// which they are stored in Arrow.
 	State, Stored []*workpb.Column
-	// Source is the query over `batch` that the state depends on.
+	// Source is the query over `batch` from which the state is computed.
 	Source string
 
 	keys []string // the columns of the partials that a DISTINCT compares; nil for totals
@@ -38,8 +40,8 @@ func (c *Carried) HasTotals() bool { return c.keys == nil }
 // IsKey reports whether a column of a state is part of the key that identifies the state's rows.
 func IsKey(c *workpb.Column) bool { return !partName.MatchString(c.GetName()) && c.GetName() != "__n" }
 
-// Carried returns how to carry the state of a query that isn't Direct. If the state can't be carried, it returns
-// nil and the reason.
+// Carried returns the queries with which an incremental job keeps this query's state between runs. The query must
+// not be Direct. If its state can't be kept, Carried returns nil and the reason.
 func (of *Derivation) Carried(ctx context.Context, q Querier) (_ *Carried, reason string, _ error) {
 	d, reason := &deriver{q: q, columns: of.BatchColumns}, strings.TrimPrefix(of.Reason, protocol.OneBatchLabel)
 	root := d.parseOverInput(ctx, of.tree)
@@ -57,7 +59,8 @@ func (of *Derivation) Carried(ctx context.Context, q Querier) (_ *Carried, reaso
 			Columns: of.PartialColumns, State: of.restored, Stored: of.PartialColumns,
 		}, "", nil
 	}
-	// The Reason of a PartialMerge only describes the split, so ask the plan for a better reason.
+	// For a PartialMerge, of.Reason describes the split and doesn't say why the query needs all records. Get that
+	// explanation from the plan.
 	if plan, err := d.boundPlan(ctx, root); err == nil && of.Kind == PartialMerge {
 		reason = fmt.Sprint(plan.CheckSplit(inputNumber(root)))
 	}
@@ -72,8 +75,9 @@ func (d *deriver) parseOverInput(ctx context.Context, query string) node {
 	return nil
 }
 
-// takeModifier removes and returns a query's only modifier, provided that it is of the given kind and the rest of
-// the query treats each record independently. Otherwise it returns nil, and the caller must discard the tree.
+// takeModifier removes a query's modifier, such as DISTINCT or ORDER BY, and returns it. It must be the only
+// modifier and of the given kind, and the rest of the query must treat each record independently. Otherwise
+// takeModifier returns nil, and the caller must discard the tree.
 func (d *deriver) takeModifier(ctx context.Context, root node, ofKind string) node {
 	modifiers := nodes(root, "modifiers")
 	if len(modifiers) != 1 || kind(modifiers[0]) != ofKind {
@@ -85,13 +89,14 @@ func (d *deriver) takeModifier(ctx context.Context, root node, ofKind string) no
 	return modifiers[0]
 }
 
-// OnlySorts reports whether a query would treat each record independently without its ORDER BY.
+// OnlySorts reports whether the query has an ORDER BY, and otherwise treats each record independently.
 func (of *Derivation) OnlySorts(ctx context.Context, q Querier) bool {
 	d := &deriver{q: q, columns: of.BatchColumns}
 	return len(of.sortKey) > 0 && d.takeModifier(ctx, d.parseOverInput(ctx, of.tree), "ORDER_MODIFIER") != nil
 }
 
-// carryDistinct returns nil unless a query would treat each record independently without its DISTINCT.
+// carryDistinct returns the Carried for a query that has a DISTINCT and otherwise treats each record
+// independently. It returns nil for any other query.
 func (d *deriver) carryDistinct(ctx context.Context, root node, result []*workpb.Column) (*Carried, error) {
 	modifier := d.takeModifier(ctx, root, "DISTINCT_MODIFIER")
 	if modifier == nil {
@@ -155,9 +160,10 @@ func (c *Carried) firstOfEachKey(from string, columns []*workpb.Column) string {
 		"QUALIFY row_number() OVER (PARTITION BY %s ORDER BY __row) = 1)", items, from, strings.Join(c.keys, ", "))
 }
 
-// Update returns two queries. The update query reads a run's partials and the table Earlier, whose column types
-// may differ from those of State. The next query computes the new state from update's result and Earlier. It is
-// empty if update's result already is the new state.
+// Update returns the two queries that add a run to the state. The update query reads the run's partials and the
+// old state, which is in the table Earlier. The old state's column types may differ from those in c.State. The
+// second query, `next`, computes the new state from the update query's result and the old state. It is empty if
+// that result already is the new state.
 func (c *Carried) Update(ctx context.Context, q Querier, earlier []*workpb.Column) (update, next string, err error) {
 	var items, matches []string
 	for i, column := range c.State {
@@ -176,8 +182,9 @@ func (c *Carried) Update(ctx context.Context, q Querier, earlier []*workpb.Colum
 	return update, fmt.Sprintf("%s UNION ALL SELECT %s FROM batch", stored, strings.Join(c.keys, ", ")), nil
 }
 
-// converted returns a select item that casts a column of the earlier state to its new type. The query fails if the
-// cast changes a key. If the new type isn't wider, the query fails for any value but NULL.
+// converted returns a select item that casts a column of the earlier state to its new type. The item raises an SQL
+// error if the cast changes the value of a key. If the new type isn't wider than the old one, it raises the error
+// for every value except NULL.
 func converted(from, to *workpb.Column) string {
 	name, old, typ := quote(to.GetName()), from.GetType(), to.GetType()
 	fits := "true"
@@ -197,7 +204,7 @@ func converted(from, to *workpb.Column) string {
 // widerNumbers lists number types from narrow to wide. Each type accepts the values of the types before it.
 var widerNumbers = []string{"TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "DOUBLE"}
 
-// Widens reports whether the numbers of one type keep their meaning in another.
+// Widens reports whether `to` is a wider number type than `from`, so that a cast keeps the meaning of the values.
 func Widens(from, to string) bool {
 	at := slices.Index(widerNumbers, from)
 	decimalToDouble := strings.HasPrefix(from, "DECIMAL(") && to == "DOUBLE"

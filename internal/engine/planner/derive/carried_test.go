@@ -30,7 +30,8 @@ func (w *world) carried(query string) (*Derivation, *Carried) {
 	return d, c
 }
 
-// checkRuns answers a query in three runs of two batches, and compares the output with DuckDB's answer over all input.
+// checkRuns answers a query as an incremental job would, in three runs with two batches each. It compares the
+// output with DuckDB's answer over all input.
 func (w *world) checkRuns(query string, d *Derivation, c *Carried) {
 	w.t.Helper()
 	defer w.forget()
@@ -155,7 +156,8 @@ func TestLastingColumnsOfTotals(t *testing.T) {
 
 func TestWhatAStateDependsOn(t *testing.T) {
 	w := openWorld(t)
-	for query, want := range map[string]string{ // the number of inputs, the typed ones, the time zone, the clock
+	// Each wanted text has the number of Inputs, followed by the fields Typed, TimeZone and Clock.
+	for query, want := range map[string]string{
 		"SELECT s.f, round(avg(x * 2)), stddev(x), now() FROM input WHERE w > 1 GROUP BY 1": "3 [] false false",
 		"SELECT x::VARCHAR, sum(w // 2), approx_count_distinct(s.f) FROM input GROUP BY 1":  "3 [x w s.f] false false",
 		"SELECT to_timestamp(x)::DATE, count(*) FROM input GROUP BY 1":                      "1 [x] true false",

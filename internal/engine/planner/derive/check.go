@@ -20,7 +20,8 @@ var tableFunctions = []string{
 	"range", "generate_series", "unnest", "json_each", "json_tree", "repeat", "repeat_row",
 }
 
-// otherFunctions have side effects, or depend on more than their arguments and the clock.
+// otherFunctions are the scalar functions that a query must not call. They have side effects, or depend on
+// something other than their arguments and the clock.
 var otherFunctions = []string{
 	"write_log", "nextval", "currval", "current_setting", "getvariable", "getenv",
 	"json_execute_serialized_sql", "json_serialize_plan",
@@ -37,7 +38,8 @@ var systemViews = strings.Fields(`
 	pg_description pg_enum pg_index pg_indexes pg_namespace pg_prepared_statements pg_proc
 	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
-// check refuses queries that do something forbidden. It also counts how often they read `input` and `batch`.
+// check returns a refusal if a query uses a forbidden table or function. It also counts how often the queries read
+// `input` and `batch`.
 func check(queries []any, others []string) (inputs, batches int, err error) {
 	defined := cteNames(queries, others...)
 	for _, name := range []string{wholeInput, microBatch} {
@@ -54,7 +56,8 @@ func check(queries []any, others []string) (inputs, batches int, err error) {
 	return reads[wholeInput], reads[microBatch], checkNodes(queries, others)
 }
 
-// SkipChecks turns off the checks of parse trees. A test sets it to show that DuckDB's own lockdown is sufficient.
+// SkipChecks turns off the checks for forbidden tables and functions. A test sets it to show that DuckDB's own
+// security settings also stop such queries.
 var SkipChecks atomic.Bool
 
 // checkNodes refuses queries that read a forbidden table or call a forbidden function. Besides `input` and
@@ -128,7 +131,8 @@ func NoTable(name string) error {
 	return refuse("there is no table %s: write FROM input to read the job's input, put a path in single quotes, or add the table with --table %s=FILE", quote(name), name)
 }
 
-// alternatives suggest what to use in place of forbidden table functions, which are matched by name prefix.
+// alternatives lists advice for users who call a forbidden table function. An entry applies if the function's name
+// starts with one of its prefixes.
 var alternatives = []struct{ prefixes, advice string }{
 	{"delta_ iceberg_", "only delta_scan and iceberg_scan read such a table, and millrace describe TABLE shows its version and columns"},
 	{"table_changes", "to read the rows that were appended since the last run, use --incremental"},
@@ -154,7 +158,7 @@ func insteadOf(function string) string {
 	return "a query can read files, as in FROM 'logs/*.csv', and call " + strings.Join(append(formats.Functions(), tableFunctions...), ", ")
 }
 
-// at returns a refusal with the position of n.
+// at returns a refusal that points to n's position in the query text.
 func at(n node, format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: number(n["query_location"])}
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// top is the part of a SELECT that is left for a merge.
+// top says which clauses of a SELECT are applied by the merge instead of the batches.
 type top int
 
 const (
-	noMerge     top = iota // the batches' answers are the answer
-	mergeRows              // DISTINCT, ORDER BY and LIMIT
-	mergeGroups            // the same clauses, plus the aggregates
+	noMerge     top = iota // there is no merge: the batches' outputs are the answer
+	mergeRows              // the merge applies DISTINCT, ORDER BY and LIMIT
+	mergeGroups            // the merge also finishes the aggregates
 )
 
 // way is a valid way to divide a SELECT.
@@ -26,13 +26,14 @@ type way struct {
 	needed []int // see bound.Plan.Needed
 	splits []int // see bound.Plan.Splittable
 	cost   float64
-	// oversized is as in Stage. heavy means that oversized is set, or that several exchanges would cost less.
+	// oversized is the largest undivided table if the undivided tables don't fit in a slot's memory, and nil
+	// otherwise. heavy means that oversized is set, or that a plan with several exchanges would cost less.
 	oversized *Relation
 	heavy     bool
 }
 
-// The cost of a way estimates how long one slot works. The unit is the time needed to read one byte. The ratios
-// are rounded from TPC-H runs over Parquet.
+// These constants are used to estimate how long one slot works on a query. The unit is the time needed to read one
+// byte. The values are rounded measurements from TPC-H runs over Parquet.
 const (
 	// workCost is the cost of joining one byte. spillCost is the cost per byte of a hash table that doesn't fit in
 	// memory.
@@ -44,7 +45,7 @@ const (
 	worthwhile = 0.9
 )
 
-// ways returns the ways to try for a SELECT, in order.
+// ways returns the ways to divide a SELECT, in the order in which they should be tried.
 func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
 	ways, cannot = s.sortedWays(ctx, query)
 	if s.fleet.Force != nil {
@@ -53,9 +54,9 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 	return ways, cannot
 }
 
-// sortedWays returns the ways to divide a SELECT that are better than running one batch, cheapest first. If the
-// SELECT has only one table, every way qualifies, because windows and groups cost far more than a join. The error
-// explains why there are no other ways.
+// sortedWays returns the ways to divide a SELECT that are better than running it as one batch, cheapest first. If
+// the SELECT has only one table, it returns every valid way, because windows and groups cost far more than a join.
+// The error explains why no other way is possible, for use if none of the returned ways works.
 func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cannot error) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -64,9 +65,10 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	tables, bytes := s.sizes(query, plan)
 	cannot = unsplittable("each batch would repeat most of the work")
 	alone, inSteps := s.cost(tables, bytes, bound.Choice{}), s.costInSteps(tables, bytes)
-	spills := total(bytes)-slices.Max(bytes) > s.fleet.room() // if the query runs as one batch
+	// spills means that the hash tables wouldn't fit in memory if the query ran as one batch.
+	spills := total(bytes)-slices.Max(bytes) > s.fleet.room()
 	outer := plan.Select()
-	// part is the part of the plan that the batches run.
+	// For each kind of merge, part is the subplan below the merge, which the batches run.
 	for t, part := range [...]*bound.Plan{noMerge: plan, mergeRows: outer.Rows, mergeGroups: outer.Records} {
 		if part == nil {
 			continue
@@ -87,7 +89,8 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	return ways, cannot
 }
 
-// rank is the primary sort key for ways. Cost only breaks ties.
+// rank is the primary sort key for ways: a way that leaves an oversized table undivided comes last, whatever its
+// cost.
 func (w way) rank() int {
 	if w.oversized != nil {
 		return 1
@@ -95,7 +98,8 @@ func (w way) rank() int {
 	return 0
 }
 
-// isLight reports whether a query has a way that is not heavy.
+// isLight reports whether the best way to divide a query is light: its undivided tables fit in memory, and several
+// exchanges wouldn't be cheaper.
 func (s *spreader) isLight(ctx context.Context, query node) bool {
 	ways, _ := s.sortedWays(ctx, query)
 	return len(ways) > 0 && !ways[0].heavy
@@ -120,10 +124,11 @@ func total(bytes []int64) (sum int64) {
 
 func (f Fleet) slots() float64 { return float64(max(f.Slots, 2)) }
 
-// room returns the maximum total size of the undivided tables that fit in a batch's memory.
+// room returns how many bytes of undivided tables fit in a batch's memory.
 func (f Fleet) room() int64 { return max(f.MemoryBytes, f.Large) }
 
-// oversized returns the largest table that a choice leaves whole; nil if all such tables fit in a slot's memory.
+// oversized returns nil if the tables that a choice leaves undivided fit in a slot's memory together. Otherwise it
+// returns the largest of these tables.
 func (s *spreader) oversized(tables []*Relation, bytes []int64, c bound.Choice) *Relation {
 	whole := slices.Clone(bytes)
 	for i := range c.Tables {
@@ -142,7 +147,8 @@ func (s *spreader) broadcastLimit(bytes []int64) int64 {
 	return min(max(int64(even), s.fleet.Large), s.fleet.room())
 }
 
-// costInSteps estimates the cost of a query with two keys: it exchanges all rows twice, and broadcasts a small table.
+// costInSteps estimates the cost of running a query in several stages with different hash keys. It assumes that
+// all rows are exchanged twice, and that one small table is broadcast.
 func (s *spreader) costInSteps(tables []*Relation, bytes []int64) (cost float64) {
 	for i, r := range tables {
 		cost += r.readCost(bytes[i]) + 2*(exchangeCost+workCost)*float64(bytes[i])
@@ -150,7 +156,8 @@ func (s *spreader) costInSteps(tables []*Relation, bytes []int64) (cost float64)
 	return cost/s.fleet.slots() + (1+workCost)*float64(s.fleet.Large)
 }
 
-// needsSteps reports whether several exchanges may be better than one batch.
+// needsSteps reports whether running a query in several stages with exchanges may be better than running it as one
+// batch.
 func (s *spreader) needsSteps(tables []*Relation, bytes []int64) bool {
 	return len(tables) == 1 || total(bytes) > s.fleet.room() || s.cost(tables, bytes, bound.Choice{}) > s.costInSteps(tables, bytes)
 }

@@ -24,16 +24,17 @@ func isClock(n node) bool { return isClockCall(n) || clockKeywords[plainName(n)]
 
 func isClockCall(n node) bool {
 	arguments := len(list(n, "children"))
-	// In ts.age(), the parser takes the first argument for a schema.
+	// In a method-style call such as ts.age(), the parser mistakes the first argument for a schema name. So also
+	// try the function with one more argument.
 	return class(n) == "FUNCTION" && (duckdb.IsClock(functionName(n), arguments) || text(n, "schema") != "" && duckdb.IsClock(functionName(n), arguments+1))
 }
 
-// callClocks rewrites a query's clock functions as plain calls. A bare keyword looks like a column, which would,
-// for example, prevent a condition from skipping files. A keyword becomes a call only if DuckDB's plan stays the
-// same.
+// callClocks rewrites clock keywords such as current_date as function calls. In the parse tree a keyword looks
+// like a column, so a condition that uses it couldn't skip files, for example. A keyword is rewritten only if
+// DuckDB's plan stays the same.
 func (d *deriver) callClocks(ctx context.Context, root node) error {
 	for n := range objects(root) {
-		// A call qualified with "system" would bypass the frozen clock.
+		// Remove the qualifier "system", because a call with that qualifier would bypass the frozen clock.
 		if isClockCall(n) && (lower(n, "catalog") == "system" || lower(n, "schema") == "system") {
 			n["catalog"], n["schema"] = "", ""
 		}
@@ -60,7 +61,8 @@ func (d *deriver) callClocks(ctx context.Context, root node) error {
 	return nil
 }
 
-// unnamedPlan is like unnamedPlans, for one tree. It returns "" on error.
+// unnamedPlan returns a query's plan without names, as unnamedPlans does, but takes a parse tree. It returns "" on
+// error.
 func (d *deriver) unnamedPlan(ctx context.Context, root node) string {
 	query, err := d.overNoRows(ctx, root, d.columns)
 	if err != nil {

@@ -12,8 +12,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A query is split however it reads the time, and sees the frozen clock. A user's column or alias with the name of
-// a clock keeps its meaning.
+// A query that reads the current time can be split, whichever function it uses, and it sees the frozen clock. A
+// user's column or alias keeps its meaning even if it has the name of a clock function.
 func TestClocks(t *testing.T) {
 	w, frozen := openWorld(t), openWorld(t)
 	w.exec("CREATE TABLE u AS SELECT 1 AS a, 5 AS today, 6 AS localtime")
@@ -57,7 +57,7 @@ func TestAConditionWithAClockSkipsFiles(t *testing.T) {
 	}
 }
 
-// The names come from DuckDB, so this test finds the clocks that an upgrade adds.
+// The test gets the function names from DuckDB, so it notices if an upgrade adds a clock function.
 func TestEveryClockIsFrozen(t *testing.T) {
 	rows, err := openWorld(t).db.Rows(t.Context(), `SELECT DISTINCT function_name FROM duckdb_functions() WHERE stability = 'CONSISTENT_WITHIN_QUERY'
 		OR regexp_matches(macro_definition, '(?i)\b(now\(|today\(|age\(|current_(date|time|local)|localtime)')`)

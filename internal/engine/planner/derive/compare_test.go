@@ -40,7 +40,8 @@ func head(rows [][]string) [][]string { return rows[:min(len(rows), 10)] }
 
 func isFloat(kind string) bool { return kind == "DOUBLE" || kind == "FLOAT" }
 
-// sorted returns the rows sorted by their exact columns first, and then by their floats.
+// sorted returns the rows of an answer in sorted order. It compares the float columns last, because their values
+// may differ slightly.
 func sorted(a *answer) [][]string {
 	key := func(row []string) string {
 		var exact, floats []string
@@ -65,8 +66,8 @@ func alike(kind, a, b string) bool {
 	return isFloat(kind) && within(tolerance, a, b)
 }
 
-// within reports whether two floats differ by at most the given fraction of the larger one. The scale is at least
-// 1e-6, because a variance of equal values may be 1e-17 instead of 0.
+// within reports whether two floats differ by at most the given fraction of the larger one. A magnitude below 1e-6
+// counts as 1e-6, because a variance of equal values may come out as 1e-17 instead of 0.
 func within(part float64, a, b string) bool {
 	x, errX := strconv.ParseFloat(a, 64)
 	y, errY := strconv.ParseFloat(b, 64)

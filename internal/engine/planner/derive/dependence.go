@@ -22,8 +22,8 @@ type Dependence struct {
 	TimeZone, Clock bool
 }
 
-// Add adds the dependencies of a query over `batch`. It ignores columns whose use is below the given minimum. If
-// the query's plan is not understood, Add assumes that the query depends on all columns and on the time zone.
+// Add adds the dependencies of a query over `batch`. It ignores a column if its bound.Use is lower than `least`.
+// If the query's plan is not understood, Add assumes that the query depends on all columns and on the time zone.
 func (on *Dependence) Add(ctx context.Context, q Querier, query string, columns []*workpb.Column, least bound.Use) error {
 	root, err := parseOne(ctx, q, query)
 	if err != nil {
@@ -52,7 +52,7 @@ func (on *Dependence) Add(ctx context.Context, q Querier, query string, columns 
 
 func (on *Dependence) addInput(name, typ string, isTyped bool) {
 	on.Inputs = append(on.Inputs, &workpb.Column{Name: name, Type: typ})
-	// A timestamp without an offset is parsed in the job's time zone.
+	// A column with a time zone depends on the job's time zone, in which timestamps without an offset are parsed.
 	on.TimeZone = on.TimeZone || strings.Contains(typ, "TIME ZONE")
 	if isTyped {
 		on.Typed = append(on.Typed, name)
@@ -71,8 +71,8 @@ func eachField(typ string, path []string, visit func(typ string, path []string))
 	}
 }
 
-// Lasting is like bound.Plan.Lasting, for a query over `batch`. It returns nil if the `given` argument is nil, or
-// if the result is uncertain.
+// Lasting reports which result columns of a query over `batch` keep their values in later runs; see
+// bound.Plan.Lasting. It returns nil if the `given` argument is nil, or if it can't tell.
 func Lasting(ctx context.Context, q Querier, query string, columns []*workpb.Column, given []bool) []bool {
 	d := &deriver{q: q, columns: columns}
 	root := d.parseOverInput(ctx, query)
@@ -86,8 +86,8 @@ func Lasting(ctx context.Context, q Querier, query string, columns []*workpb.Col
 	return plan.Lasting(inputNumber(root), given, duckdb.IsClock)
 }
 
-// Lasting reports which result columns of a query with totals are lasting. Keys are lasting, because a state never
-// loses a key.
+// Lasting reports which result columns of a query with totals keep their values in later runs; see
+// bound.Plan.Lasting. Grouping keys qualify, because a key is never removed from the state.
 func (c *Carried) Lasting(ctx context.Context, q Querier) []bool {
 	keys := make([]bool, len(c.Columns))
 	for i, column := range c.Columns {

@@ -1,15 +1,18 @@
-// Package derive splits a query over the table `input` into a partial query for each batch, a
-// query that combines neighbouring partials, and a final merge. For a cluster, Spread also divides
-// joins, windows and merges into stages with exchanges. DuckDB's bound plan says what a query means
-// and where it may be split (package bound). The parse tree is used only to write the SQL. If the rewritten SQL
-// has a different plan, the query runs as one batch, with a reason. Nothing here reads data or
-// decides how the input is cut.
+// Package derive splits a query over the table `input` into a partial query for each batch, a query that combines
+// neighbouring partials, and a final merge. For a cluster, Spread also divides joins, windows and merges into
+// stages with exchanges. The package neither reads data nor decides how the input is cut.
 //
-// The merge returns the same columns, types and values as DuckDB does for the whole input. As with
-// DuckDB's threads, three things depend on how the input is cut: the last digits of sums of floats, the choice
-// among equal rows (the first in source order), and whether an intermediate sum of HUGEINT or
-// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clock functions count as
-// constants, because the steps freeze them.
+// Package bound analyzes DuckDB's bound plan to find out where a query may be split. The parse tree is used only
+// to write the new SQL. If rewriting changes the plan, the query runs as one batch, and the derivation says why.
+//
+// The merge returns the same columns, types and values as DuckDB does for the whole input. Three things depend on
+// how the input is cut, just as they depend on the number of threads in DuckDB:
+//   - the last digits of a sum of floats;
+//   - which of several equal rows is chosen (the first in source order);
+//   - whether an intermediate sum of HUGEINT or DECIMAL(38) overflows.
+//
+// An average may also differ from DuckDB's in its last digit. Clock functions count as constants, because every
+// step freezes them at the same time.
 package derive
 
 import (
@@ -33,15 +36,14 @@ type Querier interface {
 	Describe(ctx context.Context, query string) ([]*workpb.Column, error)
 }
 
-// Kind is how a query is answered.
+// Kind says how a query's work is split among batches.
 type Kind int
 
-// The kinds, from the least split to the most.
+// The values of Kind, ordered by how much they split the query.
 const (
 	// One runs the query once, over the whole input.
 	One Kind = iota
-	// Direct runs the query over each batch; the outputs in source order are
-	// the answer.
+	// Direct runs the query over each batch. The answer is the batches' outputs, concatenated in source order.
 	Direct
 	// PartialMerge runs a partial query over each batch, and a merge once over
 	// all partials.
@@ -55,49 +57,53 @@ type Table struct {
 	// Virtual columns, such as filename, can be selected by name, but `*` leaves them out. A real column hides a
 	// virtual column of the same name.
 	Virtual []*workpb.Column
-	// PerFile names the columns that have one value in all records of a file.
+	// PerFile names the columns whose value is the same for all records of a file.
 	PerFile []string
-	// Others are the names of the job's other tables. The Querier has their columns.
+	// Others are the names of the job's other tables. These tables must exist in the Querier's database.
 	Others []string
 	// Absent means that the job has no input, so the query must not read `input`.
 	Absent bool
-	// Endless means that the input is a stream, so that Derivation.Groups is needed.
+	// Endless means that the input is a stream. Derive then fills in Derivation.Groups.
 	Endless bool
-	// Earlier are the stages of a stream through which the input's values have passed, in order.
+	// Earlier lists the stream's earlier stages, in the order in which the input has passed through them.
 	Earlier []Passage
-	// Grows means that later runs add to the input, so that a query can't run as one batch. See Carried.
+	// Grows means that later runs of an incremental job add to the input, so the query can't run as one batch. See
+	// Carried.
 	Grows bool
-	// NoPartials means that the caller doesn't expect to run partials. Deriving them takes most of the time, so a
-	// query with groups becomes a PartialMerge whose Partial stays empty until WithPartials is called.
+	// NoPartials means that the caller doesn't expect to run partial queries. Deriving them takes most of Derive's
+	// time, so Derive skips them for a query that aggregates. The result is then a PartialMerge with an empty
+	// Partial, which WithPartials can fill in later.
 	NoPartials bool
 }
 
-// Derivation is a query as stages. Its queries read the table `batch`.
+// Derivation holds the queries into which Derive has split a user's query. They all read the table `batch`.
 type Derivation struct {
 	Kind Kind
-	// Reason explains the kind in one sentence.
+	// Reason explains in one sentence why this Kind was chosen.
 	Reason string
 	// BatchColumns are the columns of `batch` for Whole and Partial: the input's columns, followed by the virtual
 	// columns that the query names.
 	BatchColumns []*workpb.Column
-	// Whole is the user's query over one batch: all of the input, or each micro-batch for Direct.
+	// Whole is the user's query, rewritten to read `batch`. It runs over each micro-batch if the Kind is Direct,
+	// and otherwise over the whole input.
 	Whole string
 	// Before are statements that run before Whole, over the same `batch`.
 	Before []string
 	// ResultColumns are the columns of the answer; nil if they depend on the data.
 	ResultColumns []*workpb.Column
 
-	// Partial runs over each batch of a PartialMerge.
+	// Partial is the query that runs over each batch if the Kind is PartialMerge.
 	Partial string
-	// PartialColumns are the columns of Partial and Combine. Arrow carries their values unchanged.
+	// PartialColumns are the result columns of Partial and Combine. Their types can be stored in Arrow without
+	// loss.
 	PartialColumns []*workpb.Column
 	// Combine reduces several neighbouring partials to one, and may be applied any number of times. It is empty if
 	// concatenating them has the same effect.
 	Combine string
 	// Merge computes the answer from all partials. It runs exactly once, even if there are no rows.
 	Merge string
-	// PrefixLimit is how many of the partials' first rows, in source order, Merge needs. It is nil if Merge needs
-	// all rows.
+	// PrefixLimit is the number of rows that Merge needs from the start of the partials, in source order. It is
+	// nil if Merge needs all rows.
 	PrefixLimit *int64
 	// FirstRecords and Limited apply to an input whose columns are unknown. FirstRecords, if set, is how many
 	// leading records the query needs. Limited means that the query has a LIMIT and no ORDER BY, so it might need
@@ -114,13 +120,17 @@ type Derivation struct {
 	PerBatch []string
 	// Groups is set if the input is a stream, and each row depends only on the records of one group or window.
 	Groups *Groups
-	// OnlySelects means that Whole only selects the columns of `batch` that ResultColumns name.
+	// OnlySelects means that Whole does nothing but select columns of `batch` by name. ResultColumns lists these
+	// columns.
 	OnlySelects bool
 	Traits
 
-	ordered bool   // the query has an ORDER BY, at any depth
-	tree    string // Whole without its casts, for Spread; empty if the query can't be rewritten
-	// postponed is the deriver for WithPartials, with its Querier removed. It is nil if nothing was left out.
+	ordered bool // the query has an ORDER BY, at any depth
+	// tree is the SQL that Spread rewrites: Whole without the casts that rename its columns. It is empty if the
+	// query can't be rewritten.
+	tree string
+	// postponed is the deriver that WithPartials uses to derive the queries that Table.NoPartials skipped. It has
+	// no Querier. It is nil if nothing was skipped.
 	postponed *deriver
 	merging
 }
@@ -129,22 +139,23 @@ type Derivation struct {
 type merging struct {
 	// restored are the PartialColumns in their original types.
 	restored []*workpb.Column
-	// grouped is the partial query with those original types, if it aggregates or has DISTINCT. Otherwise it is
-	// empty.
+	// grouped is the partial query before its columns are cast for Arrow. It is set only if the partial query
+	// aggregates or has DISTINCT.
 	grouped string
-	// byKeys means that the merge unites rows with equal keys.
+	// byKeys means that the merge combines rows with equal keys.
 	byKeys bool
 	// nested means that the merge aggregates the groups of a subquery.
 	nested bool
-	// copiesSets means that the merge is written as sets.go explains, and may read the partials several times.
+	// copiesSets means that the merge computes grouping sets from copies of the partials' rows (see sets.go). It
+	// may read the partials several times.
 	copiesSets bool
-	// fewRows means that a partial has one row, or a LIMIT.
+	// fewRows means that each partial is small: it has a single row, or the partial query has a LIMIT.
 	fewRows bool
 	// sortKey has the ORDER BY terms if the merge only sorts and limits. sortShown has the same terms with the
 	// user's column names.
 	sortKey   []sortTerm
 	sortShown string
-	// limits has the LIMIT and OFFSET of such a merge.
+	// limits has the LIMIT and OFFSET of a merge that only sorts and limits.
 	limits bound.Modifiers
 }
 
@@ -152,8 +163,8 @@ type merging struct {
 func (d *Derivation) MergesRows() bool { return !d.fewRows }
 
 // Materialized returns a variant of Whole for a batch that runs on several threads. If the answer consists of
-// unordered groups, the variant materializes it first. The reason is that DuckDB has one thread fewer to finish
-// the groups while it streams an answer.
+// unordered groups, the variant materializes the answer before returning it. This is faster, because DuckDB uses
+// one thread fewer to finish the groups when it streams an answer.
 func (d *Derivation) Materialized() string {
 	if !d.byKeys || d.ordered {
 		return d.Whole
@@ -176,11 +187,12 @@ func refuse(format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
-// credentials matches the places where DuckDB's users write secrets: CREATE SECRET, settings, connection
-// strings, and a URL's user and parameters.
+// credentials matches SQL that commonly contains secrets: CREATE SECRET, storage settings, connection strings, and
+// URLs with a user or with parameters.
 var credentials = regexp.MustCompile(`(?i)\bsecret\b[\w\s]*\(|\bs3_(secret|session)_|\bazure_storage_|\bpassword=|://[^\s']*(@|\?[\w-]+=)`)
 
-// show adds the query's line and a caret to the message. Errors end up in logs, so it hides a line with credentials.
+// show appends the faulty line of the query to the message, with a caret under the fault. It hides the line if it
+// may contain credentials, because errors end up in logs.
 func (r *Refusal) show(query string) {
 	start := strings.LastIndexByte(query[:r.Position], '\n') + 1
 	line, _, _ := strings.Cut(query[start:], "\n")
@@ -199,13 +211,13 @@ type deriver struct {
 	in      Table
 	virtual []*workpb.Column // the virtual columns that the query names
 	columns []*workpb.Column // the input's columns, followed by the virtual columns
-	// windowed means that the merge of a stream gets whole windows.
+	// windowed means that the query is in a stream, and its merge always gets complete time windows.
 	windowed bool
-	// relations maps the lower-case table names in a query that is being spread to their tables.
+	// relations holds the tables of the query that Spread is working on, keyed by lower-case name.
 	relations map[string]*Relation
 
-	printed recent[string]      // see printOver
-	plans   recent[*bound.Plan] // by their queries
+	printed recent[string]      // caches the results of printOver
+	plans   recent[*bound.Plan] // caches bound plans, keyed by query text
 }
 
 // Derive splits a user's query over input or batch into stages. It returns a *Refusal for a query that
@@ -260,8 +272,8 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	return out, nil
 }
 
-// rewritten derives a query from its parse trees, and modifies the trees. It returns a misprint if they can't be
-// printed.
+// rewritten derives a query by rewriting its parse trees, which it modifies. It returns a misprint error if DuckDB
+// can't turn the trees back into correct SQL.
 func (d *deriver) rewritten(ctx context.Context, query string, queries []any, inputs int) (out *Derivation, err error) {
 	root := queries[len(queries)-1].(node)
 	reprint, err := printOne(ctx, d.q, root)
@@ -294,8 +306,8 @@ func (d *deriver) rewritten(ctx context.Context, query string, queries []any, in
 	return out, nil
 }
 
-// unprinted derives a query that DuckDB can't print correctly. The query runs as written, unless it needs a
-// rewrite.
+// unprinted derives a query whose parse tree DuckDB can't turn back into correct SQL. The query runs as the user
+// wrote it. If it can't run without being rewritten, unprinted returns a refusal.
 func (d *deriver) unprinted(ctx context.Context, query string, m misprint) (*Derivation, error) {
 	root, err := parseOne(ctx, d.q, query)
 	if err != nil {
@@ -328,7 +340,7 @@ func (d *deriver) unprinted(ctx context.Context, query string, m misprint) (*Der
 	return asWritten(query, written, "it runs as it is written, because "+m.Error()), nil
 }
 
-// stages derives a query of one statement.
+// stages derives a query that consists of a single statement.
 func (d *deriver) stages(ctx context.Context, query string, root node, inputs int) (*Derivation, error) {
 	written, wrong := d.bind(ctx, query)
 	result, err := d.describe(ctx, root, d.columns)

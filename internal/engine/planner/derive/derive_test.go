@@ -80,7 +80,7 @@ func TestKinds(t *testing.T) {
 	}
 }
 
-// TestCorners compares queries that the generator does not write.
+// TestCorners compares our answers with DuckDB's for corner cases that the random query generator doesn't produce.
 func TestCorners(t *testing.T) {
 	longtest.Skip(t)
 	w := openWorld(t)
@@ -445,7 +445,7 @@ func BenchmarkDerive(b *testing.B) {
 	}
 }
 
-// The names come from DuckDB, so this test notices any names that an upgrade adds.
+// The test gets the names from DuckDB's catalog, so it notices any names that an upgrade adds.
 func TestTheCatalogIsOutOfReach(t *testing.T) {
 	w := openWorld(t)
 	for _, c := range []struct{ names, query, want string }{

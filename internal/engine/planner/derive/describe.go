@@ -26,8 +26,8 @@ func (d *deriver) describe(ctx context.Context, root node, over []*workpb.Column
 	return columns, nil
 }
 
-// checkTyped returns an unsplittable if a subquery has a column of bare NULLs. The outer query may give it
-// any type, but DuckDB would store it as an INTEGER.
+// checkTyped returns an unsplittable error if a subquery has a column of untyped NULLs. The outer query may use
+// such a column as any type, but DuckDB would store the subquery's result as INTEGER.
 func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*workpb.Column) error {
 	if !slices.ContainsFunc(columns, func(c *workpb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
 		return nil
@@ -55,10 +55,11 @@ func (d *deriver) overNoRows(ctx context.Context, root node, over []*workpb.Colu
 	})
 }
 
-// printOver returns a query's text with its tables replaced by other SQL. The tables keep their aliases. The
-// standIn callback gets a copy of each table and its index in tablesBelow, and returns the replacement, or "" to
-// keep the table. The replacement is pasted into the text rather than the tree, because it is often larger than
-// the query, and trees are slow to parse and print.
+// printOver returns a query's text with its tables replaced by other SQL. The tables keep their aliases.
+//
+// The standIn callback gets a copy of each table's node and the table's index in tablesBelow. It returns the
+// replacement, or "" to keep the table. The replacement is pasted into the printed text instead of the tree,
+// because it is often larger than the query, and trees are slow to parse and print.
 func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, table node) string) (string, error) {
 	root = copyOf(root)
 	var tables []node
@@ -85,7 +86,7 @@ func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, 
 	})
 }
 
-// describeText is describe for a query's text.
+// describeText is like describe, but takes a query's text instead of its parse tree.
 func (d *deriver) describeText(ctx context.Context, query string, over []*workpb.Column) ([]*workpb.Column, error) {
 	root, err := parseOne(ctx, d.q, query)
 	if err != nil {
@@ -123,8 +124,8 @@ func refusal(err error) error {
 	return refuse("%s", strings.TrimSpace(message))
 }
 
-// bind returns the columns of a query as written, or DuckDB's own error. In this result, `*` incorrectly includes
-// the virtual columns.
+// bind returns the result columns of a query's original text, or a refusal with DuckDB's error message. The result
+// may have too many columns, because `*` also expands to the virtual columns here.
 func (d *deriver) bind(ctx context.Context, query string) ([]*workpb.Column, error) {
 	columns, err := d.q.Describe(ctx, d.overEmptyInput(query))
 	if err != nil && ctx.Err() == nil {
@@ -133,7 +134,8 @@ func (d *deriver) bind(ctx context.Context, query string) ([]*workpb.Column, err
 	return columns, err
 }
 
-// overEmptyInput returns a checked query with empty tables as input and batch. The query starts on a new line.
+// overEmptyInput wraps a query so that `input` and `batch` are empty tables. The query must have passed check. Its
+// text starts on a new line in the result.
 func (d *deriver) overEmptyInput(query string) string {
 	return fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n%s\n)", emptyTable(d.columns), strings.TrimRight(query, "; \t\r\n"))
 }
@@ -152,18 +154,20 @@ func moved(message string, lines int) string {
 	return before + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
 }
 
-// nameAsWritten renames columns to the names that the original query text gives them. The names can differ because
-// lambdas and subqueries are printed differently from the tree. It reports whether any name changed.
+// nameAsWritten gives columns the names that they have in the original query text, and reports whether any name
+// changed. The names can differ because DuckDB names a column after its expression, and reprinting changes the
+// text of lambdas and subqueries.
 func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool) {
 	written = d.unstarred(columns, written)
 	if len(columns) != len(written) {
-		return false // keep the names from the tree
+		return false // the columns can't be paired, so keep the current names
 	}
 	seen, names := map[string]bool{}, map[string]string{}
 	for i, c := range columns {
 		name := c.GetName()
 		if !seen[fold(name)] && !d.isVirtual(name) {
-			names[name] = written[i].GetName() // DuckDB numbers repeated names
+			// Take the name of the first occurrence, because DuckDB appends a number to repeated names.
+			names[name] = written[i].GetName()
 		}
 		seen[fold(name)] = true
 		if now, ok := names[name]; ok {

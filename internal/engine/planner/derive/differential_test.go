@@ -16,8 +16,8 @@ var queries = flag.Int("derive.queries", 0, "random queries of the differential 
 
 var first = flag.Uint64("derive.seed", 0, "the first seed of the differential test")
 
-// TestDifferential runs random queries over random data, which it cuts and combines at random. It compares each
-// answer with DuckDB's answer over the whole input.
+// TestDifferential runs random queries over random data. It cuts the data into batches at random, and combines the
+// partial results at random. It compares each answer with DuckDB's answer over the whole input.
 func TestDifferential(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -46,7 +46,7 @@ func FuzzDifferential(f *testing.F) {
 	})
 }
 
-// trial runs one random query in the world, and returns its outcome.
+// trial generates one random query, checks it, and returns the outcome.
 func (w *world) trial(seed uint64) string {
 	w.t.Helper()
 	r := rand.New(rand.NewPCG(seed, 5))
@@ -61,7 +61,7 @@ func (w *world) trial(seed uint64) string {
 	return w.check(seed, query, g.ordered)
 }
 
-// check compares the two answers to a query.
+// check runs a query both directly and through its derivation, and compares the two answers.
 func (w *world) check(seed uint64, query string, ordered bool) string {
 	w.t.Helper()
 	ctx := w.t.Context()

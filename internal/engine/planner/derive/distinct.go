@@ -14,24 +14,26 @@ import (
 
 // Distinct describes how a stream runs a SELECT DISTINCT, with or without ON. The first row of each key is output.
 type Distinct struct {
-	// Keyed is the query without DISTINCT, with three columns appended: the record's time, the key as bytes, and
-	// the start of the key's window plus Lingers. Both times are NULL if there is no window.
+	// Keyed is the query without its DISTINCT. It has three extra columns: the record's time, the key encoded as
+	// bytes, and the start of the record's window plus Lingers. The first and the third are NULL if Window is nil.
 	Keyed string
-	// Columns are the columns of Keyed, with unique names. Arrow carries their values unchanged.
+	// Columns are the result columns of Keyed. Their names are unique, and their types can be stored in Arrow
+	// without loss.
 	Columns []*workpb.Column
 	// Restore makes the query's answer from the rows of Keyed.
 	Restore string
-	// Window is the first key that identifies a time bucket. If there is no such key, it is a bucket of the time
-	// in ORDER BY. It is nil if neither exists.
+	// Window is the time window that limits how long a key is remembered. It comes from the first DISTINCT key
+	// that is a time bucket, or from the time in the query's ORDER BY. It is nil if the query has neither.
 	Window *Window
-	// Lingers is how long a key is kept after its window ends, because the key also counts in the next window. It
-	// is 0 if the window is part of the key.
+	// Lingers is how long a key is remembered after its window ends, so that it also suppresses duplicates in the
+	// next window. It is 0 if the window is part of the key.
 	Lingers time.Duration
 }
 
-// Distinct returns nil unless the query would treat each record independently without its DISTINCT. The late
-// argument is the job's follow.late, or 0. The earlier argument is as in Table.Earlier. In Window.First, the query
-// itself counts as one more passage.
+// Distinct returns how a stream runs a query that has a DISTINCT and otherwise treats each record independently.
+// It returns nil for any other query. The late argument is the job's follow.late, or 0. The `earlier` argument
+// lists the stream's earlier stages, as Table.Earlier does. For the index Window.First, this query counts as one
+// more stage at the end of that list.
 func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duration, earlier []Passage) (*Distinct, error) {
 	root, err := parseOne(ctx, q, of.tree)
 	modifiers := nodes(root, "modifiers")
@@ -86,17 +88,17 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duratio
 	return out, out.write(rows, of.ResultColumns, len(keys.added), key)
 }
 
-// rowsOfFrom returns a query for the rows of a SELECT's FROM.
+// rowsOfFrom returns a query that selects everything from the FROM clause of a SELECT.
 func rowsOfFrom(root node) node {
 	return prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root))
 }
 
-// describeFrom returns the columns of a SELECT's FROM.
+// describeFrom returns the columns that the FROM clause of a SELECT provides.
 func (d *deriver) describeFrom(ctx context.Context, root node) ([]*workpb.Column, error) {
 	return d.describe(ctx, rowsOfFrom(root), d.columns)
 }
 
-// overFrom returns a deriver whose input is the rows of a SELECT's FROM.
+// overFrom returns a deriver whose input is the result of a SELECT's FROM clause.
 func (d *deriver) overFrom(ctx context.Context, root node, earlier []Passage) (*deriver, error) {
 	columns, err := d.describeFrom(ctx, root)
 	if err != nil {
@@ -128,7 +130,8 @@ func ascendingTerm(modifiers []node) []node {
 	return []node{child(orders[0], "expression")}
 }
 
-// windowOfOrder returns windows of the given length over an ORDER BY term, which must be a time.
+// windowOfOrder returns a Window that divides the ORDER BY term into buckets of the given length. It returns a
+// refusal unless there is exactly one term and that term is a time.
 func (d *deriver) windowOfOrder(ctx context.Context, terms []node, length time.Duration) (*Window, error) {
 	if len(terms) == 1 && length >= time.Microsecond {
 		bucket, err := expression(ctx, d.q, fmt.Sprintf("time_bucket(to_microseconds(%d), ts)", length.Microseconds()))
@@ -198,13 +201,15 @@ func (d *deriver) isIndependent(ctx context.Context, root node) bool {
 
 // distinctKeys are the keys of a DISTINCT.
 type distinctKeys struct {
-	// columns are the keys' indexes in a list of the answer's columns followed by the added items.
+	// columns holds the index of each key. The indexes count the answer's columns first, and then the entries of
+	// `added`.
 	columns  []int
-	added    []node // the items that the select list lacks
-	resolved []node // the keys whose expression over the FROM is known
+	added    []node // the expressions that must be appended to the select list
+	resolved []node // the keys as expressions over the FROM clause, where these are known
 }
 
-// findDistinctKeys reads the terms of ON like those of ORDER BY: a number or a name may mean a column of the answer.
+// findDistinctKeys resolves the terms of DISTINCT ON. As in ORDER BY, a number or a name may refer to a column of
+// the answer.
 func findDistinctKeys(s *scope, terms []node, result []*workpb.Column) (keys distinctKeys) {
 	for _, term := range terms {
 		at := -1
@@ -224,7 +229,7 @@ func findDistinctKeys(s *scope, terms []node, result []*workpb.Column) (keys dis
 			keys.added, keys.resolved = append(keys.added, term), append(keys.resolved, s.resolve(term))
 		} else if len(s.items) == len(result) {
 			keys.resolved = append(keys.resolved, s.item(at))
-		} else if item, named := s.aliases[fold(result[at].GetName())]; named { // a star has shifted the items
+		} else if item, named := s.aliases[fold(result[at].GetName())]; named { // with a star, items and columns don't line up, so use the alias
 			keys.resolved = append(keys.resolved, s.item(item))
 		} else if s.base[plainName(term)] {
 			keys.resolved = append(keys.resolved, term)

@@ -10,25 +10,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// division is the part of a table that each batch reads.
+// division describes how a table is divided among the batches of a stage.
 type division struct {
 	Read
-	// key has the columns of a hash key, each in the type in which it is hashed.
+	// key lists the columns of the hash key. Each column has the type to which it is cast for hashing.
 	key []*workpb.Column
-	// needed means that every key value in the answer occurs in this table.
+	// needed means that a key value can appear in the answer only if it occurs in this table.
 	needed bool
-	// alone means that the choice divides no other table.
+	// alone means that this is the only divided table of the query.
 	alone bool
 }
 
-// standFor returns the name of a new table that stands for a division.
+// standFor registers a placeholder table that represents a division, and returns the placeholder's name.
 func (s *spreader) standFor(d division) string {
 	name := s.newName()
 	s.divided[name], s.relations[name] = d, d.Relation
 	return name
 }
 
-// mark renames the tables that a choice divides, so that emit finds them in the rewritten query.
+// mark replaces each table that w divides with a placeholder table. Later, emit recognizes the divided tables by
+// these names, even if the query was rewritten.
 func (s *spreader) mark(query node, w way) {
 	c, tables := w.choice, tablesBelow(query)
 	relations := make([]*Relation, len(tables))
@@ -56,8 +57,8 @@ func (s *spreader) mark(query node, w way) {
 // oneBatch returns a stage that answers a query in one batch.
 func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*Stage, error) {
 	var input *Relation
-	// Choose the stage's input. Prefer a table that can't be read whole, because only the input may be such a
-	// table.
+	// Choose the stage's input. Prefer a table whose Whole field is false, because a stage can read such a table
+	// only as its input. Among equal candidates, take the largest.
 	for _, t := range tablesBelow(query) {
 		if r := s.relations[tableName(t)]; input == nil || input.Whole && !r.Whole || input.Whole == r.Whole && r.Bytes > input.Bytes {
 			input = r
@@ -75,8 +76,8 @@ func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*St
 	return s.emit(ctx, query, protocol.OneBatchLabel+reason)
 }
 
-// emit returns the stage for a query whose divided tables are marked. It first adds the stages that
-// exchange them.
+// emit returns the stage that runs a query. The query's divided tables must already be replaced with placeholders
+// (see mark). If a table needs an exchange, emit first adds the stage that writes the exchange.
 func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *Stage, err error) {
 	stage = &Stage{Reason: reason}
 	if stage.Result, err = s.describe(ctx, query, nil); err != nil {
@@ -107,7 +108,8 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 		}
 		t["alias"], t["table_name"] = alias(t), name
 	}
-	stage.One = stage.Input.Mode == all // a batch that gets all of the input is the only one
+	// If a batch reads all of the input, the stage has only that one batch.
+	stage.One = stage.Input.Mode == all
 	if !stage.One {
 		stage.Reason = divisionReason(stage, reason)
 	}

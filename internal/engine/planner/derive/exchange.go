@@ -13,7 +13,8 @@ import (
 
 // extract describes the rows and columns that a query needs from one table.
 type extract struct {
-	division   // its Relation is nil if the table is read whole
+	// division says how the table is divided. Its Relation is nil if every batch reads the whole table.
+	division
 	ref        node
 	table      *Relation
 	number     int // the table's index in tablesBelow
@@ -23,17 +24,19 @@ type extract struct {
 
 func (e *extract) bytes() int64 { return e.table.sizeOf(e.used) }
 
-// exchange adds a stage for each table of a query that is divided by a key, or that can't be read
-// whole. The query then reads that stage's output, which has only the rows and columns that it needs.
+// exchange adds a stage that copies a table, for each table of a query that is divided by a key or can't be read
+// whole. The copy has only the rows and columns that the query needs. The query is changed to read the copy.
 //
-// The smallest table goes first. If it is filtered, and the answer needs its rows, the larger tables keep
-// only the rows with its keys (a semi-join reduction).
+// Tables are copied from smallest to largest. If a small table is filtered, and every answer row needs a match in
+// it, the copies of the larger tables keep only the rows whose keys occur in the small table (a semi-join
+// reduction).
 func (s *spreader) exchange(ctx context.Context, query node) error {
 	extracts, err := s.extracts(ctx, query)
 	if err != nil {
 		return err
 	}
-	var keys string // a query for the hashes of the keys that can be in the answer
+	// keys is a query that selects the hashes of all keys that can appear in the answer.
+	var keys string
 	var keyBytes int64
 	for _, e := range extracts {
 		filtered := len(e.conditions) > 0
@@ -64,9 +67,9 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 	return nil
 }
 
-// extracts returns the tables of a query that need their own stage, smallest first. It moves the conditions on
-// these tables out of the query. Partials and tables with awaitsKey need no such stage, so extracts gives them
-// their key directly.
+// extracts returns the tables of a query that a separate stage must copy, smallest first. It moves the conditions
+// on these tables from the query to the extracts. A table with `partial` or awaitsKey set needs no copy: extracts
+// changes the stage that writes the table, so that it adds the key itself.
 func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extract, err error) {
 	for i, at := range find(query, isTable) {
 		d, divided := s.divided[tableName(at.node)]
@@ -103,7 +106,7 @@ func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extrac
 // copyTable adds a stage that stores the used columns of a table, for the rows that satisfy all conditions.
 func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, alias string, conditions []node) (*Relation, error) {
 	if len(used) == 0 {
-		used = []int{0} // a row needs at least one column
+		used = []int{0} // keep one column, because a query can't select zero columns
 	}
 	var items []any
 	for _, i := range used {
@@ -124,7 +127,8 @@ func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, a
 	return stored, err
 }
 
-// readCopy makes a query read a table's copy. The columns that the copy lacks are NULL.
+// readCopy changes the table reference ref to read the named copy of the table. Columns that the copy lacks are
+// filled with NULL.
 func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name string) error {
 	items := make([]string, len(table.Columns))
 	for i, c := range table.Columns {
@@ -139,13 +143,14 @@ func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name
 	return err
 }
 
-// hash returns an expression for the hash of a key. The hash is never NULL. A value that can't be cast matches no
-// other value, so its hash doesn't matter.
+// hash returns an SQL expression for the hash of a key. The hash is never NULL. If a value can't be cast to the
+// key's type, it can't match any other value, so its hash doesn't matter.
 func (r *Relation) hash(key []*workpb.Column) string {
 	return "hash(" + strings.Join(r.keyValues(key), ", ") + ")"
 }
 
-// keyValues returns expressions for the columns of a key, in the types in which they are hashed.
+// keyValues returns an SQL expression for each column of a key, which casts the column to the type in which it is
+// hashed.
 func (r *Relation) keyValues(key []*workpb.Column) []string {
 	values := make([]string, len(key))
 	for i, c := range key {
@@ -154,9 +159,10 @@ func (r *Relation) keyValues(key []*workpb.Column) []string {
 	return values
 }
 
-// hashBy makes a table's stage write each row's partition number. The key is hashed twice, because DuckDB's hash
-// tables use the low bits of the first hash. If stable is set, the sort keeps the source order, which affects
-// functions such as list and first. Partition 0 is reserved for the NULL key.
+// hashBy changes the stage that writes r, so that it appends each row's partition number and sorts by it.
+// Partition 0 is reserved for the NULL key. The key is hashed twice, because DuckDB's own hash tables use the low
+// bits of the first hash. If stable is set, the rows of a partition stay in source order, which matters for
+// aggregates such as list and first.
 func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
 	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
@@ -170,7 +176,8 @@ func (r *Relation) restored(name string) string {
 	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())
 }
 
-// keyBy appends a key to the rows of a table's only stage, and sorts them by it.
+// keyBy changes the stage that writes r, so that it appends a key column to its rows and sorts by that column. The
+// table must be written by a single stage.
 func (r *Relation) keyBy(key, typ string) {
 	stage := r.Stages[0]
 	*stage = r.unkeyed
@@ -184,11 +191,12 @@ func withKey(query string, columns []*workpb.Column, key, typ string) (string, [
 	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, query, len(columns)), columns
 }
 
-// inSourceOrder makes the sort of withKey stable.
+// inSourceOrder is appended to the ORDER BY of a withKey query, so that rows with equal keys keep their order.
 const inSourceOrder = ", row_number() OVER ()"
 
-// WithPartition appends a partition column, computed by the expression key, to a query's rows and sorts them by
-// it. The expression is the Key of a stage that copies these rows. Rows with equal keys keep their order.
+// WithPartition extends a query so that it appends a partition number to each row and sorts by it. Rows of the
+// same partition keep their order. The key argument is the SQL expression for the partition number. It is the
+// Stage.Key of a stage that would otherwise copy these rows.
 func WithPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
 	query, columns = withKey(query, columns, key, "UINTEGER")
 	return query + inSourceOrder, columns

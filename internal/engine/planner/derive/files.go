@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// TableCondition is like Derivation.FileCondition, but for one of the job's other tables. It considers the table's
-// columns that are constant within each file. The query must have passed Derive. A table without a name means the
-// input.
+// TableCondition returns the condition by which a query can skip files of one of the job's other tables, as
+// Derivation.FileCondition does for the input. The perFile argument names the table's columns that are constant
+// within each file. Derive must have accepted the query. A table without a name means the input.
 func TableCondition(ctx context.Context, q Querier, query string, in Table, table *Relation, perFile []string) (string, error) {
 	d := &deriver{q: q, in: in, relations: map[string]*Relation{}}
 	if table.Name != "" {
@@ -27,7 +27,7 @@ func TableCondition(ctx context.Context, q Querier, query string, in Table, tabl
 	return d.fileCondition(ctx, queries, isTableCalled(table.Name), func(name string) bool { return hasName(perFile, name) })
 }
 
-// isTableCalled matches the reads of a table. An empty name means the input.
+// isTableCalled returns a predicate that matches references to the named table. An empty name means the input.
 func isTableCalled(name string) func(node) bool {
 	if name == "" {
 		return isData
@@ -35,8 +35,9 @@ func isTableCalled(name string) func(node) bool {
 	return func(n node) bool { return isTable(n) && sameName(tableName(n), name) }
 }
 
-// fileCondition returns the query's condition on the table columns that are constant within each file, or "" if
-// there is none. Records that don't satisfy the condition don't affect the answer.
+// fileCondition returns the SQL of a condition by which a query can skip files, or "" if there is none. It
+// consists of the WHERE conditions that use only columns that are constant within each file. Records that don't
+// satisfy it don't affect the answer.
 func (d *deriver) fileCondition(ctx context.Context, queries []any, isRead func(node) bool, isPerFile func(string) bool) (string, error) {
 	tables := find(queries, isRead)
 	if len(tables) != 1 || selectOf(tables[0]) == nil {
@@ -79,11 +80,12 @@ func LikelyFileCondition(ctx context.Context, q Querier, query, table string, pe
 	if len(found) == 0 || checkNodes(listOf(found), nil) != nil || checkSize([]any{root}) != nil {
 		return ""
 	}
-	texts, _ := printExpressions(ctx, q, found) // on error, there are no texts
+	texts, _ := printExpressions(ctx, q, found) // on error, texts is empty and the result is ""
 	return strings.Join(texts, " AND ")
 }
 
-// unqualified returns a copy of an expression without a table's name before its columns.
+// unqualified returns a copy of an expression without the table's name in column references. For example, t.x
+// becomes x.
 func unqualified(e, table node) node {
 	return rewriteNode(copyOf(e), func(n node) (node, bool) {
 		if parts := names(n); len(parts) > 1 && sameName(parts[0], alias(table)) {
@@ -93,8 +95,8 @@ func unqualified(e, table node) node {
 	})
 }
 
-// isPerFile reports whether a name refers to a column that is constant within each file. A user's own column may
-// have the same name as a virtual column.
+// isPerFile reports whether a name refers to a column that is constant within each file. It returns false if a
+// real column hides the virtual column of that name.
 func (d *deriver) isPerFile(name string) bool {
 	return hasName(d.in.PerFile, name) && (d.isVirtual(name) || !hasColumn(d.in.Virtual, name))
 }

@@ -6,9 +6,9 @@ import (
 	"slices"
 )
 
-// takeFilters removes the conditions that read only the given table from the enclosing ON and WHERE clauses, and
-// returns them. The table can then be filtered before it is exchanged. The number argument is the table's number
-// in the query's plan.
+// takeFilters looks in the enclosing ON and WHERE clauses for conditions that read only the given table. It
+// removes them from the query and returns them, so that the table can be filtered before it is exchanged. The
+// number argument is the table's number in the query's plan.
 func (s *spreader) takeFilters(ctx context.Context, query node, table *place, number int) []node {
 	over := selectOf(table)
 	if over == nil {
@@ -28,8 +28,8 @@ func (s *spreader) takeFilters(ctx context.Context, query node, table *place, nu
 		}
 		written, moved, before := holder[key], s.conditionsOver(ctx, table.node, taken), s.conditions(ctx, query, number)
 		holder[key] = conjunction(rest)
-		// Verify that the plan lost exactly these conditions, and that each of them could be applied directly to
-		// the table.
+		// Verify the move against the bound plan. The conditions that applied directly to the table before the
+		// move must equal the remaining conditions plus the moved ones.
 		after := slices.Concat(s.conditions(ctx, query, number), moved)
 		if len(moved) < len(taken) || !slices.Equal(slices.Sorted(slices.Values(before)), slices.Sorted(slices.Values(after))) {
 			holder[key] = written
@@ -40,8 +40,8 @@ func (s *spreader) takeFilters(ctx context.Context, query node, table *place, nu
 	return slices.Concat(take(table.parent.node, "condition"), take(over.node, "where_clause"))
 }
 
-// conditions returns the result of bound.Plan.Conditions for a query, or nil if the query's plan is not
-// understood.
+// conditions returns digests of the conditions that a query can apply as soon as it scans the given table; see
+// bound.Plan.Conditions. It returns nil if the query's plan is not understood.
 func (d *deriver) conditions(ctx context.Context, query node, table int) []string {
 	plan, err := d.boundPlan(ctx, query)
 	if err != nil {
@@ -50,8 +50,8 @@ func (d *deriver) conditions(ctx context.Context, query node, table int) []strin
 	return plan.Conditions(table)
 }
 
-// conditionsOver returns the meanings of the given conditions in a query that reads only the given table, under
-// its alias.
+// conditionsOver returns digests of the given conditions, which can be compared with the result of d.conditions.
+// It gets them by binding a query that applies the conditions to the given table alone.
 func (d *deriver) conditionsOver(ctx context.Context, table node, conditions []node) []string {
 	table = maps.Clone(table)
 	table["column_name_alias"] = []any{}
@@ -60,7 +60,8 @@ func (d *deriver) conditionsOver(ctx context.Context, table node, conditions []n
 	return d.conditions(ctx, query, 0)
 }
 
-// namesOnly reports whether a condition seems to depend only on the row of one table in a FROM.
+// namesOnly reports whether a condition refers only to columns of the given table, which is part of the FROM
+// clause `from`. It looks only at names, so the caller must verify the result.
 func (s *spreader) namesOnly(condition, table, from node) bool {
 	return namesColumns(condition, table, func(name string, qualified bool) bool {
 		shared := anywhere(from, func(join node) bool { return hasName(elements[string](join, "using_columns"), name) })
@@ -68,8 +69,8 @@ func (s *spreader) namesOnly(condition, table, from node) bool {
 	})
 }
 
-// namesColumns reports whether a condition depends only on columns of the given table, and accept is true for all
-// of them. The condition must name at least one column.
+// namesColumns reports whether a condition depends only on columns of the given table, and the accept function
+// returns true for each of these columns. The condition must name at least one column.
 func namesColumns(condition, table node, accept func(name string, qualified bool) bool) bool {
 	other := func(n node) bool {
 		switch parts := names(n); class(n) {

@@ -7,26 +7,28 @@ import (
 	"slices"
 )
 
-// Force replaces the cost model in tests. A test runs one query repeatedly until Next returns false. In each plan,
-// every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for use, by one planner
-// at a time.
+// Force replaces the cost model in tests, so that every valid way to divide a query gets run. A test plans and
+// runs one query repeatedly until Next returns false. In each plan, every SELECT uses the cheapest way that has
+// not run yet. The zero value is ready for use, by one planner at a time.
 type Force struct {
 	// ran records whether each known way has run. The key consists of the SELECT's text and the way's choice.
 	ran    map[string]bool
-	latest []string // the new ways in the latest plan
+	latest []string // the ways that the latest plan uses for the first time
 }
 
-// tableNumbers matches the part of a new table's name that depends on the ways of other SELECTs.
+// tableNumbers matches the numbered part of a generated table name. The number depends on how other SELECTs were
+// divided, so it is left out of the keys of Force.ran.
 var tableNumbers = regexp.MustCompile(`__t[0-9_]+`)
 
-// begin starts a new plan, and forgets the latest one. It does nothing if f is nil.
+// begin prepares f for a new plan by clearing f.latest. It does nothing if f is nil.
 func (f *Force) begin() {
 	if f != nil {
 		f.latest = nil
 	}
 }
 
-// skip returns the ways starting from the first one that has not run yet. If all have run, it returns all of them.
+// skip drops the leading ways that have already run, and returns the rest. If all ways have run, it returns the
+// whole list.
 func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []way {
 	text, _ := printOne(ctx, q, query) // can't fail: boundPlan has already printed the query
 	text = tableNumbers.ReplaceAllString(text, "")
@@ -47,8 +49,8 @@ func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []w
 	return ways[first:]
 }
 
-// tries reports whether a feature should use its plan for large data. That plan runs once, and the usual plan runs
-// afterwards.
+// tries reports whether a feature, such as NOT IN, should be planned as if the data were large. It returns true
+// until such a plan has run, and false afterwards, so that the usual plan is tested too.
 func (f *Force) tries(feature string) bool {
 	if f.ran[feature] {
 		return false
@@ -65,7 +67,8 @@ func (f *Force) tries(feature string) bool {
 	return true
 }
 
-// Next notes that the latest plan has run, and reports whether another plan may have a new way.
+// Next records that the latest plan has run. It reports whether planning the query again may use a way that has
+// not run yet.
 func (f *Force) Next() bool {
 	for _, name := range f.latest {
 		f.ran[name] = true
@@ -74,8 +77,8 @@ func (f *Force) Next() bool {
 	return len(f.latest) > 0 && left > 0
 }
 
-// Ways returns how many ways have run, and how many are left. After the last plan, a way is left only if it
-// belongs to a merge that doesn't occur when the cheapest ways are taken.
+// Ways returns how many ways have run, and how many have not. A way can be left over after the last plan, but only
+// if it belongs to a merge query that the cheapest ways never produce.
 func (f *Force) Ways() (ran, left int) {
 	for _, done := range f.ran {
 		if done {

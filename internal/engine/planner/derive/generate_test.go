@@ -8,13 +8,14 @@ import (
 	"strings"
 )
 
-// A generator writes random queries over the world's input. The names in the queries collide on purpose.
+// A generator writes random queries over the table `input`. The queries reuse names on purpose, to test how names
+// are resolved.
 type generator struct {
 	r *rand.Rand
 	// ordered means that the query's rows have only one valid order.
 	ordered bool
-	// joined means that the input rows have no defined order, so it is unspecified which of several equal rows an
-	// aggregate picks.
+	// joined means that the input rows have no defined order, as after a join. An aggregate may then pick any of
+	// several rows that tie.
 	joined bool
 }
 
@@ -92,8 +93,8 @@ func (g *generator) aggregate() string {
 	return call
 }
 
-// untied returns e, which may have ties. If the rows have no defined order, it returns a replacement whose result
-// doesn't depend on ties.
+// untied returns the expression e, whose result may depend on how ties are broken. If the rows have no defined
+// order, it returns a different expression that doesn't have this problem.
 func (g *generator) untied(e string) string {
 	switch {
 	case !g.joined:
@@ -154,7 +155,7 @@ func (g *generator) where() string {
 	return " WHERE " + g.filter()
 }
 
-// rows is a SELECT without aggregates.
+// rows returns a SELECT without aggregates.
 func (g *generator) rows() string {
 	var items []string
 	if g.chance(4) {
@@ -206,7 +207,7 @@ func (g *generator) distinct() string {
 	return "SELECT DISTINCT " + strings.Join(items, ", ") + " FROM " + g.from() + g.where() + order
 }
 
-// groups is a SELECT with aggregates.
+// groups returns a SELECT with aggregates.
 func (g *generator) groups() string {
 	var keys, items, by []string
 	from := g.from()
@@ -258,7 +259,7 @@ func (g *generator) groupOrder(n int) string {
 	return ""
 }
 
-// query is a whole query.
+// query returns a complete random query.
 func (g *generator) query() string {
 	switch g.r.IntN(16) {
 	case 0, 1:

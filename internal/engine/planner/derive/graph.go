@@ -2,38 +2,40 @@ package derive
 
 import workpb "github.com/millrace/millrace/internal/workv1"
 
-// Relation is a table that the stages of a spread query read.
+// Relation is a table that is read by the stages that Spread returns.
 type Relation struct {
 	// Name is the table's name in queries. The query's input needs a name only if Whole is set.
 	Name    string
 	Columns []*workpb.Column
-	// Bytes estimates the size of its values, without compression.
+	// Bytes is the estimated size of the table's values, without compression.
 	Bytes int64
 	// Columnar means that a query reads only the columns that it needs.
 	Columnar bool
 	// Whole means that every batch of a stage can read the entire table, in addition to the stage's own input.
 	Whole bool
-	// Stages are the query's stages whose outputs form this table. Earlier means that the table is the output of
-	// stages that precede the query. If neither is set, the table consists of files.
+	// Stages are the stages of this query that write the table. Earlier means that the table was written before
+	// this query, by earlier stages of the job. If neither is set, the table consists of files.
 	Stages  []*Stage
 	Earlier bool
 
-	// partial means that only the next stage reads the table, and that stage may still choose the table's key.
+	// partial means that the table holds partial results that only the next stage reads. That stage may still
+	// choose the key by which the table is exchanged.
 	partial bool
-	// awaitsKey means that the table's only stage can still be changed to write the key for the first exchange
-	// that reads the table.
+	// awaitsKey means that the table is written by a single stage, which may still be changed to add an exchange
+	// key. The first exchange that reads the table does that instead of copying the table.
 	awaitsKey bool
-	// share and origins describe the result of a subjoin. share is the estimated fraction of its rows that pass
-	// the filters. origins maps each lower-case column name to the height of the table that the column comes from.
+	// share and origins are set if the table is the result of a subjoin. share is the estimated fraction of rows
+	// that pass the subjoin's filters. origins maps each lower-case column name to the height (see heightOf) of
+	// the table that the column comes from.
 	share   float64
 	origins map[string]int64
-	// unkeyed is the table's first stage as it was before a key was added.
+	// unkeyed is a copy of Stages[0] from before an exchange key was added to that stage.
 	unkeyed Stage
 }
 
 func (r *Relation) isStored() bool { return r.Earlier || len(r.Stages) > 0 }
 
-// Fleet describes where a query runs.
+// Fleet describes the workers on which a query runs, and the options for spreading it.
 type Fleet struct {
 	// Slots is how many batches run at once.
 	Slots int
@@ -43,25 +45,27 @@ type Fleet struct {
 	Partitions uint32
 	// Large is the size in bytes at which a table is worth dividing into several batches.
 	Large int64
-	// Once means that each table of the job is scanned at most once, by a stage that reads no other stage. A
-	// table's bad records are then counted only once, even if they are retried.
+	// Once means that each of the job's tables must be scanned at most once, and by a stage that doesn't read
+	// another stage's output. This ensures that a table's bad records are counted only once, even if they are
+	// retried.
 	Once bool
-	// Measures means that the job can be replanned after a stage. Measured then holds the sizes in bytes of the
-	// outputs that have been measured so far. Later outputs are assumed to be small.
+	// Measures means that the job can measure a stage's output and then plan the remaining stages again. Measured
+	// holds the sizes in bytes of the outputs that have been measured so far. Outputs that haven't been measured
+	// yet are assumed to be small.
 	Measures bool
 	Measured []int64
-	// Repeats means that the query runs in each round of an iteration. In that case no table is filtered by the
-	// keys of another table, because the filtered table would change in each round.
+	// Repeats means that the query runs in each round of an iteration. It turns off semi-join reductions, because
+	// a table that is filtered by another table's keys would change in each round.
 	Repeats bool
-	// Prefix starts the names of all new tables.
+	// Prefix is the prefix of all generated table names.
 	Prefix string
 	// Force is nil except in tests.
 	Force *Force
 }
 
-// Stage is one stage of a spread query.
+// Stage is one of the stages into which Spread divides a query.
 type Stage struct {
-	// Query reads Input as `batch`, and Tables by their names.
+	// Query is the stage's SQL. It reads Input under the name `batch`, and each of Tables under its own name.
 	Query  string
 	Input  Read
 	Tables []Read
@@ -69,35 +73,38 @@ type Stage struct {
 	One bool
 	// Reason explains in one sentence how the stage is divided.
 	Reason string
-	// Result lists the columns of Query. Unless this is the last stage, Arrow carries their values unchanged.
+	// Result lists the result columns of Query. In every stage but the last, their types can be stored in Arrow
+	// without loss.
 	Result []*workpb.Column
 	// Keyed means that the last column is the key of an exchange, and that the rows are sorted by it in ascending
 	// order.
 	Keyed bool
 	// Key is the SQL expression of the key column.
 	Key string
-	// Copies means that the stage passes on all rows of an earlier table, with some of its columns.
+	// Copies means that the stage only copies some columns of an earlier stage's output, without dropping any
+	// rows.
 	Copies bool
 	// Combine and PrefixLimit are as in Derivation.
 	Combine     string
 	PrefixLimit *int64
 	// RepeatedBytes is the size of the tables that each batch reads whole.
 	RepeatedBytes int64
-	// Oversized is the largest table that each batch reads whole, if these tables exceed a slot's memory.
+	// Oversized is set if the tables that each batch reads whole don't fit in a slot's memory together. It is the
+	// largest of these tables.
 	Oversized *Relation
-	// Measure is the table that this stage contributes to, if its size must be measured. The later stages should
-	// be replanned if the table's outputs so far, including this stage's, are large.
+	// Measure is set if the size of the table that this stage writes must be measured. If the table turns out to
+	// be large when this stage is done, the later stages should be planned again.
 	Measure *Relation
 }
 
-// Read describes which part of a table each batch of a stage gets. The mode FORWARD splits one of the job's
-// tables.
+// Read describes which part of a table each batch of a stage gets. With the mode FORWARD, the table is split at
+// arbitrary rows.
 type Read struct {
 	*Relation
 	Mode workpb.ReadMode
 	// Key lists the key columns of an exchange, for display.
 	Key string
-	// MaySplit means that several batches may divide the rows of a frequent key, as in workpb.Read.
+	// MaySplit means that the rows of a very frequent key may be spread over several batches, as in workpb.Read.
 	MaySplit bool
 }
 

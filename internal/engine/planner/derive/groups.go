@@ -18,28 +18,29 @@ import (
 //     mistake in step 1 can prevent the split, but can't produce a wrong answer.
 //  3. Each aggregate is taken apart (aggregates.go), and the queries are written (stages.go).
 
-// grouping is the state of splitting a SELECT that aggregates.
+// grouping holds the state that is needed to split a SELECT with aggregates into a partial query and a merge.
 type grouping struct {
 	*deriver
 	*scope
 	spot *spot
 
-	keys       []node         // the expressions that it groups by
-	keyed      map[string]int // indexes in keys, by canonical text
-	aggregates []*aggregate   // without duplicates
-	found      map[string]int // indexes in aggregates, by canonical text
+	keys       []node         // the expressions by which the SELECT groups
+	keyed      map[string]int // maps a key's canonical text to its index in keys
+	aggregates []*aggregate   // the aggregate calls, without duplicates
+	found      map[string]int // maps a call's canonical text to its index in aggregates
 
 	parts  parts
 	values []distinctValue
-	copies bool // the partial copies each record, as values.go explains
+	copies bool // the partial query makes several copies of each record; see values.go
 
-	// Partials group by all keys, so only the merge uses the following fields. The numbers are indexes into keys.
+	// The following fields are used only by the merge, because the partial query always groups by all keys. The
+	// ints are indexes into keys.
 	sets      [][]int  // the grouping sets; nil for a plain GROUP BY
 	groupings [][]int  // the arguments of each call of GROUPING
-	merged    []string // the aggregates of distinct values
+	merged    []string // the merge's select items for aggregates with DISTINCT
 }
 
-// newGrouping finds the keys of a SELECT that aggregates.
+// newGrouping returns a grouping for a SELECT that aggregates, and finds the SELECT's keys.
 func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
 	n, base := s.alone(), d.columns
 	if from := child(n, "from_table"); !isData(from) || len(list(from, "column_name_alias")) > 0 {
@@ -68,8 +69,9 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*workpb.Co
 	return g.queries(ctx, top)
 }
 
-// separateGroups performs steps 1 and 2 from the top of this file. It returns the SELECT over the keys and
-// aggregates, without a FROM.
+// separateGroups separates a SELECT's keys and aggregates from the rest, and confirms the result (steps 1 and 2 at
+// the top of this file). It returns the rest as a SELECT that refers to the keys and aggregates as columns, and
+// has no FROM yet.
 func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*workpb.Column) (*grouping, node, error) {
 	m, err := s.bound.Modifiers()
 	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
@@ -96,7 +98,8 @@ func (d *deriver) checkGroups(s *spot, columns int) error {
 	return because(s.bound.CheckGroups())
 }
 
-// rewriteSelect collects the aggregates, and returns the SELECT over them and the keys, without a FROM.
+// rewriteSelect returns a copy of the SELECT that refers to its keys and aggregates as columns, and has no FROM
+// yet. It adds the aggregates that it finds to g.
 func (g *grouping) rewriteSelect(results []*workpb.Column, orders []bound.SortKey) node {
 	items := make([]any, len(g.items))
 	for i := range items {
@@ -139,7 +142,8 @@ func (g *grouping) confirm(ctx context.Context, top node) error {
 	return unsplittable("its keys and aggregates can't be separated from the rest without changing its meaning")
 }
 
-// unsplit returns a query for the keys and aggregates over all records, with the names that the merge gives them.
+// unsplit returns a query that computes the keys and aggregates over all records at once. Its columns have the
+// same names as in the merge.
 func (g *grouping) unsplit() node {
 	items, terms := g.namedKeys(), []any{}
 	for i := range g.keys {
@@ -169,7 +173,7 @@ func (g *grouping) unsplit() node {
 	return query
 }
 
-// namedKeys returns copies of the keys as items of a SELECT.
+// namedKeys returns a select item for each key, with an alias such as __k0.
 func (g *grouping) namedKeys() (items []node) {
 	for i, key := range g.keys {
 		items = append(items, aliased(copyOf(key), keyName(i)))
@@ -180,7 +184,7 @@ func (g *grouping) namedKeys() (items []node) {
 // groupsByAll reports whether a SELECT has GROUP BY ALL.
 func groupsByAll(n node) bool { return text(n, "aggregate_handling") == "FORCE_AGGREGATES" }
 
-// findKeys writes the keys as expressions over the FROM.
+// findKeys collects the SELECT's grouping keys, as expressions over the columns of its FROM clause.
 func (g *grouping) findKeys() {
 	if groupsByAll(g.spot.target) {
 		for i := range g.items {
@@ -190,7 +194,7 @@ func (g *grouping) findKeys() {
 		}
 		return
 	}
-	var keys []int // the key index of each term
+	var keys []int // for each GROUP BY term, its index in g.keys
 	for _, e := range nodes(g.spot.target, "group_expressions") {
 		if n := number(child(e, "value")["value"]); class(e) == "CONSTANT" && n >= 1 && n <= len(g.items) {
 			keys = append(keys, g.addKey(g.item(n-1)))
@@ -219,7 +223,8 @@ func (g *grouping) addKey(e node) int {
 	return g.keyed[name]
 }
 
-// overGroups rewrites a resolved expression into one over keys and aggregates.
+// overGroups replaces the keys and aggregate calls in an expression with references to their columns, such as __k0
+// and __a0. The expression's aliases must already be resolved.
 func (g *grouping) overGroups(e node) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		if class(n) == "" {
@@ -249,7 +254,8 @@ func aggregateName(i int) string { return fmt.Sprintf("__a%d", i) }
 
 func groupingName(i int) string { return fmt.Sprintf("__g%d", i) }
 
-// synonyms are the aggregates that have several names. The plan keeps only one name for equal calls.
+// synonyms lists the aggregates that have several names. If a query makes the same call under two names, DuckDB's
+// plan shows only one of them.
 var synonyms = strings.Fields(`count count_if countif avg mean fsum kahan_sum sumkahan var_samp variance stddev stddev_samp
 	arg_min argmin min_by arg_max argmax max_by`)
 
@@ -259,8 +265,8 @@ func (g *grouping) isAggregate(n node) bool {
 	return class(n) == "FUNCTION" && (slices.Contains(synonyms, name) || slices.Contains(g.spot.bound.Aggregates(), name))
 }
 
-// addAggregate returns the index of an aggregate, adding it if it is new. It keeps only the parts of the call that
-// the partials will compute.
+// addAggregate returns the index of an aggregate call, and adds the call if it is new. Of the call, only the name,
+// the arguments, DISTINCT and FILTER are kept.
 func (g *grouping) addAggregate(n node) int {
 	a := &aggregate{node: call(functionName(n), copyValue(list(n, "children")).([]any)...), name: functionName(n)}
 	a.node["distinct"], a.node["filter"] = n["distinct"], copyValue(n["filter"])

@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// joined describes a qualified SELECT as a set of tables and conditions. Tables are identified by their aliases.
-// Subqueries and table functions count as tables too.
+// joined describes a SELECT as a set of tables and conditions. The SELECT's columns must be qualified with table
+// aliases (see qualifier), and these aliases identify the tables. Subqueries and table functions count as tables
+// too.
 type joined struct {
 	// query is the SELECT with the conditions of its inner joins moved to WHERE. Conditions inside the optional
 	// side of an outer join stay in place.
@@ -14,29 +15,32 @@ type joined struct {
 	tables  []string
 	refs    map[string]node
 	columns map[string][]string
-	// needs maps each table to the tables without which it can't be joined. For example, the right side of a left
-	// join needs the left side.
+	// needs maps each table to the other tables that must be present when it is joined. For example, the right
+	// side of a left join needs the left side.
 	needs map[string][]string
-	// sides are the optional sides of outer joins, and the joins and tables nested in them.
+	// sides lists the optional sides of outer joins, such as the right side of a left join. Each join and table
+	// inside such a side is listed too.
 	sides []subjoin
 	// groupKeys are the expressions by which the SELECT groups or partitions its rows.
 	groupKeys []node
 }
 
-// subjoin is a part of a SELECT that can be computed first.
+// subjoin is a subset of a SELECT's tables, whose join can be computed and stored before the rest of the SELECT.
 type subjoin struct {
 	tables []string
 	// optional means that an outer join may replace the subjoin's rows by NULLs, so WHERE conditions can't be
 	// moved into it.
 	optional bool
-	// tests are the indexes of the conditions with large subqueries that the subjoin applies. It always applies
-	// its other conditions.
+	// tests selects the conditions with large subqueries that the subjoin applies, by their index. Conditions
+	// without a large subquery are always applied if they read only the subjoin's tables.
 	tests []int
-	// value is a large subquery that the subjoin computes, from the select list or from an OR. It may be nil.
+	// value is a large subquery from the select list or from an OR condition, which the subjoin computes as a
+	// column. It may be nil.
 	value node
 }
 
-// readJoins rewrites a SELECT in place, and describes it.
+// readJoins qualifies a SELECT's columns and moves its inner join conditions to WHERE, in place. It returns the
+// description of the resulting SELECT.
 func (s *spreader) readJoins(ctx context.Context, query node) *joined {
 	j := &joined{query: query, columns: s.qualify(ctx, query), refs: map[string]node{}, needs: map[string][]string{}}
 	from := child(query, "from_table")
@@ -63,8 +67,9 @@ func aliasesIn(from node) (aliases []string) {
 	return aliases
 }
 
-// takeConditions removes and returns the join conditions in a part of the FROM that can move to WHERE. For the
-// remaining joins, it fills in j.needs and j.sides.
+// takeConditions removes the conditions of the inner joins in n, which is a part of the FROM clause. It returns
+// them so that the caller can move them to WHERE. Joins whose conditions can't be moved are recorded in j.needs
+// and j.sides.
 func (j *joined) takeConditions(n node, optional bool) []node {
 	if optional {
 		j.sides = append(j.sides, subjoin{tables: aliasesIn(n), optional: true})
@@ -93,7 +98,7 @@ func (j *joined) takeConditions(n node, optional bool) []node {
 	return taken
 }
 
-// tableOf returns the table of a column reference; "" for any other node.
+// tableOf returns the alias of the table that a column reference reads. It returns "" for any other node.
 func (j *joined) tableOf(n node) string {
 	if parts := names(n); len(parts) > 1 && j.columns[parts[0]] != nil {
 		return parts[0]
@@ -111,7 +116,8 @@ func (j *joined) named(v any) (tables []string) {
 	return tables
 }
 
-// isOver reports whether an expression seems to depend only on the current row of each given table.
+// isOver reports whether an expression depends only on the current rows of the given tables. It looks only at the
+// parse tree, so the result is a guess.
 func (j *joined) isOver(e node, tables []string) bool {
 	other := func(n node) bool {
 		return class(n) == "COLUMN_REF" && j.tableOf(n) == "" || class(n) == "STAR" || class(n) == "WINDOW"

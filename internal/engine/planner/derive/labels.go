@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// A query may identify a window by a label instead of its start: by its end, a number or a text. An expression is
-// a label if the window's start can be recomputed from it, because only then does each window have a distinct
-// value. A table of inverse functions suggests how to recompute the start, and DuckDB tests the suggestion on
-// sample times.
+// A query may identify a time window by something other than its start, such as its end, a number or a text. Such
+// an expression is called a label. It is valid only if the window's start can be recomputed from it, which proves
+// that different windows have different labels. This file builds the reverse computation from a table of inverse
+// functions, and has DuckDB test it on sample times.
 
 // label is an expression over the input that identifies a window.
 type label struct {
@@ -19,7 +19,8 @@ type label struct {
 	start func(value string) string
 }
 
-// inverse undoes a function whose other argument, if any, is a constant.
+// inverse describes how to undo a function call. The call has one variable argument, and may have a constant as a
+// second argument.
 type inverse struct {
 	// sql is a format string, in which %[1]s is the function's result and %[2]s is the constant.
 	sql string
@@ -31,14 +32,15 @@ var inverses = map[string]inverse{
 	"+": {sql: "%[1]s - %[2]s"}, "date_add": {sql: "%[1]s - %[2]s"}, "-": {sql: "%[1]s + %[2]s"},
 	"*": {sql: "%[1]s / %[2]s"}, "/": {sql: "%[1]s * %[2]s"}, "//": {sql: "%[1]s * %[2]s"},
 	"timezone": {sql: "timezone(%[2]s, %[1]s)"},
-	// strptime can't read a year above 9999. Such a window has no start, so it stays open, as it would anyway.
+	// strptime can't parse a year above 9999. A window in such a year gets no start and so never closes, but it
+	// wouldn't close anyway.
 	"strftime": {sql: "try_strptime(%[1]s, %[2]s)"},
 	"epoch":    {"%[1]s * 1000000", true}, "date_part": {"%[1]s * 1000000", true},
 	"epoch_ms": {"%[1]s * 1000", true}, "epoch_us": {"%[1]s", true}, "epoch_ns": {"%[1]s // 1000", true},
 }
 
-// unwrap returns the argument of a cast or of an invertible function, and the function's constant argument, if
-// any. For other expressions, the returned argument is nil.
+// unwrap removes the outermost cast or invertible function from e. It returns the variable argument, and the
+// constant argument if there is one. If e is any other expression, the returned argument is nil.
 func unwrap(e node) (argument, constant node) {
 	if class(e) == "CAST" {
 		return child(e, "child"), nil
@@ -70,24 +72,25 @@ func unwrapped(e node) (levels []node) {
 	return levels
 }
 
-// core returns the last of an expression's unwrapped levels.
+// core returns the expression that remains after all casts and invertible functions around it are removed.
 func core(e node) node {
 	levels := unwrapped(e)
 	return levels[len(levels)-1]
 }
 
-// sampleName is the name of the time column in samples.start and in Window.Of.
+// sampleName is the name of the column that stands for the time in the expressions samples.start and Window.Of.
 const sampleName = "at"
 
-// samples are the windows on which labels are tested. They cover every hour of a leap year, to catch daylight
-// saving changes, and every week from 2010 to 2037, to catch weeks that begin on the last day of a month.
+// samples describes the windows on which a label is tested. They cover every hour of a leap year, to catch
+// daylight saving changes. They also cover every week from 2010 to 2037, to catch weeks that begin on the last day
+// of a month.
 type samples struct {
 	timeType string
-	// start is an expression for the start of the window that contains a time.
+	// start is an SQL expression for the start of the window that contains the time in the column sampleName.
 	start string
 }
 
-// table returns the starts of the windows, in the column sampleName.
+// table returns a subquery that has the start of each sample window in the column sampleName.
 func (s samples) table() string {
 	const millis = "SELECT 1704067200000 + 3197123 * range AS ms FROM range(10000) UNION ALL SELECT 1262304000000 + 587123123 * range FROM range(1500)"
 	time := fmt.Sprintf(instants[s.timeType].value, "(ms * 1000)")
@@ -98,8 +101,8 @@ func (s samples) startOf(time string) string {
 	return strings.ReplaceAll(s.start, quote(sampleName), time)
 }
 
-// invert returns the label.start function for an expression whose core is a window's start. It returns nil if the
-// expression is not a label.
+// invert returns a function that recomputes a window's start from the value of e, for use as label.start. The core
+// of e must be the window's start. invert returns nil if the start can't be recomputed.
 func (d *deriver) invert(ctx context.Context, e node, of samples) func(value string) string {
 	levels := unwrapped(copyOf(e))
 	overwrite(levels[len(levels)-1], column(sampleName))
@@ -147,8 +150,9 @@ func (d *deriver) invert(ctx context.Context, e node, of samples) func(value str
 	return start
 }
 
-// labelsOf returns the named input column, which identifies a window, followed by the query's other labels that
-// are computed from that column. The start argument is as in samples.
+// labelsOf returns the expressions by which a query may identify a window, given the name of an input column that
+// identifies it. The first is the column itself, and the others are labels computed from the column. The start
+// argument is the expression for samples.start.
 func (d *deriver) labelsOf(ctx context.Context, root node, name, start string) []node {
 	of := samples{start: start}
 	for _, c := range d.columns {

@@ -16,7 +16,8 @@ import (
 // rewritten SELECT must have the same plan as the original, so a mistake here can prevent the layering, but can't
 // produce a wrong answer.
 
-// storeLayers stores all layers of a SELECT but the last.
+// storeLayers adds stages for all layers of a SELECT except the last, and rewrites the SELECT to read their
+// output.
 func (s *spreader) storeLayers(ctx context.Context, query node) error {
 	for mayHaveLayers(query) && s.readsLarge(query) && s.standsAlone(ctx, query) {
 		top, err := s.overLayer(ctx, query)
@@ -33,7 +34,8 @@ func (s *spreader) storeLayers(ctx context.Context, query node) error {
 	return nil
 }
 
-// mayHaveLayers reports whether a SELECT has several windows, or a window over groups.
+// mayHaveLayers reports whether a SELECT calls several window functions, or has both a window function and GROUP
+// BY.
 func mayHaveLayers(query node) bool {
 	calls, groups := len(windowCalls(query)), len(list(query, "group_sets")) > 0 || groupsByAll(query)
 	return calls > 1 || calls == 1 && groups
@@ -41,7 +43,7 @@ func mayHaveLayers(query node) bool {
 
 const errOneLayer = unsplittable("the SELECT is one layer")
 
-// overLayer returns an equivalent SELECT whose FROM is the lowest layer.
+// overLayer returns an equivalent SELECT in which the first layer has become a subquery in FROM.
 func (s *spreader) overLayer(ctx context.Context, query node) (node, error) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -65,7 +67,8 @@ func (s *spreader) overLayer(ctx context.Context, query node) (node, error) {
 	return top, nil
 }
 
-// overAggregates moves the groups of a SELECT into its FROM, if one batch would merge too many of them.
+// overAggregates returns an equivalent SELECT in which the aggregation has become a subquery in FROM. It does so
+// only if the groups are too large for one batch to merge, and returns errOneLayer otherwise.
 func (s *spreader) overAggregates(ctx context.Context, query node, plan *bound.Plan, results []*workpb.Column) (node, error) {
 	at := rootSpot(query, plan)
 	oneKey := len(cmp.Or(at.bound.Rows, plan).Choices(make([]int64, len(tablesBelow(query))))) > 0
@@ -95,14 +98,16 @@ const layerName = "__layer"
 // layer is the subquery that computes the windows of one key, and passes on the columns that are needed later.
 type layer struct {
 	*scope
-	key   string // the canonical text of a PARTITION BY term
+	key   string // the canonical text of the PARTITION BY term that the layer's windows share
 	inner []any  // the layer's select list
-	// names has the name of each column in the select list. known maps canonical texts to these names.
+	// names has the name of each column in the layer's select list. known maps the canonical text of an expression
+	// to the name of the column that holds it.
 	names []string
 	known map[string]string
 }
 
-// overWindows moves the windows with the most frequent key into a SELECT's FROM.
+// overWindows finds the PARTITION BY key that most window functions of a SELECT share. It returns an equivalent
+// SELECT in which these functions are computed by a subquery in FROM.
 func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, results []*workpb.Column) (node, error) {
 	from := child(query, "from_table")
 	base, err := s.describe(ctx, selectNode([]any{star()}, from), nil)
@@ -171,8 +176,8 @@ func partitionKeys(call node) (keys []string) {
 	return keys
 }
 
-// overClause rewrites the expressions of a clause to read the layer's columns. It leaves references to the given
-// result columns unchanged.
+// overClause rewrites the expressions of a clause so that they read the layer's columns. It leaves references to
+// the SELECT's result columns, given in results, unchanged.
 func (l *layer) overClause(clause any, results []*workpb.Column) any {
 	return rewrite(clause, func(n node) (node, bool) {
 		if class(n) == "" || hasColumn(results, plainName(n)) {
@@ -182,7 +187,8 @@ func (l *layer) overClause(clause any, results []*workpb.Column) any {
 	})
 }
 
-// over rewrites a resolved expression into one over the layer's columns.
+// over rewrites an expression so that it reads the layer's columns. The expression's aliases must already be
+// resolved.
 func (l *layer) over(e node) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch class(n) {
@@ -218,8 +224,9 @@ func (l *layer) pass(e node) node {
 	return aliased(column(layerName, l.known[same]), e["alias"])
 }
 
-// passStar adds a star to the layer, and returns expressions that read the star's columns from the layer. The
-// star's REPLACE clause stays above the layer, because it may contain windows, or fail on rows that QUALIFY drops.
+// passStar adds a star to the layer's select list. It returns an expression for each of the star's columns, which
+// reads that column from the layer. A REPLACE clause is applied outside the layer, because it may contain window
+// functions, or fail on rows that QUALIFY drops.
 func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	replaced := nodes(item, "replace_list")
 	item["replace_list"] = []any{}
@@ -238,7 +245,8 @@ func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	return refs
 }
 
-// addName names the layer's next column. The name resembles the user's name, because plans display it as a key.
+// addName picks a unique name for the layer's next column. It stays close to the wanted name, because the user may
+// see it as a key in the job's plan.
 func (l *layer) addName(wanted string) string {
 	name := wanted
 	for i := 1; hasName(l.names, name); i++ {

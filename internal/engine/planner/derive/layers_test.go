@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// largeQueries need several exchanges.
+// largeQueries are queries that need several exchanges.
 var largeQueries = []string{
 	"SELECT *, sum(v) OVER (PARTITION BY k), rank() OVER (PARTITION BY s ORDER BY v) FROM input WHERE id > 3",
 	"SELECT id, v + 1 AS u, lag(u) OVER w - count(*) OVER (PARTITION BY g) AS k FROM input WINDOW w AS (PARTITION BY s ORDER BY id) " +
@@ -36,7 +36,7 @@ var largeQueries = []string{
 	"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b WHERE k > 1) AND v > 3",
 }
 
-// TestLargeQueriesAreDivided checks that no batch reads a large table whole, and that the answers are DuckDB's.
+// TestLargeQueriesAreDivided checks that no batch reads a large table whole, and that the answers equal DuckDB's.
 func TestLargeQueriesAreDivided(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)
@@ -56,7 +56,8 @@ func TestLargeQueriesAreDivided(t *testing.T) {
 		t.Log(query, "\n", shape(stages))
 		for _, stage := range stages {
 			for _, r := range append([]Read{stage.Input}, stage.Tables...) {
-				if r.Mode == all && !f.hasAtMost(3, r, stages) { // allow one row from each batch
+				// A table may be read whole if it is tiny, with at most one row from each of the three batches.
+				if r.Mode == all && !f.hasAtMost(3, r, stages) {
 					t.Errorf("%s reads %s whole: %s", query, r.Name, shape(stages))
 				}
 			}
@@ -73,7 +74,7 @@ func (f *fleet) hasAtMost(n int, r Read, stages []*Stage) bool {
 	return err == nil && len(got.rows) <= n
 }
 
-// TestEdgesOfLargePlans forces the plans for large data.
+// TestEdgesOfLargePlans checks corner cases of the plans for large data, by forcing these plans on small tables.
 func TestEdgesOfLargePlans(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)
@@ -90,8 +91,8 @@ func TestEdgesOfLargePlans(t *testing.T) {
 	}
 }
 
-// TestRewritesComputeNoMore uses expressions that fail, or give other results, if they see rows that DuckDB
-// wouldn't give them.
+// TestRewritesComputeNoMore checks that a rewritten query evaluates its expressions only on the rows that DuckDB
+// would. The expressions fail, or give different results, if they see any other row.
 func TestRewritesComputeNoMore(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)
@@ -121,7 +122,8 @@ func TestWindowsOverRollupKeepPartials(t *testing.T) {
 	}
 }
 
-// If a new DuckDB changes its sketch, takeSketch must follow.
+// If this test fails after an upgrade, DuckDB has changed approx_count_distinct, and takeSketch must be changed to
+// match.
 func TestSketchesEqualDuckDBs(t *testing.T) {
 	longtest.Skip(t)
 	f := &fleet{world: openWorld(t)}

@@ -11,17 +11,20 @@ import (
 // sortedValueBytes is the approximate memory that one value takes in a sort with a LIMIT.
 const sortedValueBytes = 64
 
-// sortsMany reports whether the LIMIT and OFFSET of a sort leave more rows than one batch should merge.
+// sortsMany reports whether a sort with LIMIT or OFFSET needs so many rows that its merge should be divided into
+// several batches.
 func (s *spreader) sortsMany(partials *Relation, m bound.Modifiers) bool {
 	rows, fitting := firstRows(m), s.fleet.MemoryBytes/(sortedValueBytes*int64(len(partials.Columns)))
 	many := rows < 0 || rows > max(fitting, fewRows) || s.fleet.Force != nil
 	return many && s.exceedsSlot("LIMIT", partials.Bytes)
 }
 
-// limitRanges plans ORDER BY with LIMIT or OFFSET as three stages. The first numbers the rows within each range of
-// the sort key, and the second counts the rows of each range. From these numbers, the third computes each row's
-// position in the overall order. A range is identified by its smallest key, since equal keys are always in the
-// same range. The answer consists of the first n columns.
+// limitRanges plans a large ORDER BY with LIMIT or OFFSET as three stages. The first stage numbers the rows within
+// each range of the sort key. The second counts the rows of each range. The third uses both to compute each row's
+// overall position, and keeps the wanted rows.
+//
+// A range is identified by its smallest key. That key is unique, because equal keys are always in the same range.
+// The answer consists of the first n columns of the partials.
 func (s *spreader) limitRanges(ctx context.Context, partials *Relation, parts merging, n int) (*Stage, error) {
 	partials.sortBy(parts.sortKey)
 	numbered, err := s.storeOver(ctx, Read{Relation: partials, Mode: ranged, Key: parts.sortShown}, "each batch numbers the rows in one range of the key",
@@ -50,7 +53,7 @@ func (s *spreader) limitRanges(ctx context.Context, partials *Relation, parts me
 		fmt.Sprintf("SELECT %s FROM batch JOIN (%s) USING (__range) WHERE %s ORDER BY %s", strings.Join(items, ", "), starts, wanted, position))
 }
 
-// emitOver returns the stage for a query that reads an input as batch.
+// emitOver returns a stage that runs the given SQL, in which the table `batch` stands for input.
 func (s *spreader) emitOver(ctx context.Context, input Read, reason, sql string) (*Stage, error) {
 	query, err := parseOne(ctx, s.q, sql)
 	if err != nil {
@@ -60,7 +63,7 @@ func (s *spreader) emitOver(ctx context.Context, input Read, reason, sql string)
 	return s.emit(ctx, query, reason)
 }
 
-// storeOver adds the stage of emitOver to the plan, and returns the table of its output.
+// storeOver is like emitOver, but adds the stage to the plan and returns the stage's output table.
 func (s *spreader) storeOver(ctx context.Context, input Read, reason, sql string) (*Relation, error) {
 	stage, err := s.emitOver(ctx, input, reason, sql)
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxRemembered is how many bytes a Memo holds. Beyond that it forgets everything.
+// maxRemembered is the capacity of a Memo, in bytes. When it is exceeded, the Memo is emptied.
 const maxRemembered = 16 << 20
 
 // Memo caches derivations, because for a small job, deriving a query takes longer than running it. It is safe for
@@ -23,7 +23,8 @@ type Memo struct {
 
 // Derive is like [Derive], but the result is shared, so the caller must not modify it.
 func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table) (*Derivation, error) {
-	// Don't cache a query that may read other tables: only q knows their columns.
+	// Don't cache a query that may read other tables. Their columns are known only to q, so they can't be part of
+	// the cache key.
 	if m == nil || len(table.Others) > 0 {
 		return Derive(ctx, q, query, table)
 	}
@@ -36,7 +37,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	}
 	// Copy the columns, because the caller may modify them later.
 	table.Columns = proto.CloneOf(&workpb.Plan{Columns: table.Columns}).GetColumns()
-	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil { // a cancelled derivation may be incomplete
+	// Don't cache the result after an error or a cancellation, because it may be incomplete.
+	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil {
 		return d, err
 	}
 	size := 2*len(key) + len(d.Partial) + len(d.Combine) + len(d.Merge) + len(d.Whole)
@@ -52,8 +54,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 // maxRecent is the capacity of a `recent` cache. When it is exceeded, the cache is emptied.
 const maxRecent = 32
 
-// recent caches the latest results of a pure function. The steps that spread a query keep asking about the same
-// few trees, which are slow to print and to bind. The zero value is ready for use.
+// recent caches the latest results of a pure function. Spread uses it because it prints and binds the same few
+// trees again and again, which is slow. The zero value is ready for use.
 type recent[V any] map[string]V
 
 // get returns the value for a key, computing it if necessary. Errors are not cached.

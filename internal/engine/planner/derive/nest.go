@@ -27,8 +27,9 @@ func prune(from node, replace func(leaf node) node) node {
 	return join
 }
 
-// nest returns a copy of a SELECT in which a subjoin has become the subquery `inner`. The subquery takes the
-// position of the table whose alias is `place`. nest also reports whether the subquery computes keys.
+// nest moves a subjoin into a subquery. It returns the rewritten SELECT as outer, and the subquery as inner. In
+// the FROM clause, the subquery takes the position of the table whose alias is `place`. The last result reports
+// whether the subquery computes key expressions for the outer SELECT (see keysOver).
 func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner node, computes bool) {
 	outer, inner = copyOf(j.query), selectNode(nil, nil)
 	from, ref := child(outer, "from_table"), subqueryRef(nil, s.newName())
@@ -81,9 +82,10 @@ func conditionsIn(query node) (conditions []node) {
 	return conditions
 }
 
-// keysOver returns the expressions over a subjoin by which the rest of the SELECT groups, or joins in the given
-// conditions. The subjoin has to compute them, because only a column can be the key of an exchange. An expression
-// inside a CASE or an OR is not included, because it may fail for other rows.
+// keysOver returns the expressions that a subjoin must compute because the rest of the SELECT groups or joins by
+// them. They must become columns, because only a column can be the key of an exchange. Join keys are taken from
+// the given conditions. An expression inside a CASE or an OR is left out, because evaluating it for every row
+// might fail.
 func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []node) {
 	isKey := func(e node) bool {
 		isColumn := class(e) == "COLUMN_REF" && len(names(e)) <= 2
@@ -93,11 +95,12 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 		left, right := child(n, "left"), child(n, "right")
 		if isEquality(n) && anywhere(left, isClass("COLUMN_REF")) && anywhere(right, isClass("COLUMN_REF")) {
 			keys = append(keys, left, right)
-		} else if text(n, "comparison_type") == "COMPARE_EQUAL" { // IN
+		} else if text(n, "comparison_type") == "COMPARE_EQUAL" { // the condition is x IN (subquery)
 			keys = append(keys, child(n, "child"))
 		}
 	}
-	// If the subjoin computes a value, drop all keys, because they may be inside that value.
+	// Keep only the expressions that the subjoin can compute. If it computes a subquery's value, keep none,
+	// because they may be inside that subquery.
 	keys = slices.DeleteFunc(keys, func(e node) bool { return part.value != nil || !isKey(e) })
 	if len(part.tables) < len(j.tables) {
 		return keys
@@ -106,7 +109,8 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 	for _, e := range j.groupKeys {
 		wanted[canonical(e)] = isKey(e) && outer["where_clause"] == nil
 	}
-	// If there is a WHERE, search only there: the later clauses may fail for rows that it drops.
+	// If the SELECT has a WHERE clause, look for keys only in that clause. An expression from a later clause could
+	// fail on rows that WHERE drops.
 	clauses := outer["where_clause"]
 	if clauses == nil {
 		clauses = []any{outer["select_list"], outer["group_expressions"], outer["having"], outer["qualify"], outer["modifiers"]}
@@ -121,7 +125,8 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 	return keys
 }
 
-// groupKeys returns the expressions in the GROUP BY of a SELECT, or else in its PARTITION BY clauses.
+// groupKeys returns the grouping keys of a SELECT that aggregates. For any other SELECT, it returns the terms of
+// its PARTITION BY clauses.
 func (s *spreader) groupKeys(ctx context.Context, query node) (keys []node) {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -142,13 +147,14 @@ func (s *spreader) groupKeys(ctx context.Context, query node) (keys []node) {
 	return keys
 }
 
-// computedKey is the name prefix of the keys that a subjoin computes.
+// computedKey is the name prefix of the columns in which a subjoin outputs computed keys.
 const computedKey = "__expression"
 
 var computedKeys = regexp.MustCompile(computedKey + `[0-9_]*`)
 
-// export makes a SELECT read the given keys, and the columns of the given tables, from the named subquery. It
-// returns the subquery's select list.
+// export rewrites the outer SELECT so that it reads from the named subquery. Both the given keys and all columns
+// of the given tables are replaced with columns of the subquery. export returns the select list that the subquery
+// needs for this.
 func (j *joined) export(outer node, name string, tables []string, keys []node) (items []any) {
 	var exported []string
 	known := map[string]string{}
@@ -162,7 +168,8 @@ func (j *joined) export(outer node, name string, tables []string, keys []node) (
 		return known[id]
 	}
 	for _, e := range keys {
-		if len(j.named(e)) > 0 { // a key may be listed twice
+		// Skip a key that is listed twice and has already been replaced.
+		if len(j.named(e)) > 0 {
 			overwrite(e, aliased(column(name, add(e, computedKey)), e["alias"]))
 		}
 	}

@@ -7,14 +7,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// antiJoin expresses `__operand NOT IN (FROM table)` as two conditions. The first can be divided by a key. The
-// second passes all rows if the table is empty, no rows if the table has a NULL, and otherwise the rows whose
-// operand is not NULL.
+// antiJoin is a format string that expresses `__operand NOT IN (FROM table)` as two conditions. The first is a NOT
+// EXISTS, which can be divided by a key. The second handles NULLs. It is always true if the table is empty, and
+// always false if the table contains a NULL. Otherwise it is true if the operand is not NULL.
 const antiJoin = `NOT EXISTS (SELECT 1 FROM %[1]s AS __list(__member) WHERE __member = __operand) AND CAST(__operand IS NULL AS INTEGER) <
 	(SELECT CASE count(*) WHEN 0 THEN 2 WHEN count(__member) THEN 1 ELSE 0 END FROM %[1]s AS __list(__member))`
 
-// rewriteNotIn replaces each WHERE condition that is a NOT IN over a large subquery. Without the rewrite, every
-// batch would need the entire subquery, to see whether it has a NULL.
+// rewriteNotIn rewrites each WHERE condition of the form `x NOT IN (large subquery)` as an anti join. Without the
+// rewrite, every batch would need the entire subquery, to see whether it contains a NULL.
 func (s *spreader) rewriteNotIn(ctx context.Context, query node) error {
 	conditions := conjuncts(child(query, "where_clause"))
 	for i, condition := range conditions {
@@ -43,7 +43,8 @@ func (s *spreader) rewriteNotIn(ctx context.Context, query node) error {
 	return nil
 }
 
-// notIn returns the sides of `column NOT IN (subquery)`; nil for other conditions.
+// notIn returns the column and the subquery of a condition `column NOT IN (subquery)`. It returns nil for any
+// other condition.
 func notIn(condition node) (operand, members node) {
 	if kind(condition) != "OPERATOR_NOT" {
 		return nil, nil
@@ -55,7 +56,8 @@ func notIn(condition node) (operand, members node) {
 	return child(in, "child"), child(child(in, "subquery"), "node")
 }
 
-// isLargeList reports whether a subquery stands alone, gives one column of plain values, and may exceed a slot's memory.
+// isLargeList reports whether a subquery is uncorrelated, returns a single column of a non-nested type, and may
+// exceed a slot's memory.
 func (s *spreader) isLargeList(ctx context.Context, query node) bool {
 	columns, err := s.describe(ctx, query, nil)
 	if err != nil || len(columns) != 1 || !hasTables(query) {

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// Joins are ordered greedily, without statistics. A join key has at most as many values as the smaller of its two
-// tables has rows. That bound is the weight of the join, and only the joins in a maximum spanning tree are
-// considered, because a join on a key with few values may multiply the rows. Among these joins, the one with the
-// smallest result goes first.
+// This file orders joins greedily, without statistics. A join on a key with few distinct values may multiply the
+// rows, so it should come late. A key can't have more values than the smaller of the two tables has rows, so that
+// row count is the join's weight. Only the joins in a maximum spanning tree are considered. Among them, the join
+// with the smallest result goes first.
 
 // filterShare is the fraction of a table's rows that its conditions are assumed to keep. It affects only the order
 // of joins. The decision to broadcast never relies on it.
@@ -18,12 +18,12 @@ const filterShare = 0.2
 type edge struct {
 	tables [2]string
 	keys   [2]string // the canonical texts of both sides
-	// fewer and more are the smaller and the larger height (see heightOf) of the tables that the two sides come
-	// from.
+	// fewer and more are the heights (see heightOf) of the two tables that the compared values come from. The
+	// smaller height is in fewer.
 	fewer, more int64
 }
 
-// joinGraph has the estimates for the tables of a SELECT.
+// joinGraph holds the joins between the tables of a SELECT, and size estimates for these tables.
 type joinGraph struct {
 	*joined
 	tree   []edge
@@ -52,8 +52,9 @@ func (s *spreader) originOf(j *joined, e node) (height int64) {
 	return height
 }
 
-// graphOf estimates the tables of a SELECT. The bytes argument has each table's size, by table number. The
-// smallest tables can be broadcast, as long as their total size is within limit. The other tables count as large.
+// graphOf builds the joinGraph of a SELECT. The bytes argument has each table's size, by table number. The
+// smallest tables count as small enough to broadcast, as long as their total size is within limit. The other
+// tables are marked as large.
 func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
 	g := &joinGraph{j, s.spanningTree(j), map[string]bool{}, map[string]int64{}, map[string]float64{}}
 	sizes := map[string]int64{}
@@ -75,7 +76,8 @@ func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
 	return g
 }
 
-// spanningTree returns the edges that connect a SELECT's tables by the keys with the most values.
+// spanningTree returns a maximum spanning tree of a SELECT's tables. The edges are join equalities, and keys with
+// more distinct values are preferred.
 func (s *spreader) spanningTree(j *joined) (tree []edge) {
 	conditions := whereOf(j.query)
 	walk(j.query["from_table"], func(n node) bool {
@@ -99,7 +101,8 @@ func (s *spreader) spanningTree(j *joined) (tree []edge) {
 	return tree
 }
 
-// equalitiesIn returns the equalities without a subquery that hold wherever a condition is true.
+// equalitiesIn returns the equalities that must hold if a condition is true. It skips equalities that contain a
+// subquery.
 func equalitiesIn(condition node) (found []node) {
 	if isEquality(condition) && !anywhere(condition, isClass("SUBQUERY")) {
 		return []node{condition}
@@ -133,8 +136,8 @@ func reached(edges []edge, from []string, accept func(table string) bool) []stri
 	return tables
 }
 
-// around returns the subjoin for the given large tables. It also includes the tables that they need, and the small
-// tables that filter them or connect them to other large tables.
+// around returns the subjoin that is built around the given large tables. It adds the small tables that filter
+// these tables or connect them to other large tables. It also adds the tables that are required by g.needs.
 func (g *joinGraph) around(core ...string) subjoin {
 	tables := slices.Clone(core)
 	small := func(name string) bool { return !g.large[name] }

@@ -8,11 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stream needs a window and its time as expressions over the input, wherever the user has computed them: in a
-// subquery, in a WITH query or in an earlier stage. This file follows names through the parse tree. The result is
-// only a guess, which callers confirm against the bound plan.
+// A stream needs its window and its event time as expressions over the input's columns. But the user may have
+// computed them in a subquery, in a WITH query or in an earlier stage. This file traces such values back to the
+// input by following names through the parse tree. The result is only a guess, which callers confirm against the
+// bound plan.
 
-// origin is a named value, as an expression over a query's input.
+// origin pairs a column name or alias with the expression that computes it from the query's input.
 type origin struct {
 	name  string
 	value node
@@ -20,12 +21,13 @@ type origin struct {
 
 // origins are the values that a SELECT can refer to. If several have the same name, the first hides the others.
 type origins struct {
-	// table is the name of the part of the FROM that has the input's records.
+	// table is the alias of the table or subquery in FROM through which the input's records arrive.
 	table  string
 	values []origin
 }
 
-// maxTraced limits the nodes of a traced expression. Each level of subqueries can double the expression's size.
+// maxTraced limits the number of nodes in a traced expression. A limit is needed because each level of subqueries
+// can double the expression's size.
 const maxTraced = 1000
 
 // trace returns a copy of an expression with each known name replaced by its value.
@@ -50,7 +52,7 @@ func (o origins) trace(e node) node {
 	return aliased(traced, "")
 }
 
-// fieldOf returns the expression for a path of fields in a value.
+// fieldOf returns an expression that extracts a nested field from a value, such as value.a.b for the path [a, b].
 func fieldOf(value node, path []string) node {
 	if class(value) == "COLUMN_REF" {
 		return column(append(names(value), path...)...)
@@ -70,7 +72,8 @@ type tracedSelect struct {
 	scope, answer origins
 }
 
-// traceSelects returns the SELECT that reads the input, followed by each SELECT that reads the one before.
+// traceSelects returns the chain of SELECTs through which the input's records pass. The first SELECT reads the
+// input, and each later SELECT reads the previous one.
 func (d *deriver) traceSelects(root node) (selects []tracedSelect) {
 	var columns []origin
 	for _, c := range d.columns {
@@ -99,7 +102,8 @@ func withNames(columns []origin, n node, key string) []origin {
 	return columns
 }
 
-// traceSelect follows the columns of a FROM through a SELECT.
+// traceSelect expresses the aliases and output columns of a SELECT in terms of the query's input. The `from`
+// argument has the columns of the SELECT's FROM clause, already traced.
 func traceSelect(query node, from origins) tracedSelect {
 	s := tracedSelect{query: query, scope: from}
 	for _, item := range nodes(query, "select_list") {
@@ -142,8 +146,9 @@ func (o origins) starred(star node) (columns []origin) {
 	return columns
 }
 
-// terms returns the distinct expressions by which a query may group its records, rewritten over its input. The
-// GROUP BY expressions come first.
+// terms returns the expressions that may serve as a query's grouping keys, rewritten in terms of its input and
+// without duplicates. The GROUP BY expressions come first. Select items and the terms of PARTITION BY and DISTINCT
+// ON follow.
 func (d *deriver) terms(root node) (terms []node) {
 	var keys, others []node
 	for _, s := range d.traceSelects(root) {
@@ -178,15 +183,17 @@ func (d *deriver) firstColumn(ctx context.Context, query node) node {
 	if anywhere(e, isVolatile) || anywhere(e, isClass("SUBQUERY")) {
 		return nil
 	}
-	if keyed, _ := d.keyedBy(ctx, query, e); !slices.Contains(keyed.Columns, 0) { // the query may combine records
+	// Confirm the guess against the bound plan, because the query may combine several records into one row.
+	if keyed, _ := d.keyedBy(ctx, query, e); !slices.Contains(keyed.Columns, 0) {
 		return nil
 	}
 	return e
 }
 
-// Passage is an earlier stage of a stream that passes on values of its records.
+// Passage describes an earlier stage of a stream. Later stages use it to trace their columns back to that stage's
+// input.
 type Passage struct {
-	// Query selects these values from batch.
+	// Query is the stage's query over `batch`.
 	Query string
 	// Columns are the columns of `batch`.
 	Columns []*workpb.Column
@@ -194,12 +201,13 @@ type Passage struct {
 	Filters bool
 }
 
-// Passage describes a stream's query to its later stages.
+// Passage returns the description of this query that the later stages of a stream need.
 func (of *Derivation) Passage() Passage {
 	return Passage{Query: of.tree, Columns: of.BatchColumns, Filters: of.Filters}
 }
 
-// earlier returns a deriver for the input of the previous stage, and that stage's query; nil without a Passage.
+// earlier returns a deriver for the previous stage's input, and that stage's parsed query. It returns nil if no
+// Passage describes a previous stage.
 func (d *deriver) earlier(ctx context.Context) (*deriver, node) {
 	n := len(d.in.Earlier) - 1
 	if n < 0 {
@@ -212,8 +220,8 @@ func (d *deriver) earlier(ctx context.Context) (*deriver, node) {
 	return &deriver{q: d.q, in: Table{Earlier: d.in.Earlier[:n]}, columns: d.in.Earlier[n].Columns}, query
 }
 
-// through rewrites an expression over a query's answer as an expression over the query's input. It returns nil if
-// that is impossible.
+// through takes an expression over a query's result columns, and rewrites it in terms of the query's input
+// columns. It returns nil if that is impossible.
 func (d *deriver) through(ctx context.Context, query, e node) node {
 	traced := d.firstColumn(ctx, selectNode([]any{e}, subqueryRef(query, microBatch)))
 	if traced == nil || anywhere(traced, isClock) {
@@ -222,18 +230,19 @@ func (d *deriver) through(ctx context.Context, query, e node) node {
 	return traced
 }
 
-// FirstTime is the earliest point in a stream's stages at which the time that defines the window can be computed.
+// FirstTime identifies the earliest point in a stream's stages at which a window's event time can be computed.
 type FirstTime struct {
-	// Stage is the number of passages before that point.
+	// Stage is the number of stages in Table.Earlier that come before this point.
 	Stage int
-	// Time is like Window.Time, over the records at that point.
+	// Time is the expression for the event time, like Window.Time, but in terms of the columns at this point.
 	Time string
 	// Needed means that the watermark must be computed at this point, because later stages may drop records or
 	// their exact times.
 	Needed bool
 }
 
-// firstTime follows a Window.Time back through the earlier stages. Equal times get the same text.
+// firstTime traces the expression of a Window.Time back through the earlier stages, as far as possible. It
+// reprints the expression, so that different spellings of one expression give the same text.
 func (d *deriver) firstTime(ctx context.Context, time string) FirstTime {
 	first := FirstTime{Stage: len(d.in.Earlier), Time: time}
 	e, err := expression(ctx, d.q, time)

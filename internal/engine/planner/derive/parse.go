@@ -21,7 +21,8 @@ func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) (
 }
 
 // ParseColumns returns the columns of a list such as "id BIGINT, seen TIMESTAMP", with their types as DuckDB
-// spells them. It returns a *Refusal for any other text, without binding it.
+// spells them. If the text is anything but such a list, ParseColumns returns a *Refusal and never lets DuckDB bind
+// the text.
 func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb.Column, error) {
 	const layout = "SELECT unnest(CAST(NULL AS STRUCT(%s\n)))"
 	query := fmt.Sprintf(layout, definitions)
@@ -45,8 +46,8 @@ func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb
 	return columns, nil
 }
 
-// Locate adds a line of the query and a caret to a *Refusal that has a position. It returns other errors
-// unchanged.
+// Locate appends the faulty line of the query, with a caret under the fault, to the message of a *Refusal that has
+// a position. It returns other errors unchanged.
 func Locate(err error, query string) error {
 	r, ok := errors.AsType[*Refusal](err)
 	if !ok {
@@ -58,8 +59,8 @@ func Locate(err error, query string) error {
 	return r
 }
 
-// QueryIn returns the query inside a statement that a step runs before its main query. It returns "" if the
-// statement reads only `batch`.
+// QueryIn returns the query inside a statement of Derivation.Before, which is the query that finds a PIVOT's
+// values. It returns "" for the other statements, which read only `batch`.
 func QueryIn(statement string) string {
 	if match := enumStatement.FindStringSubmatch(statement); match != nil {
 		return match[1]

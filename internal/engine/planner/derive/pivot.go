@@ -8,12 +8,13 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// PivotValues stands for the values of a PIVOT that come from the data: ON k IN (__values()) means ON k, and
-// ON k IN (__values((query))) means ON k IN (query). Package script writes it, because DuckDB gives no tree for
-// the usual forms. As in DuckDB, the values become an ENUM type before the query runs.
+// PivotValues is the name of a placeholder function for PIVOT values that come from the data. ON k IN (__values())
+// means ON k, and ON k IN (__values((query))) means ON k IN (query). Package script inserts the placeholder,
+// because DuckDB can't serialize the parse tree of the usual forms. As in DuckDB, the values become an ENUM type
+// before the query runs.
 const PivotValues = "__values"
 
-// maxPivots limits the uses of PivotValues in a query. Each copies a part of the query.
+// maxPivots limits the calls of PivotValues in a query, because each call needs a copy of a part of the query.
 const maxPivots = 64
 
 func pivotType(i int) string { return fmt.Sprint("__pivot_enum_", i) }
@@ -32,7 +33,8 @@ func (d *deriver) read(ctx context.Context, query string) ([]any, error) {
 		return nil, refuse("more than %d columns of PIVOTs lack their values: write them, as in ON k IN ('a', 'b')", maxPivots)
 	}
 	var queries []any
-	// Repeat, because a PIVOT that reads another PIVOT must wait until the inner one has its type.
+	// Handle one PIVOT column per iteration, innermost first. The values of an outer PIVOT can be queried only
+	// after the inner PIVOT has its ENUM type.
 	for len(open) > 0 {
 		next := slices.IndexFunc(open, func(at *place) bool {
 			return !anywhere(valuesQuery(at), lacksValues)
@@ -57,7 +59,7 @@ func valuesCall(n node) node {
 	return nil
 }
 
-// valuesQuery returns a new query for the values of a PIVOT's column.
+// valuesQuery builds the query that finds the values of a PIVOT's column.
 func valuesQuery(at *place) node {
 	if given := nodes(valuesCall(at.node), "children"); len(given) == 1 && class(given[0]) == "SUBQUERY" {
 		return at.withScope(child(child(given[0], "subquery"), "node"))
@@ -72,7 +74,7 @@ func valuesQuery(at *place) node {
 	return at.withScope(query)
 }
 
-// withScope returns a copy of a query that includes the WITH queries visible at this place.
+// withScope returns a copy of a query, extended by the WITH queries that are visible at p.
 func (p *place) withScope(query node) node {
 	query = copyOf(query)
 	for clause := range p.withClauses() {
@@ -97,7 +99,8 @@ func inventValues(v any) {
 	}
 }
 
-// checkPivots binds the PIVOTs whose sources have known columns, so that their errors come before any work.
+// checkPivots binds each PIVOT whose source has known columns, so that errors are reported before the job does any
+// work.
 func (d *deriver) checkPivots(ctx context.Context, root node) error {
 	for _, at := range find(root, hasPivotType) {
 		if pivot := at.parent; !anywhere(pivot.withScope(selectNode(nil, child(pivot.node, "source"))), hasPivotType) {
@@ -111,7 +114,8 @@ func (d *deriver) checkPivots(ctx context.Context, root node) error {
 	return nil
 }
 
-// pivot derives a query of several statements. Its columns depend on the data, so it can't be split.
+// pivot derives a query with a PIVOT whose values come from the data. Such a query runs as several statements. It
+// can't be split, because its columns depend on all records.
 func (d *deriver) pivot(ctx context.Context, queries []any) (*Derivation, error) {
 	last := len(queries) - 1
 	if len(d.columns) > 0 {

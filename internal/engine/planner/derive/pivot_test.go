@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestOtherQueries runs statements that DuckDB treats as a SELECT, but for which it gives no parse tree, or prints
-// no equivalent text.
+// TestOtherQueries runs statements that DuckDB treats as a SELECT, but that it can't serialize as a parse tree or
+// can't print back as equivalent SQL.
 func TestOtherQueries(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -113,10 +113,10 @@ func TestAsItStands(t *testing.T) {
 	}
 }
 
-// ReadScript returns a query as package script passes it on.
+// ReadScript returns a query as package script would rewrite it. It is set in script_test.go.
 var ReadScript func(ctx context.Context, db Querier, sql string) (string, error)
 
-// withValues gives the PIVOTs of a query their PivotValues.
+// withValues adds a call of PivotValues to each PIVOT in a query that has no list of values.
 func (w *world) withValues(query string) string {
 	if edited, _ := ReadScript(w.t.Context(), w.db, query); strings.Contains(edited, PivotValues) {
 		return edited

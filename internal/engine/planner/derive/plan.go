@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unsplittable is the reason why a query runs as one batch.
+// unsplittable is an error that says why a query must run as one batch.
 type unsplittable string
 
 func (u unsplittable) Error() string { return string(u) }
@@ -24,7 +24,7 @@ func because(err error) error {
 
 // boundPlan returns the bound plan of a query, with tables numbered as in tablesBelow. If the query doesn't bind,
 // it returns an unsplittable error. If the plan is only partly understood, it returns both the plan and an
-// unsplittable error. The plan is shared among callers.
+// unsplittable error. The plan is cached, so callers must not modify it.
 func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error) {
 	printed, err := d.printOver(ctx, query, func(i int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
@@ -47,8 +47,8 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 	})
 }
 
-// standIn returns the SQL that replaces a table in a bound plan. It also sets the column names on the table's
-// node.
+// standIn returns the SQL that takes the place of a table while DuckDB binds the query; see bound.StandIn. It also
+// sets the column names on the table's node.
 func standIn(number int, table node, columns []*workpb.Column) string {
 	values, names := make([]string, len(columns)), make([]any, len(columns))
 	for i, c := range columns {
@@ -59,11 +59,11 @@ func standIn(number int, table node, columns []*workpb.Column) string {
 	return bound.StandIn(number, values)
 }
 
-// inputNumber returns the number of input in a query's bound plan.
+// inputNumber returns the table number of `input` or `batch` in a query's bound plan.
 func inputNumber(query node) int { return slices.IndexFunc(tablesBelow(query), isData) }
 
-// checkArguments returns an unsplittable if an argument of a table function is volatile. DuckDB computes such an
-// argument while it binds, so the plan shows a constant.
+// checkArguments returns an unsplittable error if an argument of a table function calls a volatile function. The
+// plan can't reveal such a call, because DuckDB replaces the argument with a constant while it binds the query.
 func checkArguments(query node) error {
 	for n := range objects(query) {
 		if kind(n) == "TABLE_FUNCTION" && anywhere(n, isVolatile) {

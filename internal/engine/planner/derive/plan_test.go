@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// TestTheBinderDecides has queries whose meaning only the binder knows. Each is split or not as listed, and gives
-// DuckDB's rows in DuckDB's order.
+// TestTheBinderDecides runs queries whose meaning isn't clear from the parse tree, only from the bound plan. Each
+// query must be split or not as the table says, and must return the same rows as DuckDB, in the same order.
 func TestTheBinderDecides(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -102,7 +102,8 @@ func TestSubqueriesThatMustRunOnce(t *testing.T) {
 	}
 }
 
-// DuckDB evaluates each side of a join condition once for each row of that side.
+// DuckDB evaluates each side of a join condition once for each row of that side. So random() prevents a split only
+// if it is on the side that every batch reads in full.
 func TestVolatileJoinKeys(t *testing.T) {
 	f := openFleet(t)
 	for condition, want := range map[string]Kind{
@@ -115,8 +116,8 @@ func TestVolatileJoinKeys(t *testing.T) {
 	}
 }
 
-// A subquery that reads a list value from the outer query is joined by row numbers. In that case, no join
-// condition names the subquery's columns.
+// If a subquery reads a list value from the outer query, DuckDB joins the two by row numbers. No join condition
+// then names the columns that the subquery reads, but an exchange must still keep them.
 func TestExchangesKeepTheColumnsOfSubqueries(t *testing.T) {
 	f := openFleet(t)
 	f.exec("CREATE OR REPLACE TABLE b AS SELECT *, [w, g] AS l FROM b")
@@ -133,8 +134,7 @@ func TestStreamsRefuseASubqueryThatMustRunOnce(t *testing.T) {
 	}
 }
 
-// TestVolatileFunctions detects volatile functions that an upgrade of DuckDB adds, and macros that call such a
-// function.
+// TestVolatileFunctions fails if an upgrade of DuckDB adds a volatile function, or a macro that calls one.
 func TestVolatileFunctions(t *testing.T) {
 	rows, err := openWorld(t).db.Rows(t.Context(), `SELECT DISTINCT function_name, coalesce(macro_definition, '') FROM duckdb_functions()
 		WHERE stability = 'VOLATILE' AND function_name != 'error' OR function_type = 'macro'`)
@@ -149,7 +149,7 @@ func TestVolatileFunctions(t *testing.T) {
 	}
 }
 
-// TestSamePlan checks the comparison that confirms a rewritten query.
+// TestSamePlan tests the comparison of bound plans, which verifies that a rewrite keeps a query's meaning.
 func TestSamePlan(t *testing.T) {
 	w := openWorld(t)
 	d := &deriver{q: w.db, columns: w.columns}

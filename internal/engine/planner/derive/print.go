@@ -11,8 +11,8 @@ import (
 // DuckDB's printer makes mistakes: it drops brackets and quotes, and changes the types of numbers. So each printed
 // query is parsed again, and is used only if that gives the original tree.
 
-// misprint is the error for a tree that DuckDB can't print correctly. It names the part that printing changes, and
-// counts as an unsplittable.
+// misprint is the error for a parse tree that DuckDB can't turn back into correct SQL. Its text names the part
+// that printing would change. It unwraps to an unsplittable error.
 type misprint string
 
 func (m misprint) Error() string {
@@ -40,7 +40,8 @@ func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error)
 	return texts, nil
 }
 
-// printAgain prints a query with the repairs, and checks the text.
+// printAgain is the second attempt at a query that DuckDB has misprinted. It applies the workarounds in repair.go,
+// and checks that the new text parses to the original tree.
 func printAgain(ctx context.Context, q Querier, query node) (string, error) {
 	repaired, err := printRepaired(ctx, q, query)
 	if err != nil {
@@ -50,7 +51,7 @@ func printAgain(ctx context.Context, q Querier, query node) (string, error) {
 	if err != nil || checkPrinted(query, trees[0]) == nil {
 		return repaired, err
 	}
-	// Try the newer format too, because the query may come from a tree in that format.
+	// Also compare in DuckDB's newer serialization format, because the original tree may be in that format.
 	newer, err := serializeNewer(ctx, q, repaired)
 	if err != nil || checkPrinted(query, newer) == nil {
 		return repaired, err
@@ -58,7 +59,8 @@ func printAgain(ctx context.Context, q Querier, query node) (string, error) {
 	return "", checkPrinted(query, trees[0])
 }
 
-// checkPrinted returns a misprint unless the document, a result of serialize, holds exactly this query.
+// checkPrinted returns a misprint error unless the document holds exactly the given query. The document is the
+// result of calling serialize on the printed text.
 func checkPrinted(query, document node) error {
 	statements := nodes(document, "statements")
 	if len(statements) != 1 {
@@ -71,7 +73,8 @@ func checkPrinted(query, document node) error {
 	return nil
 }
 
-// printUnchecked returns what DuckDB prints for query nodes. Such a text must not be bound.
+// printUnchecked returns the SQL that DuckDB prints for query nodes, without verifying it. The text may mean
+// something else than the tree, so it must not be bound or run.
 func printUnchecked(ctx context.Context, q Querier, queries ...node) ([]string, error) {
 	documents := make([]string, len(queries))
 	for i, query := range queries {
@@ -103,7 +106,7 @@ func printExpressions(ctx context.Context, q Querier, expressions []node) ([]str
 	return texts, err
 }
 
-// selectEach returns a query for each expression, without its alias.
+// selectEach returns a query `SELECT expression` for each expression. It drops the expression's alias.
 func selectEach(expressions []node) []node {
 	queries := make([]node, len(expressions))
 	for i, e := range expressions {
@@ -120,7 +123,8 @@ func selectOnly(items ...any) node {
 	return selectNode(items, node{"type": "EMPTY", "alias": "", "sample": nil})
 }
 
-// withoutSelect strips the printed queries of selectEach down to their expressions, in place.
+// withoutSelect removes the leading "SELECT " from each text, in place. The texts are the printed queries of
+// selectEach.
 func withoutSelect(texts []string) []string {
 	for i := range texts {
 		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
@@ -128,8 +132,8 @@ func withoutSelect(texts []string) []string {
 	return texts
 }
 
-// checkReprint returns a misprint if a query and its reprint have different bound plans. This finds the changes
-// that no comparison of trees shows, because DuckDB leaves some facts out of the tree.
+// checkReprint returns a misprint error if a query's original text and its reprinted text have different bound
+// plans. Comparing parse trees isn't enough, because DuckDB leaves some details out of the serialized tree.
 func (d *deriver) checkReprint(ctx context.Context, root node, query, reprint string) error {
 	if SkipChecks.Load() || !hasStablePlan(root) {
 		return nil
@@ -148,18 +152,19 @@ func (d *deriver) checkReprint(ctx context.Context, root node, query, reprint st
 	return nil
 }
 
-// hasStablePlan reports whether a correct reprint of a query is sure to have the same bound plan. There are two
-// exceptions: reprinting renumbers the keys of GROUP BY ROLLUP (a), b, and the binder evaluates volatile arguments
-// of table functions.
+// hasStablePlan reports whether a correctly reprinted query is sure to have the same bound plan as the original.
+// That fails in two cases. Reprinting may renumber the grouping keys, as in GROUP BY ROLLUP (a), b. And a volatile
+// argument of a table function gets a new value each time the query is bound.
 func hasStablePlan(root node) bool {
 	return checkArguments(root) == nil && !anywhere(root, func(n node) bool { return !slices.IsSorted(printedKeys(n)) })
 }
 
-// withoutHints removes MATERIALIZED and NOT MATERIALIZED from a plan. They change only the values of volatile functions.
+// withoutHints removes the hints MATERIALIZED and NOT MATERIALIZED from a plan. These hints affect the result only
+// if the query calls a volatile function.
 var withoutHints = strings.NewReplacer("CTE_MATERIALIZE_ALWAYS", "CTE_MATERIALIZE_DEFAULT", "CTE_MATERIALIZE_NEVER", "CTE_MATERIALIZE_DEFAULT")
 
-// unnamedPlans returns the bound plans of checked queries, without column names and positions. A plan is empty
-// if DuckDB can't bind the query, or can't serialize its plan.
+// unnamedPlans returns the bound plans of queries as JSON text, without column names and text positions. The
+// queries must have passed check. A plan is empty if DuckDB can't bind the query, or can't serialize its plan.
 func unnamedPlans(ctx context.Context, q Querier, queries ...string) ([]string, error) {
 	const (
 		name    = `"(?:[^"\\]|\\.)*"`

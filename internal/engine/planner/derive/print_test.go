@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// misprinted are queries that DuckDB prints wrongly, by the repair that they need.
+// misprinted lists queries that DuckDB prints wrongly, keyed by the name of the repair that they need.
 var misprinted = map[string][]string{
 	"names": {
 		`SELECT "my t".* FROM input "my t"`,
@@ -32,7 +32,8 @@ var misprinted = map[string][]string{
 	"values":      {"WITH v(g) AS (VALUES (1), (2) ORDER BY 1) SELECT count(*) FROM input JOIN v USING (g), (VALUES (1), (2))"},
 }
 
-// With its repair, each query is split. Without the repair, it runs as written. Both ways give DuckDB's answer.
+// Each misprinted query is split if its repair is enabled, and runs as written otherwise. Both ways must give
+// DuckDB's answer.
 func TestMisprints(t *testing.T) {
 	w := openWorld(t)
 	w.fill(5, 40)
@@ -105,7 +106,7 @@ func TestBoundPlansShowWhatTreesLack(t *testing.T) {
 
 func TestMisprintsThatNeedARewrite(t *testing.T) {
 	w := openWorld(t)
-	const part = `({'it''s': g})."it's"` // DuckDB doubles the quote
+	const part = `({'it''s': g})."it's"` // DuckDB misprints this by doubling the quote
 	for query, want := range map[string]string{
 		"SELECT %s FROM input":                          "as it is written",
 		"SELECT %s FROM batch":                          "each micro-batch",

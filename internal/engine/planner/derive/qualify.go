@@ -14,7 +14,7 @@ import (
 // against the bound plan.
 type qualifier struct {
 	*spreader
-	// written has the columns of each table, by its former alias in lower case.
+	// written has the columns of each table, keyed by the table's original alias in lower case.
 	written map[string][]binding
 	// columns has the names of each table's columns, by its new alias.
 	columns map[string][]string
@@ -38,7 +38,8 @@ func leavesOf(from node) []node {
 	return append(leavesOf(child(from, "left")), leavesOf(child(from, "right"))...)
 }
 
-// qualify rewrites a SELECT in place. It returns the names of its tables' columns, by their aliases.
+// qualify rewrites a SELECT in place, as described at qualifier. It returns the column names of each table, keyed
+// by the table's new alias.
 func (s *spreader) qualify(ctx context.Context, query node) map[string][]string {
 	q, from := &qualifier{s, map[string][]binding{}, map[string][]string{}}, child(query, "from_table")
 	for _, leaf := range leavesOf(from) {
@@ -51,7 +52,8 @@ func (s *spreader) qualify(ctx context.Context, query node) map[string][]string 
 		aliases = append(aliases, text(item, "alias"))
 		items = append(items, q.expand(ctx, item, visible)...)
 	}
-	// Let WHERE see the select list's aliases, so that a condition on an alias can be moved too.
+	// Resolve the select list's aliases in WHERE as well, so that a condition that uses an alias can be moved like
+	// any other.
 	inWhere := slices.Clone(visible)
 	for _, item := range items {
 		shown = append(shown, text(item, "alias"))
@@ -89,8 +91,8 @@ func (s *spreader) columnsOf(ctx context.Context, leaf, from node) (names []stri
 	return format.NamesOf(columns), err != nil
 }
 
-// from rewrites a part of a FROM, and returns the columns that `*` selects from that part. The `before` argument
-// has the columns of the tables to its left.
+// from qualifies n, which is a part of the FROM clause `whole`. It returns the columns that `*` selects from n.
+// The `before` argument has the columns of the tables to the left of n.
 func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (visible []binding) {
 	if kind(n) != "JOIN" {
 		columns, lateral := q.columnsOf(ctx, n, whole)
@@ -117,8 +119,8 @@ func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (
 	return append(left, right...)
 }
 
-// writeUsing rewrites a join's USING or NATURAL as ON. It stores the merged columns in left, and returns the
-// remaining columns of right.
+// writeUsing rewrites a join's USING or NATURAL as an ON condition. Each pair of join columns is merged into one
+// column, which is stored in the slice left. writeUsing returns the right side's other columns.
 func writeUsing(join node, left, right []binding) []binding {
 	using := elements[string](join, "using_columns")
 	if isNatural(join) {
@@ -156,7 +158,8 @@ func writeUsing(join node, left, right []binding) []binding {
 	return right
 }
 
-// expand resolves an item of the select list. A star becomes its columns, and a column gets its name as an alias.
+// expand qualifies an item of the select list. It expands a star to its columns. It gives a plain column reference
+// an alias with the column's name.
 func (q *qualifier) expand(ctx context.Context, item node, visible []binding) (items []node) {
 	if parts := names(item); len(parts) > 0 {
 		item["alias"] = cmp.Or(text(item, "alias"), parts[len(parts)-1])
@@ -191,7 +194,8 @@ func (q *qualifier) expand(ctx context.Context, item node, visible []binding) (i
 	return items
 }
 
-// resolve qualifies the columns in v. It skips the names in hidden, which mean something else there.
+// resolve qualifies the column references in v. It skips the names in the list `hidden`, which refer to something
+// else in v, such as a lambda's parameters.
 func (q *qualifier) resolve(ctx context.Context, v any, visible []binding, hidden []string) {
 	walk(v, func(n node) bool {
 		if parts := names(n); len(parts) > 0 && !hasName(hidden, parts[0]) {
@@ -215,7 +219,7 @@ func (q *qualifier) declared(ctx context.Context, n node) (declared []string) {
 			declared = append(append(declared, alias(leaf)), columns...)
 		}
 	}
-	// j -> 'a' parses as a lambda, but is JSON's operator.
+	// Skip j -> 'a', which parses as a lambda but is really the JSON operator.
 	if class(n) == "LAMBDA" && class(child(n, "expr")) != "CONSTANT" {
 		for parameter := range objects(n["lhs"]) {
 			declared = append(declared, names(parameter)...)
@@ -224,7 +228,7 @@ func (q *qualifier) declared(ctx context.Context, n node) (declared []string) {
 	return declared
 }
 
-// reference qualifies a column, or a field in it.
+// reference qualifies a reference to a column or to one of the column's fields.
 func (q *qualifier) reference(n node, visible []binding) {
 	parts := names(n)
 	if own := q.written[fold(parts[0])]; len(parts) > 1 && lookUp(own, parts[1]) >= 0 {

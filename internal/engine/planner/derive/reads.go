@@ -25,8 +25,9 @@ func Unread(ctx context.Context, q Querier, query string, in Table) (names []str
 	return names, ctx.Err()
 }
 
-// Droppable returns the Unread columns if the query means the same without them. That is not the case if the query
-// names one of them, or relies on the position of a later column.
+// Droppable returns the Unread columns if they can all be removed from the input without changing the query's
+// meaning. Otherwise it returns nil. That happens if the query names one of these columns, or refers to a later
+// column by position.
 func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string, error) {
 	unread, err := Unread(ctx, q, query, in)
 	if len(unread) == 0 || len(unread) == len(in.Columns) || err != nil {
@@ -56,13 +57,13 @@ func Droppable(ctx context.Context, q Querier, query string, in Table) ([]string
 	return unread, nil
 }
 
-// another is the name of a placeholder that stands for any column or field missing from the sample. Its last byte
-// distinguishes it from real names.
+// another is the name of a placeholder column or field. It stands for any column or field that the data has but
+// the sampled records lack. Its last byte distinguishes it from real names.
 const another = "another member\x01"
 
-// Members returns the columns that a query reads whole, so that it would also read a STRUCT field that the sample
-// lacks. The result includes the empty name if the query would also read a column that the sample lacks, as `*`
-// does.
+// Members returns the columns that a query reads as a whole. If such a column is a STRUCT, the query would also
+// read fields that the sampled records lack. The result includes the empty name if the query would also read
+// columns that the sample lacks, as `*` does.
 func Members(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
 	columns, wholes := in.Columns, make([][][]string, len(in.Columns))
 	in.Columns = nil
@@ -86,11 +87,13 @@ func Members(ctx context.Context, q Querier, query string, in Table) (names []st
 }
 
 // withAnother adds the placeholder field `another` to a STRUCT type and to its nested STRUCTs. It also returns the
-// paths through which a query would read an unknown field.
+// paths of these placeholders, and of lists and maps that contain STRUCTs. A query that reads one of these paths
+// would also read unknown fields.
 func withAnother(typ string) (probed string, paths [][]string) {
 	n := reader.ParseNested(typ)
 	if n.Kind != "STRUCT" {
-		if strings.Contains(typ, "STRUCT(") { // a list or a map is read whole
+		// A list or a map is always read whole, including any unknown fields of its STRUCTs.
+		if strings.Contains(typ, "STRUCT(") {
 			paths = [][]string{nil}
 		}
 		return typ, paths
@@ -106,8 +109,9 @@ func withAnother(typ string) (probed string, paths [][]string) {
 	return fmt.Sprintf("STRUCT(%s, %s INTEGER)", strings.Join(fields, ", "), quote(another)), append(paths, []string{another})
 }
 
-// PassedOn returns the input columns that a chain of queries either ignores or only copies to its result. No value
-// or row of the result depends on their types. When in doubt, PassedOn leaves a column out.
+// PassedOn returns the input columns that a chain of queries either ignores or only copies to its result. The
+// types of these columns therefore don't affect the result's rows or its other columns. When in doubt, PassedOn
+// leaves a column out.
 func PassedOn(ctx context.Context, q Querier, queries []string, in Table) (names []string, err error) {
 	use := (&deriver{q: q, in: in}).uses(ctx, queries...)
 	for i, c := range in.Columns {

@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A | separates the queries of a chain.
+// Each test case is a chain of queries, separated by the character |.
 func TestPassedOn(t *testing.T) {
 	w := openWorld(t)
 	w.exec("CREATE TABLE t AS SELECT 1 AS a, 2 AS x")
@@ -61,7 +61,8 @@ func TestPassedOn(t *testing.T) {
 	}
 }
 
-// An unread column may become NULL. It may be dropped only if no other column then takes its place.
+// A column that the query doesn't read can always be replaced by NULL. It can be dropped altogether only if no
+// other column then takes its place, for example by position.
 func TestUnread(t *testing.T) {
 	w := openWorld(t)
 	in := Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "l", Type: "BIGINT[]"}}}
@@ -83,7 +84,7 @@ func TestUnread(t *testing.T) {
 	}
 }
 
-// A query reads a column whole if another field would change what it reads.
+// A query reads a STRUCT column as a whole if adding a field to the STRUCT would change what the query reads.
 func TestMembers(t *testing.T) {
 	w := openWorld(t)
 	in := Table{

@@ -10,8 +10,9 @@ import (
 	"strings"
 )
 
-// repairs modify a node in a copy of a tree, so that DuckDB prints SQL with the original meaning. They exist only
-// to keep common queries parallel. A query that DuckDB misprints in any other way runs as written.
+// repairs are workarounds for mistakes in DuckDB's printer. Each repair modifies a node in a copy of the tree, so
+// that the printed SQL has the original meaning. They exist only so that common queries can still be split. If
+// DuckDB misprints a query in any other way, the query runs as written.
 var repairs = map[string]func(*repairer, node){
 	"names":       (*repairer).keepQuotes,
 	"numbers":     (*repairer).keepNumbers,
@@ -22,7 +23,8 @@ var repairs = map[string]func(*repairer, node){
 	"values":      (*repairer).keepValues,
 }
 
-// repairer holds the pieces of a query that are printed separately. In the tree, a marker replaces each piece.
+// repairer holds the pieces of a query that are printed separately. In the tree, each piece is replaced by a
+// unique name, its marker.
 type repairer struct{ pieces []piece }
 
 // piece is a part of a query that is printed as a query of its own. Its edit function turns the printed text into
@@ -33,10 +35,11 @@ type piece struct {
 	edit   func(printed string) string
 }
 
-// printRepaired is printUnchecked with the repairs.
+// printRepaired is like printUnchecked, but applies the repairs first.
 func printRepaired(ctx context.Context, q Querier, query node) (string, error) {
 	r, root, order := &repairer{}, copyOf(query), slices.Sorted(maps.Keys(repairs))
-	for _, n := range slices.Backward(slices.Collect(objects(root))) { // inner pieces come first
+	// Visit inner nodes first, so that they are repaired before an outer node is cut out as a piece.
+	for _, n := range slices.Backward(slices.Collect(objects(root))) {
 		for _, name := range order {
 			repairs[name](r, n)
 		}
@@ -59,18 +62,19 @@ func printRepaired(ctx context.Context, q Querier, query node) (string, error) {
 // newMarker returns a name that needs no quotes, and that no query contains.
 func newMarker() string { return "t" + fold(rand.Text()) }
 
-// editExpression changes the printed text of an expression.
+// editExpression arranges for an expression to be printed separately, and for the edit function to be applied to
+// its text.
 func (r *repairer) editExpression(e node, edit func(string) string) {
 	p := piece{newMarker(), selectOnly(aliased(maps.Clone(e), "")), func(s string) string { return edit(strings.TrimPrefix(s, "SELECT ")) }}
 	r.pieces = append(r.pieces, p)
 	overwrite(e, aliased(column(p.marker), e["alias"]))
 }
 
-// selectStar is how DuckDB prints the start of a query for a whole table.
+// selectStar is the text that DuckDB prints before the table in a query that selects everything from a table.
 const selectStar = "SELECT * FROM "
 
-// editTable changes the printed text of a table. It also removes the text `before`, which DuckDB prints in front
-// of the table.
+// editTable arranges for a table to be printed separately, and for the edit function to be applied to its text.
+// The edited text also replaces the text `before`, which DuckDB prints in front of the table.
 func (r *repairer) editTable(table node, before string, edit func(string) string) {
 	marker, query := newMarker(), selectNode([]any{star()}, maps.Clone(table))
 	r.pieces = append(r.pieces, piece{before + marker, query, func(s string) string { return edit(strings.TrimPrefix(s, selectStar)) }})
@@ -79,7 +83,7 @@ func (r *repairer) editTable(table node, before string, edit func(string) string
 
 func bracketed(sql string) string { return "(" + sql + ")" }
 
-// unquotedNames are the fields that DuckDB prints without quotes, by class.
+// unquotedNames lists, for each class of node, the fields that hold a name that DuckDB prints without quotes.
 var unquotedNames = map[string][]string{"STAR": {"relation_name"}, "WINDOW": {"schema", "function_name"}}
 
 func (*repairer) keepQuotes(n node) {
@@ -90,7 +94,8 @@ func (*repairer) keepQuotes(n node) {
 	}
 }
 
-// keepNumbers keeps the types of numbers. DuckDB would print 1e3 as a DECIMAL, and 2. as an INTEGER.
+// keepNumbers makes numeric constants keep their types when printed. Otherwise 1e3 would become a DECIMAL, and
+// `2.` an INTEGER.
 func (r *repairer) keepNumbers(n node) {
 	if class(n) != "CONSTANT" {
 		return
@@ -104,7 +109,8 @@ func (r *repairer) keepNumbers(n node) {
 			return bracketed(s)
 		})
 	case "DECIMAL":
-		// Skip the decimals that print correctly: a query may have thousands of them, and each piece takes time.
+		// Leave a decimal alone if DuckDB prints it correctly. A query may have thousands of decimals, and
+		// printing each one separately would be slow.
 		if isPlainDecimal(child(n, "value")) {
 			return
 		}
@@ -120,7 +126,8 @@ func (r *repairer) keepNumbers(n node) {
 func isPlainDecimal(value node) bool {
 	info := child(child(value, "type"), "type_info")
 	width, scale := number(info["width"]), number(info["scale"])
-	digits, _ := value["value"].(json.Number) // a wide value is an object
+	// A very wide value is a JSON object rather than a number, so digits stays empty.
+	digits, _ := value["value"].(json.Number)
 	return scale > 0 && width <= max(scale+1, len(strings.TrimPrefix(string(digits), "-")))
 }
 
@@ -130,15 +137,15 @@ func lacksBrackets(e node) bool {
 	return class(e) == "COLLATE" || e["is_operator"] == true && len(list(e, "children")) == 1
 }
 
-// bracketOperators keeps the brackets of (~a) + 1.
+// bracketOperators adds the brackets that DuckDB's printer would drop, as in (~a) + 1.
 func (r *repairer) bracketOperators(n node) {
 	if lacksBrackets(n) {
 		r.editExpression(n, bracketed)
 	}
 }
 
-// keepTruthTests preserves IS TRUE and similar tests. Only these tests produce a constant of type BOOLEAN, because
-// the literal true is parsed as a cast.
+// keepTruthTests makes IS TRUE and similar tests print as written. It recognizes them by a comparison with a
+// BOOLEAN constant. No other syntax produces such a constant, because the literal true is parsed as a cast.
 func (r *repairer) keepTruthTests(n node) {
 	value := child(child(n, "right"), "value")
 	if text(child(value, "type"), "id") != "BOOLEAN" || class(child(n, "left")) != "CAST" {
@@ -161,14 +168,15 @@ func (r *repairer) bracketJoins(n node) {
 	}
 }
 
-// keepCrossJoins makes DuckDB print CROSS JOIN. It would print a comma, which binds less tightly than other joins.
+// keepCrossJoins makes DuckDB print the words CROSS JOIN. Otherwise DuckDB would print a comma, which binds less
+// tightly than other joins.
 func (*repairer) keepCrossJoins(n node) {
 	if text(n, "ref_type") == "CROSS" {
 		n["is_implicit"] = false
 	}
 }
 
-// keepValues prints VALUES as a query. DuckDB would put it into a further subquery.
+// keepValues makes a VALUES list print as a plain query. Otherwise DuckDB would wrap it in an extra subquery.
 func (r *repairer) keepValues(n node) {
 	if from := child(n, "from_table"); kind(from) == "EXPRESSION_LIST" {
 		r.editTable(aliased(from, ""), selectStar, func(s string) string { return s[1 : len(s)-1] })

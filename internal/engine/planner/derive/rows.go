@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// splitRows splits a SELECT that doesn't aggregate. The batches produce its rows, and the merge may remove
-// duplicates, sort or limit. splitRows replaces the target with the merge.
+// splitRows splits a SELECT that doesn't aggregate. The batches produce the SELECT's rows, and the merge applies
+// DISTINCT, ORDER BY and LIMIT. In the parse tree, s.target is replaced with the merge.
 func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*workpb.Column) (*Derivation, error) {
 	m, err := s.bound.Modifiers()
 	if err := because(cmp.Or(err, s.plan.CheckAnswer())); err != nil {
@@ -42,9 +42,9 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*workpb.Colu
 
 const errOrder = unsplittable("its sort keys can't be selected without changing their meaning")
 
-// addSortKeys returns the plan's sort keys as terms over a partial's columns. The first n of these columns belong
-// to the answer. For sort keys that are not in the answer, addSortKeys appends ORDER BY terms to the select list
-// of the query `rows`, and uses that query's plan to match columns with keys.
+// addSortKeys returns the sort keys in m as ORDER BY terms over a partial's columns. The first n columns of a
+// partial belong to the answer. If a sort key isn't among them, addSortKeys appends its expression to the select
+// list of the query `rows`. It then uses that query's plan to find the column that holds the key.
 func (d *deriver) addSortKeys(ctx context.Context, s *spot, rows node, m bound.Modifiers, n int) (orders []sortTerm, err error) {
 	var plan *bound.Plan
 	if slices.ContainsFunc(m.Orders, func(key bound.SortKey) bool { return key.Column < 0 }) {
@@ -68,17 +68,18 @@ func (d *deriver) addSortKeys(ctx context.Context, s *spot, rows node, m bound.M
 	return orders, nil
 }
 
-// unselectedTerms returns copies of the ORDER BY terms that may provide the sort keys missing from the answer.
+// unselectedTerms returns copies of the ORDER BY expressions that aren't known to be columns of the answer.
 func unselectedTerms(query node, keys []bound.SortKey) (items []any) {
 	for _, m := range nodes(query, "modifiers") {
 		terms := nodes(m, "orders")
 		for i, term := range terms {
-			// If the lengths differ, a term stands for several keys, so terms and keys can't be paired.
+			// Skip a term whose key is already in the answer. This requires pairing terms with keys, which is
+			// impossible if the lengths differ, as with ORDER BY ALL.
 			if len(terms) == len(keys) && keys[i].Column >= 0 {
 				continue
 			}
 			e := child(term, "expression")
-			if class(e) == "COLLATE" { // the merge applies the collation
+			if class(e) == "COLLATE" { // drop the COLLATE, because the merge applies it
 				e = child(e, "child")
 			}
 			items = append(items, copyOf(e))
@@ -87,7 +88,8 @@ func unselectedTerms(query node, keys []bound.SortKey) (items []any) {
 	return items
 }
 
-// firstRows returns how many rows of each batch are enough; -1 for all.
+// firstRows returns how many rows the merge needs from each batch, which is LIMIT plus OFFSET. It returns -1 if
+// the merge needs all rows.
 func firstRows(m bound.Modifiers) int64 {
 	if m.Limit < 0 || m.Distinct || m.Limit >= math.MaxInt64-max(m.Offset, 0) {
 		return -1
@@ -95,8 +97,9 @@ func firstRows(m bound.Modifiers) int64 {
 	return m.Limit + max(m.Offset, 0)
 }
 
-// firstRecords returns how many records are enough for a query that can't be bound yet. It recognizes only `SELECT
-// columns FROM input LIMIT n OFFSET m`, which can be understood without binding.
+// firstRecords returns how many leading records a query needs, or nil if it can't tell. It is used when the query
+// can't be bound yet, so it recognizes only the form `SELECT columns FROM input LIMIT n OFFSET m`. The second
+// result is the value for Derivation.Limited.
 func firstRecords(query node) (enough *int64, limited bool) {
 	modifiers := nodes(query, "modifiers")
 	if query["type"] != "SELECT_NODE" || len(modifiers) != 1 || modifiers[0]["type"] != "LIMIT_MODIFIER" {
@@ -128,8 +131,8 @@ func firstRecords(query node) (enough *int64, limited bool) {
 // constantText returns the value of a constant as text. For other expressions, the text doesn't parse as a number.
 func constantText(e node) string { return fmt.Sprint(child(e, "value")["value"]) }
 
-// tail writes ORDER BY, LIMIT and OFFSET for a FROM whose alias is `made`. Without that qualifier, a sort key
-// could refer to one of the user's aliases.
+// tail returns the SQL for ORDER BY, LIMIT and OFFSET. It qualifies the sort keys with the table alias `made`, so
+// that they can't be mistaken for the user's column aliases.
 func tail(orders []sortTerm, limit, offset int64) (sql string) {
 	if len(orders) > 0 {
 		sql = " ORDER BY " + printTerms("made.", orders)
@@ -196,14 +199,16 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 	return out, err
 }
 
-// shownOrder returns the terms of a merge's ORDER BY with the names of the answer's columns.
+// shownOrder returns a merge's ORDER BY terms for display, with the user's column names in place of the internal
+// names.
 func shownOrder(orders []sortTerm, columns []*workpb.Column) string {
 	var names []string
 	for i, c := range columns {
 		names = append(names, quote(rowName(i, len(columns))), c.GetName())
 	}
 	for _, term := range orders {
-		names = append(names, quote(term.column), "an expression") // the first match counts
+		// This is a fallback for sort keys that aren't in the answer. The Replacer prefers the pairs added above.
+		names = append(names, quote(term.column), "an expression")
 	}
 	return strings.NewReplacer(names...).Replace(printTerms("", orders))
 }

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// firstChange compares a tree with the tree of its printed text. It returns the innermost expression, table or
-// query that has changed; nil if both mean the same.
+// firstChange compares a parse tree with the tree that results from printing it and parsing it again. It returns
+// the innermost expression, table or query that differs, or nil if both trees mean the same.
 func firstChange(tree, reparsed node) node {
 	var c comparison
 	c.same(tree, reparsed)
@@ -59,21 +59,22 @@ func isDefault(v any) bool {
 // isIgnored reports whether a field may differ between a node and its reparsed text.
 func isIgnored(n, reparsed node, key string) bool {
 	switch key {
-	case "query_location", "is_operator", "is_implicit", "syntax_type": // these only record the spelling
+	case "query_location", "is_operator", "is_implicit", "syntax_type": // these fields only record how the SQL was spelled
 		return true
 	case "materialized": // see keepMaterialized
 		return true
-	case "alias": // DuckDB prints an expression's alias wherever it matters
+	case "alias": // a lost alias is harmless: DuckDB prints aliases wherever they matter
 		return class(n) != "" && reparsed[key] == ""
-	// A rewrite may mix trees of both formats, so the types can't be compared. The user's own casts were already
-	// compared before the rewrite.
+	// Types can't be compared if they are in different serialization formats, which happens when a rewrite mixes
+	// trees of both formats. Ignoring them is safe, because the user's own casts were compared before the rewrite.
 	case "cast_type":
 		return isNewerType(child(n, key)) != isNewerType(child(reparsed, key))
 	}
 	return false
 }
 
-// isNewerType reports whether a type is in the format of serializeNewer, which holds its syntax.
+// isNewerType reports whether a type is in the newer serialization format (see serializeNewer), which stores a
+// type as an expression.
 func isNewerType(typ node) bool { return child(typ, "type_info")["expr"] != nil }
 
 // normalized returns a node in a canonical form, for comparisons. For example, it flattens chains of AND,
@@ -86,7 +87,8 @@ func normalized(n node) node {
 	case kind(n) == "SET_OPERATION_NODE":
 		n = maps.Clone(n)
 		n["children"], n["left"], n["right"] = setOperands(n), nil, nil
-	case class(n) == "STAR": // DuckDB keeps these lists in hash tables
+	// Sort a star's lists, because DuckDB keeps them in hash tables, in no fixed order.
+	case class(n) == "STAR":
 		n = maps.Clone(n)
 		for _, key := range []string{"exclude_list", "qualified_exclude_list", "replace_list", "rename_list"} {
 			n[key] = slices.SortedFunc(slices.Values(list(n, key)), func(a, b any) int { return cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
@@ -110,7 +112,8 @@ func operands(n node) (all []any) {
 	return all
 }
 
-// setOperands returns the queries of a set operation. The parser merges nested UNIONs of one kind.
+// setOperands returns the queries that a set operation combines. It flattens nested UNIONs of the same kind, as
+// DuckDB's parser does.
 func setOperands(n node) (all []any) {
 	sides := nodes(n, "children")
 	if len(sides) == 0 {
@@ -128,7 +131,8 @@ func setOperands(n node) (all []any) {
 	return all
 }
 
-// groupingSets returns the sets of a SELECT with their expressions in place of their numbers.
+// groupingSets returns the grouping sets of a SELECT. Each set lists the key expressions themselves, rather than
+// their indexes.
 func groupingSets(n node) (sets []any) {
 	keys, order := list(n, "group_expressions"), printedKeys(n)
 	for _, numbers := range elements[[]any](n, "group_sets") {
@@ -143,8 +147,8 @@ func groupingSets(n node) (sets []any) {
 	return sets
 }
 
-// printedKeys returns the numbers of a SELECT's keys in the order in which DuckDB first prints them. The parser
-// then numbers them in that order.
+// printedKeys returns the indexes of a SELECT's grouping keys, in the order in which they first appear in the
+// printed SQL. Parsing that SQL renumbers the keys in this order.
 func printedKeys(n node) (order []int) {
 	for _, v := range slices.Concat(elements[[]any](n, "group_sets")...) {
 		if !slices.Contains(order, number(v)) {

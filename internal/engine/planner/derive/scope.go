@@ -7,14 +7,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// scope rewrites the expressions of a SELECT to refer only to its FROM, and spells equal expressions the same way.
-// The result is not trusted: it is confirmed against the bound plan.
+// scope rewrites the expressions of a SELECT so that they refer only to columns of the FROM clause, not to
+// aliases. It also gives equal expressions the same spelling. The result is not trusted: it is confirmed against
+// the bound plan.
 type scope struct {
 	// base has the column names of the FROM, in lower case.
 	base map[string]bool
 	// tables are the names of the FROM's tables. shared are the columns that may occur in several of these tables.
 	tables, shared map[string]bool
-	// ambiguous are the shared columns that no join merges into one.
+	// ambiguous are the column names that occur more than once in the FROM's result, because no USING or NATURAL
+	// join merges them.
 	ambiguous map[string]bool
 	// items is the select list. aliases maps each lower-case alias to the index of its item.
 	items   []node
@@ -39,7 +41,7 @@ func newScope(n node, base []*workpb.Column) *scope {
 	return s
 }
 
-// addTables records the tables of a FROM, and the columns that its joins merge.
+// addTables records the tables of a FROM clause in s.tables, and the USING columns of its joins in s.shared.
 func (s *scope) addTables(from node) {
 	switch {
 	case isTable(from) || kind(from) == "SUBQUERY":
@@ -61,15 +63,16 @@ func plainName(n node) string {
 	return ""
 }
 
-// resolve returns a copy of e in which aliases are replaced by their items, and columns have no table
-// name. A column hides an alias of the same name.
+// resolve returns a copy of e in which each alias is replaced by the select item that it names. It also removes
+// needless table names from column references. If a column and an alias have the same name, the column wins.
 func (s *scope) resolve(e node) node { return s.expand(copyOf(e), len(s.items), nil) }
 
-// item resolves item i of the select list. An item can refer only to earlier items.
+// item returns a resolved copy of item i of the select list. The item can use only the aliases of earlier items.
 func (s *scope) item(i int) node { return s.expand(copyOf(s.items[i]), i, nil) }
 
-// expand resolves e in place. The expression can refer to the first `visible` items of the select list. The names
-// in hidden are the parameters of the enclosing lambdas.
+// expand is like resolve, but modifies e in place. The `visible` argument is the number of leading select items
+// whose aliases e can use. The `hidden` argument lists the parameters of the enclosing lambdas, which are left
+// unchanged.
 func (s *scope) expand(e node, visible int, hidden []string) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch class(n) {
@@ -93,8 +96,8 @@ func (s *scope) expand(e node, visible int, hidden []string) node {
 	})
 }
 
-// nameFields adds explicit names to struct fields that are implicitly named after columns, because the columns
-// will be renamed.
+// nameFields makes the field names in a call such as struct_pack(x) explicit, as in struct_pack(x := x). Otherwise
+// the field's name would change when the column is renamed.
 func nameFields(call node) {
 	arguments := nodes(call, "children")
 	switch functionName(call) {
@@ -111,7 +114,7 @@ func nameFields(call node) {
 	}
 }
 
-// reference resolves a column reference. It drops the table's name where that changes nothing.
+// reference resolves a column reference. It drops the table's name if the column is unambiguous without it.
 func (s *scope) reference(n node, visible int, hidden []string) node {
 	parts := names(n)
 	switch first := fold(parts[0]); {

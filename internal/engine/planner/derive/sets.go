@@ -8,10 +8,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The grouping sets of ROLLUP and CUBE have no key in common. So a large merge copies each partial row once per
-// set, with NULL for the keys that are not in the set. A plain GROUP BY over the copies can then be exchanged.
+// The grouping sets of ROLLUP and CUBE have no key in common, so their merge can't be divided by a key. To get
+// around that, a large merge copies each partial row once per set, with NULL for the keys that are not in the set.
+// The merge is then a plain GROUP BY over the copies, which can be divided.
 
-// setName is the column with the number of a copy's grouping set, from 1.
+// setName is the name of the column that says which grouping set a copied row belongs to. Sets are numbered from
+// 1.
 const setName = "__set"
 
 // hasArray reports whether a column has a fixed-size array, which DuckDB's CASE can't return.
@@ -20,7 +22,8 @@ func hasArray(c *workpb.Column) bool { return arraySize.MatchString(c.GetType())
 // copiesSets reports whether the merge copies rows instead of using GROUPING SETS.
 func (g *grouping) copiesSets() bool { return g.sets != nil && g.spot.largeGroups }
 
-// mergeSets returns a query for the keys, the combined parts and the values of GROUPING in all sets.
+// mergeSets returns the query that merges the partials for all grouping sets by copying rows. It selects the keys,
+// the combined aggregate states and the values of the GROUPING calls.
 func (g *grouping) mergeSets(partials string, keys []*workpb.Column) string {
 	var keyed [][]int
 	var queries []string
@@ -34,7 +37,7 @@ func (g *grouping) mergeSets(partials string, keys []*workpb.Column) string {
 	return strings.Join(append([]string{g.mergeCopies(partials, keyed)}, queries...), " UNION ALL ")
 }
 
-// mergeCopies merges sets that have keys.
+// mergeCopies returns the query that merges the partials for the non-empty grouping sets.
 func (g *grouping) mergeCopies(partials string, sets [][]int) string {
 	var keys, masked []string
 	for i := range g.keys {
@@ -47,7 +50,8 @@ func (g *grouping) mergeCopies(partials string, sets [][]int) string {
 	return g.combined(g.withoutRepeats(copies, by), keys, g.mergedIn(sets, setName)) + " GROUP BY " + strings.Join(by, ", ")
 }
 
-// mergeTotal merges the set without keys, which has a row even if there are no records.
+// mergeTotal returns the query that merges the partials for the empty grouping set. It outputs one row, the grand
+// total, even if there are no records.
 func (g *grouping) mergeTotal(partials string, keys []*workpb.Column) string {
 	var nulls []string
 	for i, c := range keys {
@@ -56,8 +60,8 @@ func (g *grouping) mergeTotal(partials string, keys []*workpb.Column) string {
 	return g.combined(g.withoutRepeats(partials, nil), nulls, g.mergedIn([][]int{nil}, "1"))
 }
 
-// mergedIn returns the select items for the aggregates of distinct values and for the GROUPING calls. The number
-// argument is the SQL for the current set's number.
+// mergedIn returns the merge's select items for aggregates with DISTINCT and for GROUPING calls. The number
+// argument is an SQL expression that gives the position of a row's grouping set in sets, counted from 1.
 func (g *grouping) mergedIn(sets [][]int, number string) []string {
 	items := slices.Clone(g.merged)
 	for i, arguments := range g.groupings {
@@ -66,8 +70,8 @@ func (g *grouping) mergedIn(sets [][]int, number string) []string {
 	return items
 }
 
-// groupingValue returns an expression for GROUPING(keys). The number argument is the SQL for the current set's
-// number.
+// groupingValue returns an SQL expression for the value of GROUPING(keys). The number argument is an SQL
+// expression that gives the position of a row's grouping set in sets, counted from 1.
 func groupingValue(keys []int, sets [][]int, number string) string {
 	values := make([]string, len(sets))
 	for i, set := range sets {

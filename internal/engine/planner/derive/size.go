@@ -1,8 +1,8 @@
 package derive
 
 const (
-	// maxGrowth is how many parse tree nodes a query may gain when its aliases are expanded,
-	// beyond four times its own size.
+	// maxGrowth limits the growth of a query when its aliases are expanded. The expanded tree may have four times
+	// the original number of nodes, plus maxGrowth.
 	maxGrowth = 20_000
 	// maxReads is how many tables a query may read when its WITH queries are expanded.
 	maxReads = 100_000
@@ -20,7 +20,8 @@ func checkSize(queries []any) error {
 	return nil
 }
 
-// expandedSize counts the nodes in v, given the sizes of the aliases in scope.
+// expandedSize returns the number of nodes that v would have if its aliases were expanded. The aliases argument
+// has the expanded size of each alias in scope.
 func expandedSize(v any, aliases map[string]float64) (sum float64) {
 	walk(v, func(n node) bool {
 		size, scope := 1+aliases[plainName(n)], aliases
@@ -39,7 +40,7 @@ func expandedSize(v any, aliases map[string]float64) (sum float64) {
 				size += expandedSize(v, scope)
 			}
 		}
-		if class(n) == "BETWEEN" || functionName(n) == "nullif" { // DuckDB copies the operand
+		if class(n) == "BETWEEN" || functionName(n) == "nullif" { // DuckDB duplicates the operand of these expressions
 			size *= 2
 		}
 		sum += size
@@ -48,7 +49,8 @@ func expandedSize(v any, aliases map[string]float64) (sum float64) {
 	return sum
 }
 
-// expandedReads counts the tables that v reads, given the counts of the WITH queries so far.
+// expandedReads returns the number of table references that v would have if its WITH queries were expanded. The
+// `with` argument has that number for each WITH query seen so far.
 func expandedReads(v any, with map[string]float64) (sum float64) {
 	walk(v, func(n node) bool {
 		if isTable(n) {

@@ -5,8 +5,9 @@ import (
 	"math"
 )
 
-// sketched is DuckDB's HyperLogLog. The low 6 bits of a value's hash choose one of 64 registers, and the position
-// of the lowest 1 in the rest is its rank. A register keeps the highest rank.
+// sketched is the name of DuckDB's HyperLogLog aggregate. The low 6 bits of a value's hash choose one of 64
+// registers. The value's rank is the position of the lowest 1 bit in the rest of the hash. Each register keeps the
+// highest rank that it has seen.
 const sketched = "approx_count_distinct"
 
 // takeSketch splits approx_count_distinct. The partial holds the distinct pairs of register and rank, encoded as

@@ -8,7 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// Only inner and left joins by = split a key, and an outer join splits only its preserved side.
+// The rows of a frequent key may be spread over several batches only in inner and left joins on `=`. In an outer
+// join, that is allowed only for the side whose unmatched rows are kept.
 func TestWhichReadsMaySplit(t *testing.T) {
 	longtest.Skip(t)
 	f := openFleet(t)

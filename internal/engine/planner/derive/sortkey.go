@@ -31,16 +31,16 @@ func printTerms(prefix string, terms []sortTerm) string {
 	return strings.Join(texts, ", ")
 }
 
-// rangeTypes are the types whose sort keys are known to sort in the same order as ORDER BY, even inside lists,
-// structs and maps. TestEveryTypeAsAKey covers each of them.
+// rangeTypes are the types that can be the key of a range exchange. Their binary sort keys are known to sort in
+// the same order as ORDER BY, even inside lists, structs and maps. TestEveryTypeAsAKey covers each type.
 var rangeTypes = []string{
 	"BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT", "UHUGEINT",
 	"BIGNUM", "FLOAT", "DOUBLE", "DECIMAL", "VARCHAR", "JSON", "BLOB", "BIT", "UUID", "ENUM", "DATE", "TIME", "TIME_NS",
 	"TIME WITH TIME ZONE", "INTERVAL", "TIMESTAMP", "TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS", "TIMESTAMP WITH TIME ZONE",
 }
 
-// normalizers are the functions that ORDER BY applies before it makes a sort key. It doesn't apply them inside
-// lists, structs and maps.
+// normalizers maps a type to the function that ORDER BY applies to its values before it builds a sort key. ORDER
+// BY doesn't normalize values inside lists, structs and maps.
 var normalizers = map[string]string{"INTERVAL": "normalized_interval", "TIME WITH TIME ZONE": "timetz_byte_comparable"}
 
 func isRangeType(typ string) bool {
@@ -58,7 +58,7 @@ func (r *Relation) canSortBy(terms []sortTerm) bool {
 	})
 }
 
-// sortBy makes a table's stage write each row's sort key.
+// sortBy changes the stage that writes r, so that it appends a binary sort key to each row and sorts by that key.
 func (r *Relation) sortBy(terms []sortTerm) { r.keyBy(r.sortKey(terms), "BLOB") }
 
 // sortKey returns an expression for a row's sort key.

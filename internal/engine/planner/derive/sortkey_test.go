@@ -28,7 +28,7 @@ var keyValues = map[string]string{
 	"TIMESTAMP_NS": "1969-12-31|2020-01-01", "TIMESTAMP WITH TIME ZONE": "2020-01-01 10:00:00+02|2020-01-01 08:00:00+00|2020-01-01 09:00:00+00",
 }
 
-// An exchange keeps the order of ORDER BY, and brings equal keys together.
+// For every type, an exchange must sort keys in the same order as ORDER BY, and must bring equal keys together.
 func TestEveryTypeAsAKey(t *testing.T) {
 	longtest.Skip(t)
 	t.Parallel()

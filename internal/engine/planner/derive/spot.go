@@ -10,23 +10,26 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// spot describes the target: the SELECT that is split into a partial and a merge.
+// spot describes the SELECT within a query that is split into a partial query and a merge. That SELECT is called
+// the target.
 type spot struct {
 	target node
-	// outside are the enclosing WITH queries that the target needs, in order.
+	// outside lists the WITH queries that the target reads but that are defined outside it, in order of
+	// definition.
 	outside []node
 	// absorbed are the WITH queries that became part of the target.
 	absorbed []string
 	// root means that the target is the whole query.
 	root bool
-	// largeGroups means that the distinct values of one group, or the groups of all grouping sets, may be too many for one batch.
+	// largeGroups means that the merge may be too large for one batch, because of aggregates with DISTINCT or
+	// because of grouping sets.
 	largeGroups bool
 	// plan is the bound plan of the target as a standalone query, and bound is the target's SELECT in that plan.
 	plan  *bound.Plan
 	bound *bound.Select
 }
 
-// rootSpot returns the spot of a whole query.
+// rootSpot returns a spot whose target is the whole query.
 func rootSpot(query node, plan *bound.Plan) *spot {
 	return &spot{target: query, root: true, plan: plan, bound: plan.Select()}
 }
@@ -35,8 +38,9 @@ func rootSpot(query node, plan *bound.Plan) *spot {
 const errMisplaced = unsplittable("input is read in a place that is not understood")
 
 // findSpot finds the SELECT to split. It starts at `input` and moves outwards, through subqueries in FROM and
-// through WITH queries. It returns the first SELECT that does more than treat each row separately, or else the
-// last SELECT that it reaches. The plan argument is the whole query's plan, or nil if that is not understood.
+// through WITH queries. It returns the first SELECT that combines rows, for example by aggregating or sorting. If
+// there is none, it returns the last SELECT that it reaches. The plan argument is the whole query's plan, or nil
+// if that plan is not understood.
 func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*spot, error) {
 	from := find(root, isData)[0]
 	if err := checkPlace(root, from); err != nil {
@@ -53,7 +57,9 @@ func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*s
 		rowwise, err := d.bindSpot(ctx, s, plan)
 		if s.plan != nil && !rowwise {
 			if err != nil && with != nil && !s.bound.Windows {
-				return with, nil // split the WITH query instead, so that the batches at least filter
+				// This SELECT can't be split. Split the WITH query that it reads instead, so that the batches at
+				// least filter the rows.
+				return with, nil
 			}
 			return s, err
 		}
@@ -87,8 +93,8 @@ func checkPlace(root node, input *place) error {
 	return nil
 }
 
-// bindSpot sets a spot's plan, unless the target can't stand alone. It reports whether the target treats each
-// row of input separately. The error says why the target can't be split.
+// bindSpot binds the target as a standalone query, and stores the plan in s if that succeeds. It reports whether
+// the target treats each row of the input separately. The error says why the target can't be split.
 func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (rowwise bool, err error) {
 	alone, plan := s.alone(), whole
 	if !s.root || whole == nil {
@@ -99,12 +105,14 @@ func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (row
 		}
 	}
 	s.plan, s.bound = plan, plan.Select()
-	batches := cmp.Or(s.bound.Records, s.bound.Rows, plan) // the part that each batch would run
+	// batches is the part of the plan that each batch would run.
+	batches := cmp.Or(s.bound.Records, s.bound.Rows, plan)
 	err = because(batches.CheckSplit(inputNumber(alone)))
 	return err == nil && batches == plan, err
 }
 
-// selectOf returns the SELECT whose FROM has a table or a subquery; nil if there is none.
+// selectOf returns the SELECT whose FROM clause contains the given table or subquery, or nil if it isn't in a FROM
+// clause.
 func selectOf(table *place) *place {
 	for at := table; at.parent != nil; at = at.parent {
 		if kind(at.parent.node) == "SELECT_NODE" {
@@ -117,9 +125,9 @@ func selectOf(table *place) *place {
 	return nil
 }
 
-// readerOf returns the place in a FROM that reads a SELECT. That is either the subquery that contains the SELECT,
-// or the only reference to its WITH query, whose name readerOf returns too. It returns nil if there is no such
-// place.
+// readerOf returns the entry of a FROM clause that reads the given SELECT, or nil if there is none. If the SELECT
+// is a subquery in FROM, the entry is that subquery. If it is a WITH query with exactly one reference, the entry
+// is that reference, and the second result is the WITH query's name.
 func readerOf(root node, query *place) (reader *place, with string) {
 	if query.key != "node" {
 		return nil, ""
@@ -141,8 +149,8 @@ func readerOf(root node, query *place) (reader *place, with string) {
 // neededBy returns the outer WITH queries that a query reads, in order.
 func neededBy(query *place) []node {
 	var entries []node // the WITH queries in scope
-	// inside is the WITH query that the walk left most recently. It can see only the earlier entries of its
-	// clause.
+	// inside is the latest WITH query that the walk has passed on its way up the tree. A WITH query can see only
+	// the entries that precede it in its WITH clause.
 	var inside node
 	for at := query.parent; at != nil; at = at.parent {
 		if at.key == "map" {
@@ -170,7 +178,7 @@ func sameNode(a, b node) bool {
 	return reflect.ValueOf(a).Pointer() == reflect.ValueOf(b).Pointer()
 }
 
-// alone returns a copy of the target as a query of its own.
+// alone returns a copy of the target as a standalone query, including the WITH queries that it needs.
 func (s *spot) alone() node { return prependWith(copyOf(s.target), s.outside) }
 
 // forget removes the WITH queries that became part of the target.

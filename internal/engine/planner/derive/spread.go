@@ -29,7 +29,8 @@ type spreader struct {
 	*deriver
 	fleet  Fleet
 	stages []*Stage
-	// divided holds the placeholder tables that stand for a part of another table, until their stage is emitted.
+	// divided maps the name of each placeholder table to the division that it represents. Queries use placeholders
+	// for their divided tables until emit turns them into stages.
 	divided map[string]division
 	names   int // the number of names generated so far
 }
@@ -59,7 +60,8 @@ func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation,
 	return stages, "", cmp.Or(err, ctx.Err())
 }
 
-// scansOnce reports whether stages meet the condition of Fleet.Once.
+// scansOnce reports whether the stages scan each table of files at most once, and only in stages that read no
+// other stage's output. Fleet.Once requires that.
 func scansOnce(stages []*Stage) bool {
 	scanned := map[*Relation]bool{}
 	for _, stage := range stages {
@@ -78,7 +80,8 @@ func firstLine(err error) string {
 	return line
 }
 
-// whole plans a user's query. If copies is set, it first stores a copy of each table.
+// whole returns all stages for a user's query. If the copies argument is true, the first stages store a copy of
+// each table of files, so that the files are scanned only once.
 func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation, copies bool) ([]*Stage, error) {
 	root, err := parseOne(ctx, s.q, of.tree)
 	if err != nil {
@@ -113,7 +116,7 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 	return append(s.stages, last), nil
 }
 
-// maxInlined limits the tables that a query reads when its WITH queries are inlined.
+// maxInlined limits the number of table references that a query may have after its WITH queries are inlined.
 const maxInlined = 300
 
 // checkSpread returns an error if a query must stay as written, and so can't be spread.
@@ -131,13 +134,14 @@ func checkSpread(root node, plan *bound.Plan) error {
 	return nil
 }
 
-// plan adds the stages that a query needs first, and returns the stage that answers it. The query must have no
-// WITH clause, and the caller must not use it afterwards.
+// plan returns the stage that outputs a query's answer. It adds the stages that must run before that stage to
+// s.stages. The query must have no WITH clause, and the caller must not use it afterwards.
 func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return s.oneBatch(ctx, query, s.whySmall())
 	}
-	// Keep the original query, because a set operation must not be stored as a subquery of itself.
+	// Search the original query for subqueries to store. asSelect wraps a set operation in a SELECT, where the
+	// whole operation would look like a subquery, and be stored as a part of itself.
 	written := query
 	query, err := s.asSelect(ctx, query)
 	if err == nil {
@@ -165,7 +169,7 @@ func (s *spreader) whySmall() string {
 	return "its tables are small"
 }
 
-// prepare stores the parts of a SELECT that are computed first regardless of how the rest is divided.
+// prepare adds stages for the subqueries of a SELECT that are always computed first, however the rest is divided.
 func (s *spreader) prepare(ctx context.Context, query node) error {
 	if err := s.rewriteNotIn(ctx, query); err != nil {
 		return err
@@ -173,8 +177,8 @@ func (s *spreader) prepare(ctx context.Context, query node) error {
 	return s.storeSubqueries(ctx, query)
 }
 
-// exceedsSlot reports whether the given size is too large for one batch, so that a feature needs its plan with
-// more stages. If Fleet.Large is 0, every size is too large.
+// exceedsSlot reports whether data of the given size is too large for one batch. The caller then plans a feature,
+// such as NOT IN, with additional stages. If Fleet.Large is 0, every size is too large.
 func (s *spreader) exceedsSlot(feature string, bytes int64) bool {
 	if s.fleet.Force != nil {
 		return s.fleet.Force.tries(feature)
@@ -182,8 +186,8 @@ func (s *spreader) exceedsSlot(feature string, bytes int64) bool {
 	return s.fleet.Large == 0 || bytes > s.fleet.MemoryBytes
 }
 
-// divide plans a SELECT in the cheapest way that works. It leaves the query unchanged, and adds no
-// stages if it fails.
+// divide plans a SELECT by the cheapest way of dividing its tables that works. It leaves the query unchanged, and
+// adds no stages if it fails.
 func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return nil, unsplittable(s.whySmall())
@@ -192,8 +196,8 @@ func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 	return s.followFirst(ctx, query, ways, cannot)
 }
 
-// followFirst plans a SELECT in the first of the given ways that works. If the list is empty, it returns the error
-// `cannot`.
+// followFirst tries the given ways of dividing a SELECT in order, and plans the SELECT with the first way that
+// works. If the list is empty, it returns the error `cannot`.
 func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cannot error) (*Stage, error) {
 	before, failed := len(s.stages), map[top]bool{}
 	for _, w := range ways {
@@ -212,7 +216,7 @@ func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cann
 	return nil, cannot
 }
 
-// follow plans a SELECT in one way.
+// follow plans a SELECT with its tables divided as w says, and returns the last stage.
 func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error) {
 	columns, err := s.describe(ctx, query, nil)
 	if err != nil {
@@ -256,7 +260,7 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	return last, err
 }
 
-// merge plans the query over a stage's partials.
+// merge plans the merge query, which reads the partial results of the previous stage. It returns the last stage.
 func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, partials *Relation) (*Stage, error) {
 	producer := partials.Stages[0]
 	sorts, limited := partials.canSortBy(parts.sortKey), parts.limits.Limit >= 0 || parts.limits.Offset > 0
@@ -288,7 +292,8 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 	return stage, err
 }
 
-// give renames and casts a stage's columns.
+// give changes a stage so that it outputs the given columns. It renames and casts the stage's columns where they
+// differ.
 func (stage *Stage) give(columns []*workpb.Column) {
 	if !sameTypes(stage.Result, columns) || !sameNames(stage.Result, columns) {
 		stage.Query = cast(stage.Query, stage.Result, columns)
@@ -296,8 +301,8 @@ func (stage *Stage) give(columns []*workpb.Column) {
 	stage.Result = columns
 }
 
-// add appends stages to the plan, and returns the table of their outputs. The stages' columns must already have
-// types that Arrow carries.
+// add appends stages to the plan, and returns a new table that consists of their outputs. The stages must already
+// output types that Arrow can store without loss.
 func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	if s.stages = append(s.stages, stages...); len(s.stages) >= maxStages {
 		return nil, unsplittable(fmt.Sprintf("it would need more than %d stages", maxStages))
@@ -307,7 +312,7 @@ func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, e
 	return r, nil
 }
 
-// carry is like add, but first casts the stages' columns to types that Arrow carries.
+// carry is like add, but first casts the stages' columns to types that Arrow can store without loss.
 func (s *spreader) carry(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	columns = distinctNames(columns)
 	wire, err := wired(columns)
@@ -326,7 +331,8 @@ func (s *spreader) newName() string {
 	return fmt.Sprint(s.fleet.Prefix, s.names)
 }
 
-// rename makes a query read another table under the same alias.
+// rename changes a query's references to the table `from` so that they read the table `to`. They keep their
+// aliases.
 func rename(query node, from, to string) {
 	for _, t := range tablesBelow(query) {
 		if tableName(t) == from {
@@ -335,7 +341,7 @@ func rename(query node, from, to string) {
 	}
 }
 
-// tablesBelow returns the places where a query reads a table, in a fixed order.
+// tablesBelow returns all table references in a query, at any depth and in a fixed order.
 func tablesBelow(query node) []node {
 	return slices.DeleteFunc(slices.Collect(objects(query)), func(n node) bool { return !isTable(n) })
 }

@@ -18,10 +18,10 @@ import (
 
 var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")
 
-// fleet runs the stages of spread queries in one DuckDB, batch after batch.
+// fleet simulates a cluster. It runs the stages that Spread returns in one DuckDB, one batch after another.
 type fleet struct {
 	*world
-	tables []*Relation // the first is the input
+	tables []*Relation // the job's tables; the first one is the input
 }
 
 // openFleet makes the tables input, b and c, and the empty table e. Their keys have different types,
@@ -39,7 +39,7 @@ func openFleet(t *testing.T) *fleet {
 	return f
 }
 
-// use makes the named database tables the job's tables.
+// use selects the database tables that the job reads, and gives them the sizes in bytes.
 func (f *fleet) use(bytes map[string]int64, names ...string) {
 	f.tables = nil
 	for _, name := range names {
@@ -71,8 +71,8 @@ func (f *fleet) spread(d *Derivation, on Fleet) ([]*Stage, string) {
 	return stages, reason
 }
 
-// everyWay runs a query with each valid choice of each of its SELECTs in turn, and compares the answers
-// with DuckDB's. It returns the number of plans.
+// everyWay runs a query repeatedly, until every valid way to divide each of its SELECTs has been used. It compares
+// each answer with DuckDB's, and returns the number of plans that it ran.
 func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 	f.t.Helper()
 	want, err := f.ask(f.t.Context(), query)
@@ -109,7 +109,7 @@ func showStages(stages []*Stage) (text string) {
 	return text
 }
 
-// run runs stages in n batches each, and returns the last one's answer.
+// run runs each stage in n batches, and returns the answer of the last stage.
 func (f *fleet) run(stages []*Stage, n int) *answer {
 	f.t.Helper()
 	output := func(s *Stage) string { return fmt.Sprint("output", slices.Index(stages, s)) }
@@ -143,7 +143,8 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 		f.t.Fatal(err)
 	}
 	for i, name := range format.NamesOf(last.Result) {
-		got.columns[i][0] = name // restore the name: a table can't have duplicate names
+		// Restore the column's name. Storing the answer in a table has renamed any duplicates.
+		got.columns[i][0] = name
 	}
 	return got
 }
@@ -175,8 +176,10 @@ func (f *fleet) part(stage *Stage, r Read, p, n int, output func(*Stage) string)
 	return fmt.Sprintf("SELECT %s FROM (SELECT *, %s AS __batch FROM %s t) WHERE __batch = %d", strings.Join(items, ", "), number, from, p)
 }
 
-// hashedBatch returns an expression that equals p for the rows of a hashed read that batch p of n gets. If the
-// stage allows splitting, every partition is split, and the reads take turns being the divided one.
+// hashedBatch returns an SQL expression that assigns the rows of a hashed read to n batches. Batch p gets the rows
+// for which the expression equals p. If some reads of the stage have MaySplit set, the expression also simulates
+// frequent keys: for each partition, one of these reads is spread over all batches, and the others are given to
+// every batch.
 func hashedBatch(stage *Stage, r Read, p, n int) string {
 	splits := slices.DeleteFunc(append([]Read{stage.Input}, stage.Tables...), func(r Read) bool { return !r.MaySplit })
 	if len(splits) == 0 {
@@ -185,7 +188,7 @@ func hashedBatch(stage *Stage, r Read, p, n int) string {
 	return fmt.Sprintf("if(__key = 0 OR __key %% %d = %d, row_number() OVER () %% %d, %d)", len(splits), slices.Index(splits, r), n, p)
 }
 
-// shape describes stages by what they read.
+// shape summarizes a plan as text, by listing which tables each stage reads and how.
 func shape(stages []*Stage) string {
 	var list []string
 	for _, s := range stages {
@@ -202,7 +205,8 @@ func shape(stages []*Stage) string {
 	return strings.Join(list, "; ")
 }
 
-// TestSpreadShapes checks which way is taken, and why a query is one batch.
+// TestSpreadShapes checks how Spread divides each query, and the reason that it gives if a query runs as one
+// batch.
 func TestSpreadShapes(t *testing.T) {
 	f := openFleet(t)
 	f.use(map[string]int64{"input": 2e9, "b": 1e9, "c": 1e3}, "input", "b", "c")
@@ -232,7 +236,8 @@ func TestSpreadShapes(t *testing.T) {
 	}
 }
 
-// TestSpreadUsesMeasuredSizes broadcasts a subquery's result while it is small, and exchanges it if it is large.
+// TestSpreadUsesMeasuredSizes checks that a subquery's result is broadcast if it is measured as small, and
+// exchanged if it is large.
 func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	f := openFleet(t)
 	f.use(map[string]int64{"input": 9e9, "b": 4e9}, "input", "b")
@@ -315,7 +320,7 @@ func TestSpreadEveryWay(t *testing.T) {
 	}
 }
 
-// TestSpreadRandomJoins runs random joins with a random SELECT above them.
+// TestSpreadRandomJoins runs random SELECTs over random joins.
 func TestSpreadRandomJoins(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	f, plans := openFleet(t), 0
@@ -355,8 +360,8 @@ func randomJoin(r *rand.Rand) string {
 		"SELECT DISTINCT %s FROM %s ORDER BY 1", "SELECT count(*) OVER (PARTITION BY %s), t0.id FROM %s"), group, from)
 }
 
-// During an upgrade, workers of two versions write the same exchange. If a new DuckDB changes these
-// values, protocol.PlanVersion must change.
+// During a rolling upgrade, workers of two versions write to the same exchange, so they must compute the same
+// keys. If a new DuckDB changes these values, protocol.PlanVersion must change.
 func TestKeysKeepTheirValues(t *testing.T) {
 	const key = "hash(hash(1::BIGINT, 'a', 1.5::DOUBLE, DATE '2026-01-01', NULL::INTEGER))"
 	rows, err := openWorld(t).db.Rows(t.Context(), "SELECT concat("+key+", ' ', hex("+SortKey("1", "'DESC NULLS LAST'")+"))")

@@ -10,7 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// takeAllApart finds the SQL, the types and the partial columns of each aggregate.
+// takeAllApart prepares every aggregate for splitting. It prints the arguments and the filter as SQL, determines
+// the types, and adds the aggregate's columns to the partial result.
 func (g *grouping) takeAllApart(ctx context.Context) error {
 	var calls, args, filters []node
 	for _, a := range g.aggregates {
@@ -48,7 +49,7 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 	return g.takeParts()
 }
 
-// takeParts finds the partial columns of each aggregate.
+// takeParts adds the columns that each aggregate needs to the partial result.
 func (g *grouping) takeParts() error {
 	if err := g.findValues(); err != nil {
 		return err
@@ -68,7 +69,7 @@ func (g *grouping) takeParts() error {
 	return nil
 }
 
-// typesOf returns the columns that the given expressions over the FROM produce.
+// typesOf returns the result columns of selecting the given expressions from the target's FROM clause.
 func (g *grouping) typesOf(ctx context.Context, items []node) ([]*workpb.Column, error) {
 	if len(items) == 0 {
 		return nil, nil
@@ -88,7 +89,8 @@ func (g *grouping) selecting(items []node) node {
 	return n
 }
 
-// queries builds the partial query and the combine query, and replaces the target with the merge.
+// queries builds the partial query and the combine query. It also replaces the original SELECT in the parse tree
+// with the merge query.
 func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	partial, err := g.partial(ctx)
 	if err != nil {
@@ -135,7 +137,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	}, err
 }
 
-// mergeGroups returns a query for the keys, the combined parts and the values of GROUPING.
+// mergeGroups returns the query that merges the partials by group. It selects the keys, the combined aggregate
+// states and the values of the GROUPING calls.
 func (g *grouping) mergeGroups(partials string, keys []string) string {
 	more, by := slices.Clone(g.merged), groupBy(len(keys))
 	for i, arguments := range g.groupings {
@@ -151,7 +154,8 @@ func (g *grouping) mergeGroups(partials string, keys []string) string {
 	return g.combined(g.withoutRepeats(partials, keys), keys, more) + by
 }
 
-// withoutRepeats reduces the partials to one row per group and distinct value, if countsApart is true.
+// withoutRepeats returns a subquery that reduces the partials to one row for each combination of group and
+// distinct value. If countsApart is false, it returns the partials unchanged.
 func (g *grouping) withoutRepeats(partials string, keys []string) string {
 	if !g.countsApart() {
 		return partials
@@ -160,7 +164,7 @@ func (g *grouping) withoutRepeats(partials string, keys []string) string {
 	return "(" + g.combined(partials, keys, nil) + groupBy(len(keys)) + ")"
 }
 
-// keyList returns the names of some keys in parentheses.
+// keyList returns the column names of the keys at the given indexes, as a list in parentheses.
 func keyList(indexes []int) string {
 	names := make([]string, len(indexes))
 	for i, index := range indexes {
@@ -169,7 +173,8 @@ func keyList(indexes []int) string {
 	return "(" + strings.Join(names, ", ") + ")"
 }
 
-// partial returns the query over a batch, before its columns are cast for Arrow.
+// partial returns the partial query, which aggregates one batch. Its columns are not yet cast to types that Arrow
+// can store.
 func (g *grouping) partial(ctx context.Context) (string, error) {
 	const marker = "__parts"
 	partial, values := g.selecting(append(g.namedKeys(), column(marker))), g.valueItems()
@@ -208,8 +213,8 @@ func groupBy(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combined returns a query over partials, without its GROUP BY. It selects the keys, the combined parts, and the
-// aggregates in `more`.
+// combined returns a query that combines the aggregate states in the partials. It selects the keys, the combined
+// states, and the extra items in `more`. The caller must append the GROUP BY clause.
 func (g *grouping) combined(partials string, keys, more []string) string {
 	items := slices.Clone(keys)
 	for _, p := range g.parts.list {
@@ -221,7 +226,8 @@ func (g *grouping) combined(partials string, keys, more []string) string {
 	return "SELECT " + strings.Join(append(items, more...), ", ") + " FROM " + partials
 }
 
-// finalValues returns a query for the keys and the values of the aggregates.
+// finalValues returns a query that selects the keys and computes each aggregate's final value from its combined
+// state.
 func (g *grouping) finalValues(keys []string, combined string) string {
 	items := slices.Clone(keys)
 	for i, a := range g.aggregates {

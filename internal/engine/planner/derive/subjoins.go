@@ -9,17 +9,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 )
 
-// A stage can be divided by only one key. A query that needs several keys first stores a part of its FROM,
-// together with that part's conditions and the keys that the rest of the query computes from it. The rest is then
-// planned in the same way. The part is written as a subquery (nest.go), and is used only if the query's bound plan
-// keeps its meaning.
+// A stage can be divided by only one key. If a query needs several keys, a part of its FROM clause, called a
+// subjoin, is computed and stored first. The subjoin also applies the conditions on its tables, and computes the
+// key expressions that the rest of the query needs. The rest is then planned in the same way. The subjoin is
+// written as a subquery (nest.go), and is used only if the bound plan shows that the query's meaning is unchanged.
 
-// tableNumber is the field of a table's node that holds the table's number in the bound plan while tables are
-// reordered.
+// tableNumber is the field of a table's node in which the table's number in the original plan is kept while tables
+// are reordered. It reuses a field that doesn't affect the query's meaning.
 const tableNumber = "query_location"
 
-// divideInSteps is like divide, for a query that may need several keys. It fails if it would be better to first
-// store the largeSubquery of the original query, `written`.
+// divideInSteps is like divide, but may first store a subjoin if the query needs several keys. The `written`
+// argument is the query before asSelect wrapped it. divideInSteps fails if the best remaining way would exceed a
+// slot's memory and `written` has a large subquery. The caller should then store that subquery and try again.
 func (s *spreader) divideInSteps(ctx context.Context, query, written node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return s.divide(ctx, query)
@@ -46,7 +47,7 @@ func (s *spreader) divideInSteps(ctx context.Context, query, written node) (*Sta
 	return s.followFirst(ctx, query, ways[heavy:], cannot)
 }
 
-// planAs plans a rewritten query, and gives it the column names of the original query, `written`.
+// planAs plans a rewritten query, and gives its result the column names of the original query, `written`.
 func (s *spreader) planAs(ctx context.Context, query, written node) (*Stage, error) {
 	columns, err := s.describe(ctx, written, nil)
 	if err != nil {
@@ -67,7 +68,8 @@ type rewriting struct {
 	bytes    []int64 // for each table, the size of the columns that the query uses
 }
 
-// storeSubjoin adds the stages for a part of a query, and returns the rest; nil if no part helps.
+// storeSubjoin adds stages that compute and store a subjoin of a query. It returns a copy of the query that reads
+// the stored result, or nil if no subjoin helps.
 func (s *spreader) storeSubjoin(ctx context.Context, query node) node {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {
@@ -92,7 +94,8 @@ func (s *spreader) storeSubjoin(ctx context.Context, query node) node {
 	return nil
 }
 
-// replace overwrites a node, unless that changes the query's meaning.
+// replace overwrites the node n with the node `with`, unless that would change the query's meaning. It reports
+// whether it did.
 func (r *rewriting) replace(ctx context.Context, n, with node) bool {
 	written := maps.Clone(n)
 	overwrite(n, with)
@@ -108,7 +111,8 @@ func (r *rewriting) replace(ctx context.Context, n, with node) bool {
 	return same
 }
 
-// graphs qualifies the SELECTs over large tables in a query, and returns their graphs, the outermost first.
+// graphs returns a joinGraph for each SELECT in a query that reads large tables, the outermost first. It qualifies
+// the columns of these SELECTs in place.
 func (r *rewriting) graphs(ctx context.Context, query node) (graphs []*joinGraph) {
 	if !r.readsLarge(query) || isBare(query) {
 		return nil
@@ -127,7 +131,8 @@ func (r *rewriting) graphs(ctx context.Context, query node) (graphs []*joinGraph
 	return graphs
 }
 
-// pushFilters moves the conditions on a subquery in FROM into that subquery, and so before its exchanges.
+// pushFilters finds the WHERE conditions that depend on a single subquery in FROM, and moves them into that
+// subquery. They then filter the rows before the subquery's exchanges.
 func (r *rewriting) pushFilters(ctx context.Context, j *joined) {
 	for _, name := range j.tables {
 		sub := child(child(j.refs[name], "subquery"), "node")
@@ -159,8 +164,9 @@ func (r *rewriting) pushFilters(ctx context.Context, j *joined) {
 	}
 }
 
-// wholeJoins returns the subjoins that contain all tables of a SELECT, in this order: the subjoin with all large
-// subqueries in WHERE, the subjoins with a single subquery, and the subjoin with no subquery.
+// wholeJoins returns the subjoins that contain all tables of a SELECT. They differ in which large subqueries they
+// evaluate. The first evaluates all large subqueries in WHERE, each of the next evaluates a single subquery, and
+// the last evaluates none.
 func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
 	var tests []int
 	for i, c := range whereOf(g.query) {
@@ -203,13 +209,15 @@ func (r *rewriting) storePart(ctx context.Context, g *joinGraph, part subjoin) b
 	return false
 }
 
-// isWorthStoring reports whether a subjoin does more than filter a table. Every exchange filters its table anyway.
+// isWorthStoring reports whether a subjoin does more than filter a table. Filtering alone isn't worth a stage,
+// because an exchange filters its table anyway.
 func isWorthStoring(inner node) bool {
 	from := child(inner, "from_table")
 	return len(tablesBelow(inner)) > 1 || !isTable(from) && !isBare(child(child(from, "subquery"), "node"))
 }
 
-// storeUsed is like store, for the subquery of a subjoin. It stores only the columns that the query uses.
+// storeUsed is like store, for the subquery that computes a subjoin. It stores only the columns that the rest of
+// the query uses.
 func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, inner node) error {
 	columns, err := r.describe(ctx, inner, nil)
 	if err != nil {

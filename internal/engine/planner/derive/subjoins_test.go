@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// withoutBroadcasts runs a query on slots with too little memory for any table, and returns its stages.
+// withoutBroadcasts runs a query on slots whose memory is too small to hold any table whole, and returns the
+// query's stages.
 func (f *fleet) withoutBroadcasts(query string, d *Derivation, want *answer) []*Stage {
 	f.t.Helper()
 	stages, _ := f.spread(d, Fleet{Partitions: 2, MemoryBytes: 1})
@@ -43,7 +44,7 @@ func TestSeveralKeysNeedNoBroadcast(t *testing.T) {
 		"SELECT v, w, h FROM input a ASOF JOIN b USING (s, id) JOIN c ON c.id = w",
 		"SELECT v, w FROM input a JOIN b ON upper(a.s) = upper(b.s)",
 		"SELECT v, coalesce(w, 0) FROM input a LEFT JOIN b ON v + 1 = coalesce(w, 0)",
-		// The key can be computed only for the rows that the other condition keeps.
+		// In the next query, computing the join key fails for the rows that the first condition drops.
 		"SELECT v, w FROM input a LEFT JOIN b ON b.s = 'v3' AND v = replace(b.s, 'v3', '3')::INTEGER",
 		"SELECT v FROM input a ANTI JOIN b ON w > 9 AND v = w + 1",
 		"SELECT v FROM input a SEMI JOIN b ON w > 9 AND v = w + 1",
@@ -84,7 +85,7 @@ func TestJoinOrder(t *testing.T) {
 		chain:                              smallFirst,
 		chain + " AND v = 1":               largeFirst,
 		"FROM (" + chain + ") WHERE v = 1": largeFirst,
-		// The two smaller tables share a key that may have few values.
+		// The two smaller tables share a key that may have few values, so they must not be joined first.
 		"SELECT v FROM input a, b, c WHERE b.g = c.g AND a.k = b.k AND a.id = c.id": "split b; split input; hash(k) + hash(k); split c; hash(g, id) + hash(g, id)",
 	} {
 		stages, _ := f.spread(f.derive(query), Fleet{Partitions: 4, Large: 1 << 20})

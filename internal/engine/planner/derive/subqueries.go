@@ -40,8 +40,9 @@ func replaceTable(table, query node) {
 	overwrite(table, ref)
 }
 
-// inline replaces the WITH queries in a query by subqueries. The outer argument has the WITH queries in scope, by
-// name. A WITH query with several readers is stored first, unless it only filters and projects one table.
+// inline replaces each reference to a WITH query with a subquery. The outer argument has the WITH queries of the
+// enclosing scopes, by name. If a WITH query has several readers, inline stores its result so that it runs only
+// once, unless it merely filters and projects one table.
 func (s *spreader) inline(ctx context.Context, query node, outer map[string]node) error {
 	scope := map[string]node{}
 	maps.Copy(scope, outer)
@@ -66,7 +67,8 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 			if err := s.store(ctx, body); err != nil {
 				return err
 			}
-			// Don't let one reader sort the table by a key, because another reader may depend on its order.
+			// Don't let one reader sort the stored table by its exchange key, because another reader may depend on
+			// the original order.
 			s.relations[tableName(child(body, "from_table"))].awaitsKey = false
 		}
 		scope[name] = child(entry, "value")
@@ -95,7 +97,8 @@ func (s *spreader) standsAlone(ctx context.Context, query node) bool {
 	return err == nil
 }
 
-// asSelect returns a SELECT over a set operation, and moves its DISTINCT, ORDER BY and LIMIT there.
+// asSelect wraps a set operation, such as a UNION, in a SELECT, and moves the operation's DISTINCT, ORDER BY and
+// LIMIT to that SELECT. It returns a query that already is a SELECT unchanged.
 func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	if kind(query) == "SELECT_NODE" {
 		return query, nil
@@ -113,9 +116,9 @@ func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	return outer, nil
 }
 
-// storeSubqueries stores the subqueries that are better computed once, or whose rows could differ from batch to
-// batch. It doesn't store the last layer of windows, or INTERSECT and EXCEPT over large tables, because the
-// enclosing query may use the same key.
+// storeSubqueries adds stages for the subqueries that are better computed once, or whose rows could differ from
+// batch to batch. It leaves two things in place, because the enclosing query may be divided by the same key: the
+// last layer of window functions, and INTERSECT or EXCEPT over large tables.
 func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
 	for _, sub := range subqueriesOf(query) {
 		do := s.storeSubqueries
@@ -147,7 +150,8 @@ func (s *spreader) isBetterStored(ctx context.Context, query node) bool {
 // hasModifiers reports whether a query has DISTINCT, ORDER BY or LIMIT.
 func hasModifiers(query node) bool { return len(list(query, "modifiers")) > 0 }
 
-// hasTables reports whether a query reads a table, on both sides if it is a union. A stage needs an input.
+// hasTables reports whether a query reads a table, which it must do to become a stage. For a union, both sides
+// must read a table.
 func hasTables(query node) bool {
 	if isUnion(query) {
 		return hasTables(child(query, "left")) && hasTables(child(query, "right"))
@@ -155,7 +159,8 @@ func hasTables(query node) bool {
 	return len(tablesBelow(query)) > 0
 }
 
-// largeSubquery returns the outermost subquery over large tables that can become a stage, or nil.
+// largeSubquery returns the outermost subquery that reads large tables and can become a stage, or nil if there is
+// none.
 func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 	for _, sub := range subqueriesOf(query) {
 		if isBare(sub) || !s.readsLarge(sub) {
@@ -171,24 +176,24 @@ func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 	return nil
 }
 
-// isBare reports whether a query only passes columns of a table on.
+// isBare reports whether a query does nothing but select columns from one table.
 func isBare(query node) bool {
 	table := child(query, "from_table")
 	computes := slices.ContainsFunc(nodes(query, "select_list"), func(n node) bool { return !isColumns(n) && !isPadding(n) })
 	return isTable(table) && !computes && encode(query) == encode(selectNode(list(query, "select_list"), table))
 }
 
-// isPadding reports whether an item of a SELECT is a NULL with a type, as readCopy writes it.
+// isPadding reports whether a select item is CAST(NULL AS type), which readCopy writes for a missing column.
 func isPadding(item node) bool {
 	return class(item) == "CAST" && child(child(item, "child"), "value")["is_null"] == true
 }
 
-// isColumns reports whether an item of a SELECT only passes columns on.
+// isColumns reports whether a select item is a plain column, or a star without REPLACE.
 func isColumns(item node) bool {
 	return class(item) == "COLUMN_REF" || class(item) == "STAR" && len(list(item, "replace_list")) == 0
 }
 
-// store plans a subquery as stages, and replaces it by the table of their outputs.
+// store adds the stages that compute a subquery, and changes the subquery to read their output.
 func (s *spreader) store(ctx context.Context, query node) error {
 	r, err := s.storeUnmeasured(ctx, query)
 	if err != nil {
@@ -203,7 +208,8 @@ func (s *spreader) store(ctx context.Context, query node) error {
 	return nil
 }
 
-// storeUnmeasured plans a subquery as stages, and returns the table of their outputs.
+// storeUnmeasured adds the stages that compute a subquery, and returns their output table. Unlike store, it keeps
+// the estimated size of the table and doesn't ask for a measurement.
 func (s *spreader) storeUnmeasured(ctx context.Context, query node) (*Relation, error) {
 	columns, err := s.describe(ctx, query, nil)
 	if err != nil {
@@ -224,10 +230,12 @@ func (s *spreader) storeUnmeasured(ctx context.Context, query node) (*Relation, 
 	return r, nil
 }
 
-// measure returns the measured size of a table; 0 if its stages have not run yet.
+// measure marks a table to be measured once its stages have run. It returns the table's size if the job has
+// already measured it, and 0 otherwise.
 func (s *spreader) measure(r *Relation) int64 {
 	for _, table := range s.relations {
-		// Freeze the existing stages, because they must not depend on the measured size.
+		// Forbid further changes to the existing stages. They run before the measurement, so they must not depend
+		// on its result.
 		table.awaitsKey = false
 	}
 	earlier := 0
@@ -243,9 +251,9 @@ func (s *spreader) measure(r *Relation) int64 {
 	return 0
 }
 
-// branches plans a query as one final stage, or as one final stage for each side of a UNION ALL. The stages output
-// the given columns. branches also returns an upper bound on the size of their outputs, which is 0 if there are
-// only a few rows.
+// branches plans a query and returns its final stages, which output the given columns. A large UNION ALL gets one
+// final stage for each side, and any other query gets just one. The second result is an upper bound on the total
+// size of their outputs, or 0 if the query returns only a few rows.
 func (s *spreader) branches(ctx context.Context, query node, columns []*workpb.Column) (stages []*Stage, bytes int64, err error) {
 	if !isUnion(query) || query["setop_all"] != true || hasModifiers(query) || !hasTables(query) || !s.readsLarge(query) {
 		if !s.givesFewRows(ctx, query) {
@@ -291,7 +299,7 @@ func (stage *Stage) giveByName(columns []*workpb.Column) {
 	stage.Query, stage.Result = fmt.Sprintf("SELECT %s FROM (%s)", strings.Join(items, ", "), stage.Query), columns
 }
 
-// fewRows is the largest LIMIT whose rows count as a small table.
+// fewRows is the largest LIMIT for which a query's result counts as a small table.
 const fewRows = 10_000
 
 // givesFewRows reports whether a query has a small LIMIT, or aggregates all rows into one.
@@ -305,7 +313,8 @@ func (s *spreader) givesFewRows(ctx context.Context, query node) bool {
 	return err == nil && m.Limit >= 0 && m.Limit <= fewRows || outer.Records != nil && outer.Keys() == 0
 }
 
-// copyAll replaces each table of files that a query reads by a stored copy of the columns that it reads.
+// copyAll adds a stage that copies each table of files that a query reads, and makes the query read the copies. A
+// copy has only the columns that the query uses.
 func (s *spreader) copyAll(ctx context.Context, query node) error {
 	plan, err := s.boundPlan(ctx, query)
 	if err != nil {

@@ -10,10 +10,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The time keys, time_buckets and session_start, are GROUP BY keys that no ordinary function could compute: a
-// record belongs to several hopping windows, and its session depends on other records. A SELECT with a time key is
-// cut into two parts, its records (FROM and WHERE) and its groups. SQL inserted between the two parts assigns the
-// windows.
+// The time keys are time_buckets and session_start. They are GROUP BY keys that no ordinary function could
+// compute, because a record belongs to several hopping windows, and its session depends on other records. A SELECT
+// with a time key is therefore cut in two. The first part (FROM and WHERE) produces the records, and the second
+// part groups them. Generated SQL between the two parts assigns each record to its windows.
 const (
 	hopKey     = "time_buckets"
 	sessionKey = "session_start"
@@ -21,22 +21,24 @@ const (
 
 const misplacedTimeKey = " must be a key of a GROUP BY, over an input whose columns are known or declared (--columns). "
 
-// Macros has the definitions of the time keys, by name. They expand to placeholders that have the key's type
-// and read its columns, so that the query binds. A placeholder fails if it runs.
+// Macros holds the macro definitions of time_buckets and session_start, by name. Each macro expands to a
+// placeholder expression, which has the right type and reads the right columns so that the query binds. Derive
+// replaces the placeholder, which would fail if it ran.
 var Macros = map[string]string{
 	hopKey:     placeholder(hopKey, "size INTERVAL, hop INTERVAL", "size, hop"),
 	sessionKey: placeholder(sessionKey, "gap INTERVAL", "gap"),
 }
 
-// placeholder returns the macro definition for a time key. It calls time_bucket only to get a clear error if the
-// time has the wrong type.
+// placeholder returns the CREATE MACRO statement for a time key. The macro calls time_bucket only so that the user
+// gets a clear error if the time argument has the wrong type.
 func placeholder(name, parameters, lengths string) string {
 	return fmt.Sprintf("CREATE MACRO IF NOT EXISTS %s(%s, ts) AS "+
 		"CASE WHEN CAST(concat(time_bucket(to_seconds(1), ts), %s, %s) AS BOOLEAN) THEN ts + to_seconds(0) END",
 		name, parameters, quoteText(": "+name+misplacedTimeKey), lengths)
 }
 
-// readTimeKey returns the parts of a placeholder. The name is empty if n is not a placeholder.
+// readTimeKey parses the expression that a time key's macro expands to. It returns the key's name, its interval
+// arguments and its time argument. The name is empty if n is any other expression.
 func readTimeKey(n node) (name string, lengths []node, time node) {
 	checks := nodes(n, "case_checks")
 	if len(checks) != 1 {
@@ -72,22 +74,24 @@ func refuseTimeKeys(v any) error {
 // timeGroups is a SELECT that groups by a time key.
 type timeGroups struct {
 	name string
-	// size is the length of a hopping window or a session's gap, and hop the time between two windows. Both
-	// are in microseconds.
+	// size is the length of a hopping window, or the gap that ends a session. hop is the time between the starts
+	// of two hopping windows. Both are in microseconds.
 	size, hop int64
 	time      node
-	// records is the query for the SELECT's records. Its first columns are the keys.
+	// records is a query over the SELECT's FROM and WHERE that returns the records to be grouped. Its first
+	// columns are the grouping keys.
 	records node
-	// keys are the names of the keys. The first key is the window's start. For a session, the second key is its
-	// end in microseconds. In the `records` query, these keys describe a record's newest window, or a session that
-	// consists of only that record.
+	// keys are the column names of the grouping keys. The first key is the window's start. For a session, the
+	// second key is the session's end in microseconds. The `records` query gives them preliminary values: the
+	// record's newest hopping window, or a session that contains only that record.
 	keys []string
 }
 
-// expandTimeKeys rewrites a query into one without time keys.
+// expandTimeKeys rewrites a query so that it computes its hopping windows and sessions in plain SQL.
 func (d *deriver) expandTimeKeys(ctx context.Context, root node) error {
 	hasKey := func(n node) bool { return contains([]any{n["select_list"], n["group_expressions"]}, isTimeKey) }
-	for { // Each iteration removes one time key, and copies subqueries.
+	// Each iteration removes one time key. Search the tree again each time, because the rewrite copies subqueries.
+	for {
 		found := find(root, hasKey)
 		if len(found) == 0 {
 			return refuseTimeKeys(root)
@@ -107,7 +111,8 @@ func (d *deriver) expandTimeKeys(ctx context.Context, root node) error {
 	}
 }
 
-// cutRecords takes FROM and WHERE out of a SELECT with a time key. The SELECT then reads the records as input.
+// cutRecords moves the FROM and WHERE of a SELECT with a time key into a separate query, timeGroups.records. The
+// SELECT is changed to read that query's rows as the table `input`.
 func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) {
 	misplaced := refuseTimeKeys([]any{s.target["select_list"], s.target})
 	results, err := d.describe(ctx, s.alone(), d.columns)
@@ -144,8 +149,8 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 		terms = append(terms, column(name))
 	}
 	for i, key := range g.keys {
-		// Skip the keys that are computed from the time key, such as a window's end. GROUP BY ALL includes such
-		// keys.
+		// Skip constants and the keys that are computed from the time key, such as a window's end. GROUP BY ALL
+		// makes them keys, but they don't change the groups.
 		if !contains(key, isTimeKey) && class(key) != "CONSTANT" {
 			name := fmt.Sprint("__key", i)
 			t.keys, terms, items = append(t.keys, name), append(terms, copyOf(key)), append(items, aliased(copyOf(key), name))
@@ -163,7 +168,8 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 	return t, nil
 }
 
-// isLabel reports whether a key is a time key, or a label of one.
+// isLabel reports whether a grouping key identifies a window. It must be the time key itself, or an expression
+// from which the time key can be recomputed.
 func (g *grouping) isLabel(ctx context.Context, key node, t *timeGroups) bool {
 	if isTimeKey(key) || !isTimeKey(core(key)) {
 		return isTimeKey(key)
@@ -172,7 +178,8 @@ func (g *grouping) isLabel(ctx context.Context, key node, t *timeGroups) bool {
 	return err == nil && g.invert(ctx, key, samples{types[0].GetType(), t.sampleStart()}) != nil
 }
 
-// sampleStart returns samples.start. A session can start at any time.
+// sampleStart returns the SQL for the start of the window that contains a sample time, for use as samples.start.
+// For a session, that is the time itself, because a session can start at any time.
 func (t *timeGroups) sampleStart() string {
 	if t.name == hopKey {
 		return t.newestStart(quote(sampleName))
@@ -180,7 +187,7 @@ func (t *timeGroups) sampleStart() string {
 	return quote(sampleName)
 }
 
-// The names of the first keys of timeGroups.
+// The column names for a window's start and a session's end, which are the first entries of timeGroups.keys.
 const (
 	startName = "__start"
 	endName   = "__end"
@@ -189,7 +196,8 @@ const (
 // maxHops is how many hopping windows a record may be in.
 const maxHops = 3600
 
-// newTimeGroups reads a time key. It also returns the items for the first keys of the records.
+// newTimeGroups parses a call of a time key. It also returns the select items that compute a record's window start
+// and, for a session, its end.
 func (g *grouping) newTimeGroups(ctx context.Context, key node) (*timeGroups, []node, error) {
 	name, lengths, time := readTimeKey(key)
 	texts, err := printExpressions(ctx, g.q, append(lengths, time))
@@ -214,7 +222,7 @@ func (g *grouping) newTimeGroups(ctx context.Context, key node) (*timeGroups, []
 	return t, nodes(parsed, "select_list"), err
 }
 
-// micros returns the length of an interval; 0 if it has no fixed length.
+// micros returns the length of an SQL interval in microseconds, or 0 if it has no fixed length.
 func (d *deriver) micros(ctx context.Context, interval string) int64 {
 	rows, err := d.q.Rows(ctx, "SELECT epoch_us(i) FROM (SELECT "+interval+" AS i) WHERE year(i) = 0 AND month(i) = 0")
 	if err != nil || len(rows) != 1 {
@@ -224,12 +232,13 @@ func (d *deriver) micros(ctx context.Context, interval string) int64 {
 	return n
 }
 
-// regroup rewrites the target to read all of `input` and to group by the given terms.
+// regroup rewrites the SELECT so that it reads the table `input`, has no WHERE, and groups by the given terms.
 func (g *grouping) regroup(terms []any, results []*workpb.Column) {
 	var items, set []any
 	for i := range g.items {
 		item := g.item(i)
-		if len(results) == len(g.items) { // the lengths differ if an item unnests a struct
+		// Keep the result's column names. That isn't possible if an item unnests a struct into several columns.
+		if len(results) == len(g.items) {
 			item["alias"] = results[i].GetName()
 		}
 		items = append(items, item)
@@ -242,7 +251,8 @@ func (g *grouping) regroup(terms []any, results []*workpb.Column) {
 	n["group_expressions"], n["group_sets"], n["aggregate_handling"] = terms, []any{set}, "STANDARD_HANDLING"
 }
 
-// overRecords makes the target's expressions read the columns of the records, and returns the items for them.
+// overRecords rewrites the SELECT's expressions so that they read the columns of the records query. It returns the
+// select items that the records query needs in order to provide these columns.
 func (g *grouping) overRecords(timeKey node) (items []node) {
 	seen := map[string]bool{}
 	read := func(parts ...string) string {
@@ -269,7 +279,7 @@ func (g *grouping) overRecords(timeKey node) (items []node) {
 			return true
 		})
 		for n := range objects(v) {
-			// In x.f(), the parser takes the column for a schema.
+			// Look at the schema too, because in x.f() the parser mistakes the column x for a schema.
 			if name := append(names(n), text(n, "schema"))[0]; g.base[fold(name)] && !g.ambiguous[fold(name)] {
 				read(name)
 			}
@@ -283,9 +293,9 @@ func (t *timeGroups) newestStart(time string) string {
 	return fmt.Sprintf("time_bucket(to_microseconds(%d), %s)", t.hop, time)
 }
 
-// assign returns a query that fills in the window keys of `rows`, which are records or partials. For hopping
-// windows, it repeats each row once per window. For sessions, it sets the bounds of the row's session. Rows
-// without a time get a NULL window.
+// assign wraps the query `rows`, which returns records or partials, and fills in their window keys. For hopping
+// windows, the new query repeats each row once per window. For sessions, it sets the start and end of the row's
+// session. Rows without a time get a NULL window.
 func (t *timeGroups) assign(rows string, keys []string) string {
 	if t.name == hopKey {
 		return fmt.Sprintf("SELECT * REPLACE (%s - to_microseconds(%d * unnest(range(CASE WHEN %[1]s IS NULL THEN 1 ELSE %[3]d END))) AS %[1]s) FROM (%[4]s)",

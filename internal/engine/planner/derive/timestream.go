@@ -11,17 +11,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// closingName is the name of the partials' last column, which decides when a partial's window closes. It holds the
-// start of a hopping window, or the last second in which a record could join a session. A session's true end is
-// known only after Combine has run over all partials.
+// closingName is the name of the partials' last column, from which the stream determines when a partial's window
+// closes. For a hopping window, the column holds the window's start. For a session, it holds the last second in
+// which a record could still join the session. That value is final only after Combine has run over all partials.
 const closingName = "__closing"
 
-// secondOf rounds microseconds down to a second.
+// secondOf returns an SQL expression that rounds a time in microseconds down to a whole second.
 func secondOf(micros string) string {
 	return fmt.Sprintf("epoch_us(date_trunc('second', make_timestamp(%s)))", micros)
 }
 
-// splitTimeKey derives a stream's query that has a time key.
+// splitTimeKey derives a query that reads a stream and groups by hopping windows or sessions.
 func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.Column) (*Derivation, error) {
 	s, err := d.findSpot(ctx, root, nil)
 	if err != nil || !anywhere(s.target, isTimeKey) {
@@ -58,14 +58,16 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 	if err != nil {
 		return nil, err
 	}
-	if w.Keyed = keyed; t.name == sessionKey { // sessions with one start close at different times
+	// No result column identifies a session's window, because sessions with the same start can close at different
+	// times.
+	if w.Keyed = keyed; t.name == sessionKey {
 		w.Columns = nil
 	}
 	out.ResultColumns, out.Groups = result, &Groups{Keys: len(keys), Window: w}
 	return out, d.assignPartials(ctx, t, out, keys)
 }
 
-// timeWindow describes a time key to a stream.
+// timeWindow returns the Window that a stream needs to close the hopping windows or sessions of t.
 func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error) {
 	times := copyOf(t.records)
 	times["select_list"] = []any{t.time}
@@ -88,8 +90,9 @@ func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error
 	return w, nil
 }
 
-// splitOrKeep splits a query that groups by the first columns of input. If its aggregates can't be split, the
-// partials are the records. It also returns the names of the keys in the partials.
+// splitOrKeep splits a query that groups by the first columns of `input` into a partial query and a merge. If the
+// aggregates can't be split, the partial query passes on the records unchanged, and the merge does all the work.
+// It also returns the names of the key columns in the partials.
 func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*workpb.Column, keys []string) (*Derivation, []string, error) {
 	out, err := d.split(ctx, copyOf(root), 1, result)
 	why, keeps := errors.AsType[unsplittable](err)
@@ -111,8 +114,9 @@ func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*workpb.C
 	return out, keys, err
 }
 
-// assignPartials makes the partial query read the input and assign the windows. Hopping windows are assigned
-// to partials, so that each record is aggregated once.
+// assignPartials extends the partial and combine queries in out, so that they assign rows to windows. The partial
+// query then reads the stream's input. Hopping windows are assigned after the partial aggregation, so that each
+// record is aggregated only once.
 func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Derivation, keys []string) error {
 	records, err := printOne(ctx, d.q, overBatch(t.records))
 	if err != nil {
@@ -137,7 +141,7 @@ func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Deriva
 	return err
 }
 
-// nest returns a query with another one in place of its input.
+// nest returns the outer query with its table `input` or `batch` replaced by the inner query.
 func (d *deriver) nest(ctx context.Context, outer, inner string) (string, error) {
 	root, err := parseOne(ctx, d.q, outer)
 	if err != nil {

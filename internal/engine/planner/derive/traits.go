@@ -7,19 +7,19 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Traits are the properties of a query that decide how its steps run it.
+// Traits are the properties of a query that affect how it must be run.
 type Traits struct {
 	// ReadsClock means that the query may call a function such as now.
 	ReadsClock bool
-	// Recursive means that it has a recursive WITH query.
+	// Recursive means that the query has a recursive WITH clause.
 	Recursive bool
 	// Rescans means that the query may scan its input more than once.
 	Rescans bool
-	// SetsSeed means that it calls setseed.
+	// SetsSeed means that the query calls setseed.
 	SetsSeed bool
-	// Volatile means that it takes a sample, or calls a function such as random.
+	// Volatile means that the query takes a sample, or calls a function such as random.
 	Volatile bool
-	// Filters means that it may drop records.
+	// Filters means that the query may drop records.
 	Filters bool
 	// Joins means that the query has a join, or a subquery in an expression. Both may change the order of the
 	// records.
@@ -48,14 +48,14 @@ func traitsOf(queries []any) (t Traits) {
 	return t
 }
 
-// dropsRecords reports whether a part of a query may give no row for a record.
+// dropsRecords reports whether a parse tree node may drop records, as a WHERE clause or a join does.
 func dropsRecords(n node) bool {
 	has := func(clause string) bool { return child(n, clause) != nil }
 	return kind(n) == "JOIN" || functionName(n) == "unnest" || slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
 }
 
-// onlySelects reports whether a query gives columns of the input under their own names, each once, and does nothing
-// else.
+// onlySelects reports whether a query does nothing but select columns of the input. It must not rename a column or
+// select it twice.
 func (d *deriver) onlySelects(root node, result []string) bool {
 	table := child(root, "from_table")
 	isPlainTable := isData(table) && table["sample"] == nil && len(list(table, "column_name_alias")) == 0

@@ -33,7 +33,8 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	}
 	document := documents[0]
 	switch {
-	case text(document, "error_type") == "not implemented": // PIVOT, and statements other than SELECT
+	// DuckDB can't serialize statements other than SELECT, or a PIVOT without a list of values.
+	case text(document, "error_type") == "not implemented":
 		return nil, ErrNoTree
 	case document["error"] == true:
 		return nil, &Refusal{Message: "Parser Error: " + text(document, "error_message"), Position: byteOffset(query, number(document["position"]))}
@@ -47,9 +48,10 @@ func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	return queries, keepMaterialized(ctx, q, query, queries)
 }
 
-// keepMaterialized copies the hints MATERIALIZED and NOT MATERIALIZED into trees that call volatile functions,
-// because the hints affect these functions' values. Only DuckDB's newer format includes the hints. WITH queries
-// are matched by name, and checkReprint confirms the result.
+// keepMaterialized restores the hints MATERIALIZED and NOT MATERIALIZED in the parse trees. DuckDB's default
+// serialization format omits them, so they are copied from the newer format, by the WITH query's name. This is
+// done only if the query calls a volatile function, because only then can the hints change the result.
+// checkReprint confirms the outcome.
 func keepMaterialized(ctx context.Context, q Querier, query string, trees []any) error {
 	if !strings.Contains(fold(query), "materialized") || !anywhere(trees, isVolatile) {
 		return nil
@@ -86,7 +88,8 @@ func parseOne(ctx context.Context, q Querier, query string) (node, error) {
 	return queries[0].(node), nil
 }
 
-// serialize returns DuckDB's document for each text, with the trees of its statements or with an error.
+// serialize parses each text with json_serialize_sql, and returns the decoded JSON documents. A document holds
+// either the parse trees of the text's statements or an error.
 func serialize(ctx context.Context, q Querier, texts ...string) ([]node, error) {
 	encoded, err := evaluate(ctx, q, serializeCall, texts)
 	if err != nil {
@@ -106,12 +109,12 @@ func serialize(ctx context.Context, q Querier, texts ...string) ([]node, error) 
 
 const serializeCall = "json_serialize_sql(CAST(? AS VARCHAR))"
 
-// serializeNewer returns a document in DuckDB's newer format. Only that format can represent PivotValues and casts
-// to an ENUM.
+// serializeNewer is like serialize for one text, but uses DuckDB's newer serialization format. Only that format
+// can represent PivotValues and casts to an ENUM.
 func serializeNewer(ctx context.Context, q Querier, text string) (node, error) {
 	const form = "SET storage_compatibility_version = "
-	// Changing and restoring the setting must not be interrupted, because the next job reuses this DuckDB
-	// instance.
+	// Ignore cancellation while changing and restoring the setting. It must be restored, because the next job
+	// reuses this DuckDB instance.
 	uninterrupted := context.WithoutCancel(ctx)
 	if _, err := q.Rows(uninterrupted, form+"'v1.5.0'"); err != nil {
 		return nil, err
@@ -132,7 +135,8 @@ func decode(encoded string) (document node, err error) {
 	return document, nil
 }
 
-// evaluate evaluates an expression with one parameter for each of the arguments, in a single call to DuckDB.
+// evaluate evaluates an SQL expression once for each argument, and returns the results. The expression must have
+// one parameter. All evaluations share a single call to DuckDB.
 func evaluate(ctx context.Context, q Querier, expression string, arguments []string) ([]string, error) {
 	if len(arguments) == 0 {
 		return nil, nil
@@ -144,7 +148,7 @@ func evaluate(ctx context.Context, q Querier, expression string, arguments []str
 	return rows[0], nil
 }
 
-// number returns an integer of a tree; -1 if v is none.
+// number converts a value of a parse tree to an int. It returns -1 if v is not an integer.
 func number(v any) int {
 	n, err := strconv.Atoi(fmt.Sprint(v))
 	if err != nil {
@@ -183,7 +187,7 @@ func aliased(e node, alias any) node {
 	return e
 }
 
-// listOf converts a slice to a list of a tree.
+// listOf converts a slice to []any, the type of lists in a parse tree.
 func listOf[T any](items []T) []any {
 	out := make([]any, len(items))
 	for i, item := range items {
@@ -210,12 +214,12 @@ func integer(n int) node {
 	}
 }
 
-// castNode returns a cast to a type without parameters.
+// castNode returns a node that casts e to a type. The type must have no parameters.
 func castNode(e node, typ string) node {
 	return node{"class": "CAST", "type": "OPERATOR_CAST", "alias": "", "child": e, "cast_type": node{"id": typ, "type_info": nil}, "try_cast": false}
 }
 
-// call returns a call of a function.
+// call returns a parse tree node for a function call.
 func call(function string, arguments ...any) node {
 	return node{
 		"class": "FUNCTION", "type": "FUNCTION", "alias": "", "function_name": function, "schema": "", "catalog": "",
@@ -241,7 +245,7 @@ func list(n node, key string) []any {
 	return l
 }
 
-// elements returns the elements of a list that have the type T.
+// elements returns those elements of the list n[key] that have the type T.
 func elements[T any](n node, key string) (out []T) {
 	for _, v := range list(n, key) {
 		if e, ok := v.(T); ok {
@@ -265,21 +269,21 @@ func kind(n node) string { return text(n, "type") }
 // names returns the parts of a column reference.
 func names(ref node) []string { return elements[string](ref, "column_names") }
 
-// functionName returns the name of a call, in lower case.
+// functionName returns the name of the function that n calls, in lower case.
 func functionName(n node) string { return lower(n, "function_name") }
 
-// plainStar reports whether a star leaves its columns unchanged.
+// plainStar reports whether a star has no COLUMNS pattern, REPLACE or RENAME.
 func plainStar(e node) bool {
 	return e["expr"] == nil && len(list(e, "replace_list")) == 0 && len(list(e, "rename_list")) == 0
 }
 
-// fold lower-cases a name as DuckDB does when comparing names: only ASCII letters change. With any other rule,
-// this package could take a name for a table while DuckDB takes it for a file.
+// fold lower-cases a name as DuckDB does when it compares names: only ASCII letters change. Using any other rule
+// would be unsafe, because this package could accept a name as a table's while DuckDB treats it as a file name.
 var fold = sqlname.Fold
 
 var sameName = sqlname.Equal
 
-// lower returns a name in lower case.
+// lower returns the string n[key] in lower case.
 func lower(n node, key string) string { return fold(text(n, key)) }
 
 // withQueries returns the entries of a query's WITH clause.
@@ -291,7 +295,8 @@ func prependWith(query node, entries []node) node {
 	return query
 }
 
-// overwrite replaces an object in its tree.
+// overwrite replaces the contents of n with the contents of `with`, so that the tree that holds n changes in
+// place.
 func overwrite(n, with node) {
 	clear(n)
 	maps.Copy(n, with)

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// plainTypes are the types that Arrow carries unchanged.
+// plainTypes are the DuckDB types whose values survive a round trip through Arrow unchanged.
 var plainTypes = map[string]bool{
 	"BOOLEAN": true, "TINYINT": true, "SMALLINT": true, "INTEGER": true, "BIGINT": true,
 	"UTINYINT": true, "USMALLINT": true, "UINTEGER": true, "UBIGINT": true,
@@ -25,11 +25,15 @@ var textTypes = map[string]bool{
 	"TIME": true, "TIME_NS": true, "TIME WITH TIME ZONE": true, "INTERVAL": true, "JSON": true,
 }
 
-// wired returns columns in types that Arrow carries unchanged from one query to another.
+// wired returns the columns with the types in which they are passed from one query to the next as Arrow data.
+// Types that Arrow can't hold without loss become VARCHAR. It returns an error for a type that can't be passed at
+// all.
 func wired(columns []*workpb.Column) (out []*workpb.Column, err error) {
 	for _, c := range columns {
 		out = append(out, &workpb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
-			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() { // DuckDB can't print a cast to a nested ENUM
+			// Accept an ENUM only as the type of a whole column, because DuckDB can't print a cast to a nested
+			// ENUM.
+			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() {
 				return "VARCHAR"
 			}
 			if !plainTypes[t] && !strings.HasPrefix(t, "DECIMAL(") {
@@ -41,8 +45,9 @@ func wired(columns []*workpb.Column) (out []*workpb.Column, err error) {
 	return out, err
 }
 
-// Carry adapts a query whose answer another query reads. It returns the adapted query and two lists of columns:
-// `seen` as the next query declares them, with unique names, and `wire` as Arrow carries them.
+// Carry adapts a query so that its answer can be passed to another query as Arrow data. It returns the adapted
+// query and two descriptions of its columns, both with unique names. `seen` has the original types, which the next
+// query sees. `wire` has the types that are used in Arrow.
 func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire []*workpb.Column, err error) {
 	seen = distinctNames(columns)
 	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
@@ -51,8 +56,8 @@ func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire 
 	return query, seen, wire, err
 }
 
-// ForText adapts a query whose answer is written as text. It lets DuckDB format the intervals, because Arrow can't
-// hold the longest intervals.
+// ForText adapts a query whose answer is written as text. It casts intervals to VARCHAR inside DuckDB, because
+// Arrow can't hold the longest intervals.
 func ForText(query string, columns []*workpb.Column) (showing string, shown []*workpb.Column) {
 	for _, c := range columns {
 		shown = append(shown, &workpb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
@@ -68,7 +73,8 @@ func ForText(query string, columns []*workpb.Column) (showing string, shown []*w
 	return cast(query, columns, shown), shown
 }
 
-// distinctNames numbers repeated column names, as DuckDB does.
+// distinctNames returns copies of the columns with unique names. It appends a number to a repeated name, as DuckDB
+// does.
 func distinctNames(columns []*workpb.Column) (distinct []*workpb.Column) {
 	for i, name := range reader.Distinct(format.NamesOf(columns)) {
 		distinct = append(distinct, &workpb.Column{Name: name, Type: columns[i].GetType(), Form: columns[i].GetForm()})
@@ -76,7 +82,7 @@ func distinctNames(columns []*workpb.Column) (distinct []*workpb.Column) {
 	return distinct
 }
 
-// cast gives a query's answer the names and types that are wanted.
+// cast wraps a query whose result columns are `got`, so that they have the names and types of `want`.
 func cast(query string, got, want []*workpb.Column) string {
 	inner, items := make([]string, len(got)), make([]string, len(got))
 	for i, c := range want {

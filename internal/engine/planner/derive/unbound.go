@@ -7,9 +7,9 @@ import (
 	"slices"
 )
 
-// RowByRow rewrites a query over `input` to read `batch`, if the query treats each row independently whatever the
-// columns are. Otherwise it returns "". It recognizes only `SELECT expressions FROM input WHERE condition`,
-// possibly nested.
+// RowByRow checks whether a query over `input` treats each row independently, without knowing the input's columns.
+// If so, it returns the query rewritten to read `batch`. Otherwise it returns "". It recognizes only `SELECT
+// expressions FROM input WHERE condition`, possibly nested.
 func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 	queries, err := parse(ctx, q, query)
 	if errors.Is(err, ErrNoTree) {
@@ -48,7 +48,8 @@ func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 
 var calledName = regexp.MustCompile(`(\w+)"?\(`)
 
-// callsAggregate reports whether expressions call an aggregate, also through macros such as geomean.
+// callsAggregate reports whether any of the expressions calls an aggregate, either directly or through a macro
+// such as geomean.
 func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, error) {
 	var called []string
 	for n := range objects(expressions) {

@@ -7,18 +7,20 @@ import (
 
 // Usage says how a query uses an input whose columns are unknown. All names are in lower case.
 type Usage struct {
-	// Names has the columns that the query may read, and other names in its expressions.
+	// Names lists every column that the query may read by name. It may include other names from the query, such as
+	// aliases.
 	Names []string
-	// Passes means that the answer includes all columns that are not in Names unchanged, except for those in
-	// Dropped. If it is false, the query ignores such columns.
+	// Passes means that the query copies the columns that it doesn't name to its answer, as `*` does. Dropped
+	// lists the columns that EXCLUDE removes from the copy. If Passes is false, the query ignores the columns that
+	// it doesn't name.
 	Passes  bool
 	Dropped []string
-	// ReadsMembers means that it may name a member of a STRUCT.
+	// ReadsMembers means that the query may refer to a field of a STRUCT.
 	ReadsMembers bool
-	// ReadsAmbiguous means that a name would mean something else if its column were missing. This happens if the
-	// name is also an alias, or if it is `user`, which is also a DuckDB function.
+	// ReadsAmbiguous means that a name in the query would silently refer to something else if the input had no
+	// such column. This happens if the name is also an alias, or if it is `user`, which is also a DuckDB function.
 	ReadsAmbiguous bool
-	// TakesFirst means that it needs only the first records.
+	// TakesFirst means that the query needs only the first records of its input.
 	TakesFirst bool
 }
 
@@ -48,7 +50,8 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 			return nil
 		}
 		path := u.addNames(n)
-		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) { // a whole row
+		// A table's name used as a value stands for the whole row, so the query reads all columns.
+		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) {
 			return nil
 		}
 		u.ReadsAmbiguous = u.ReadsAmbiguous || slices.Equal(path, []string{"user"})
@@ -63,7 +66,7 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	return u
 }
 
-// readsAlias reports whether a SELECT names one item's alias in another item, or in its condition.
+// readsAlias reports whether a SELECT uses the alias of one select item in another item or in WHERE.
 func readsAlias(query node) bool {
 	items := nodes(query, "select_list")
 	for i, item := range items {
@@ -78,13 +81,17 @@ func readsAlias(query node) bool {
 	return false
 }
 
-// addNames adds the names in a node to u.Names. It returns the parts of the column name that the node refers to.
+// addNames adds the names in a node to u.Names. If the node refers to a column, it returns the dot-separated parts
+// of that reference.
 func (u *Usage) addNames(n node) (path []string) {
-	path = folded(append(names(n), text(n, "catalog"), text(n, "schema"))) // x.lower() has the schema x
-	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {      // the parser qualifies the calls that it generates
+	// Include the qualifiers, because in x.lower() the parser mistakes the column x for a schema.
+	path = folded(append(names(n), text(n, "catalog"), text(n, "schema")))
+	// The parser adds the schema "main" to the calls that it generates itself, so it isn't part of a column
+	// reference.
+	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {
 		u.Names, path = append(u.Names, "main"), path[1:]
 	}
-	// The field "column" occurs in RENAME.
+	// Also collect the node's alias, and the JSON field "column", which holds the old name in a RENAME.
 	u.Names = slices.Concat(u.Names, path, folded([]string{text(n, "alias"), text(n, "column")}))
 	return path
 }
@@ -118,9 +125,9 @@ func selectsOf(query node) (layers []node) {
 	return nil
 }
 
-// passingStars returns the stars of a SELECT whose columns are only copied to its answer. It also rewrites the row
-// in unnest(struct_update(__record, …)) as a star. The Python package uses that form to set a column whether or
-// not the column exists.
+// passingStars returns the stars in a select list that merely copy their columns to the answer. It treats
+// unnest(struct_update(__record, …)) as such a star too, and replaces __record with a star in the tree. The Python
+// package generates that form to set a column whether or not the column exists.
 func passingStars(query node) (stars []node) {
 	usesAll := func(n node) bool {
 		return kind(n) == "DISTINCT_MODIFIER" || anywhere(n["orders"], func(e node) bool { return class(e) == "CONSTANT" })
@@ -128,8 +135,8 @@ func passingStars(query node) (stars []node) {
 	if anywhere(query["modifiers"], usesAll) || len(list(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING" {
 		return nil
 	}
-	// mayRename is set once an earlier item could have any column's name. A later star's column x might then
-	// become x_1.
+	// mayRename is set after a star or an unnest, which can output columns with any name. DuckDB might then rename
+	// a later star's column x to x_1.
 	mayRename := false
 	for _, item := range nodes(query, "select_list") {
 		row := argumentOf(argumentOf(item, "unnest"), "struct_update")
@@ -148,7 +155,7 @@ func passingStars(query node) (stars []node) {
 	return stars
 }
 
-// argumentOf returns the first argument of a call, or nil if it is not a call of the given function.
+// argumentOf returns the first argument of a call to the given function. It returns nil for any other node.
 func argumentOf(call node, function string) node {
 	if arguments := nodes(call, "children"); functionName(call) == function && len(arguments) > 0 {
 		return arguments[0]

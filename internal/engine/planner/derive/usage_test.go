@@ -9,7 +9,8 @@ import (
 
 func TestUsage(t *testing.T) {
 	w := openWorld(t)
-	for query, want := range map[string]string{ // the names, whether it passes others, and the dropped ones
+	// Each wanted text has the fields Names, Passes and Dropped. It is empty if UsageOf returns nil.
+	for query, want := range map[string]string{
 		"SELECT count(*) FROM input":                                            "[] false []",
 		"SELECT A, b.upper() FROM (FROM input WHERE c) ORDER BY d":              "[a b c d] false []",
 		"SELECT * EXCLUDE (A) RENAME (b AS c) FROM input":                       "[b] true [a]",

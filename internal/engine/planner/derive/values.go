@@ -8,14 +8,16 @@ import (
 	"strings"
 )
 
-// Partials carry the arguments of aggregates such as count(DISTINCT x) as additional keys. If several such
-// arguments were in one row, each combination of their values would need a row. So each record is copied instead:
-// copy i has only argument i, and copy 0 feeds the other aggregates. Arguments of the same type share a column.
+// For an aggregate such as count(DISTINCT x), the partial query groups by x as an additional key. If it grouped by
+// several such arguments at once, it would need a row for each combination of their values. So it makes copies of
+// each record instead: copy i holds only argument i, and copy 0 feeds the other aggregates. Arguments of the same
+// type share a column.
 
 // copyName is the name of the column that numbers the copies of a record.
 const copyName = "__copy"
 
-// distinctValue is an argument whose distinct values the partials carry.
+// distinctValue is the argument of an aggregate with DISTINCT, such as x in count(DISTINCT x). The partials hold
+// its distinct values.
 type distinctValue struct{ sql, typ string }
 
 var arraySize = regexp.MustCompile(`\[\d+\]`)
@@ -28,7 +30,8 @@ func isDistinctCall(n node) bool { return n["distinct"] == true }
 // isDistinct reports whether an aggregate needs the distinct values of its argument.
 func (a *aggregate) isDistinct() bool { return isDistinctCall(a.node) && !idempotent[a.name] }
 
-// value returns the aggregate's argument, which is NULL in the rows that its filter drops.
+// value returns the aggregate's argument. If the aggregate has a FILTER, the result is NULL for the rows that the
+// filter rejects.
 func (a *aggregate) value() distinctValue {
 	if a.filter == "" {
 		return distinctValue{a.args[0], a.argType}
@@ -36,7 +39,8 @@ func (a *aggregate) value() distinctValue {
 	return distinctValue{fmt.Sprintf("CASE WHEN %s THEN %s END", a.filter, a.args[0]), a.argType}
 }
 
-// findValues collects the distinct arguments, and decides whether records are copied.
+// findValues collects the arguments of the aggregates with DISTINCT in g.values. It also decides whether the
+// partial query makes copies of each record.
 func (g *grouping) findValues() error {
 	lists := false
 	for _, a := range g.aggregates {
@@ -57,18 +61,22 @@ func (g *grouping) findValues() error {
 	return nil
 }
 
-// mayCopy reports whether records can be copied. Without an exchange by values, copies only add work.
+// mayCopy reports whether the partial query may make one copy of each record per DISTINCT argument. Copies are
+// used only if the merge removes duplicates in a separate step (see countsApart). Otherwise they would only add
+// work.
 func (g *grouping) mayCopy() bool {
-	// The copies must all pass or all fail WHERE. But a star there would see the copy's number, and random() would
-	// be evaluated for each copy separately.
+	// WHERE must keep or drop all copies of a record together. That isn't guaranteed if it has a star, which would
+	// include the copy's number, or if random() is evaluated for each copy separately.
 	copiesDiffer := contains(g.spot.target["where_clause"], isClass("STAR")) || anywhere(g.spot.target, isVolatile)
 	return g.countsApart() && !copiesDiffer && !slices.ContainsFunc(g.values, distinctValue.hasArray)
 }
 
-// countsApart reports whether the merge removes duplicate values in a separate subquery. That subquery can be
-// divided among batches by these values. An aggregate without keys could not be divided otherwise.
+// countsApart reports whether the merge removes duplicate values in a separate subquery before it aggregates them.
+// The subquery can be divided among batches by those values. That is the only way to divide an aggregate that has
+// no grouping keys.
 func (g *grouping) countsApart() bool {
-	// Several distinct values can be carried from run to run only as copies.
+	// An incremental job with several DISTINCT arguments needs the subquery, because its state can hold their
+	// values only as copied records.
 	if g.in.Grows && len(g.values) > 1 {
 		return g.sets == nil
 	}
@@ -78,9 +86,10 @@ func (g *grouping) countsApart() bool {
 	return len(g.keys) == 0 || g.spot.largeGroups
 }
 
-// valueName returns the name of the partials' column for a value.
+// valueName returns the name of the column that holds v in the partials.
 func (g *grouping) valueName(v distinctValue) string {
-	// Don't share columns by type, because the types may differ in a later run.
+	// In an incremental job, give each value its own column. Values of the same type can't share a column, because
+	// their types may differ in a later run.
 	if g.in.Grows {
 		return fmt.Sprint("__d", slices.Index(g.values, v))
 	}
@@ -100,7 +109,8 @@ func (g *grouping) valueNames() (names []string) {
 	return names
 }
 
-// takeDistinct makes an aggregate run in the merge, over the values that the partials carry.
+// takeDistinct splits an aggregate with DISTINCT. The aggregate runs entirely in the merge, over the distinct
+// values that the partials hold.
 func (g *grouping) takeDistinct(a *aggregate, index int) {
 	argument := g.valueName(a.value())
 	if g.copies {
@@ -113,7 +123,7 @@ func (g *grouping) takeDistinct(a *aggregate, index int) {
 	g.merged = append(g.merged, fmt.Sprintf("%s(%s) AS %s", a.name, argument, a.final))
 }
 
-// valueItems returns the partial's select items for the columns of valueNames.
+// valueItems returns the select items with which the partial query computes the columns of valueNames.
 func (g *grouping) valueItems() (items []string) {
 	for _, name := range g.valueNames() {
 		var cases []string
@@ -134,7 +144,8 @@ func (g *grouping) valueItems() (items []string) {
 	return items
 }
 
-// copyRecords joins the partial's FROM with the numbers of the copies.
+// copyRecords makes the partial query see several numbered copies of each record, by cross-joining its FROM clause
+// with a range of numbers.
 func (g *grouping) copyRecords(ctx context.Context, partial node) error {
 	first := 1
 	if len(g.parts.list) > 0 {

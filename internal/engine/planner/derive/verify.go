@@ -11,8 +11,8 @@ import (
 // enumStatement matches the statements that run before a PIVOT. Its capture group is the inner query.
 var enumStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS ENUM \((.*)\)$`)
 
-// Verify applies the rules for a user's query to a step that another worker has derived.
-// It returns a *Refusal if the step does more than select from its batch and its tables.
+// Verify checks a step that another worker has derived against the same rules as a user's query. It returns a
+// *Refusal if the step does anything but select from its batch and its tables.
 func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 	var tables []string
 	for _, t := range step.GetTables() {
@@ -37,7 +37,8 @@ func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 		if traitsOf(parsed).SetsSeed && !step.GetSetsSeed() {
 			return refuse("a query sets the seed of other jobs")
 		}
-		// Unlike a user's query, a derived one may define `input`.
+		// Call checkNodes rather than check, because a derived query, unlike a user's query, may have a WITH query
+		// named `input`.
 		if err := checkNodes(parsed, tables); err != nil {
 			return err
 		}

@@ -13,9 +13,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// reach appends the virtual columns that a query needs to the query's tables. A virtual column is needed only if
-// DuckDB can't bind the query without it, so a user's column, alias or table of the same name takes precedence.
-// reach then rewrites the tree so that `*` and similar forms omit the virtual columns.
+// reach finds the virtual columns, such as filename, that the queries need, and adds them to d.columns. A virtual
+// column is needed only if DuckDB can't bind the query without it. So a user's column, alias or table of the same
+// name takes precedence. reach then rewrites the trees so that `*` and similar forms omit the virtual columns.
 func (d *deriver) reach(ctx context.Context, queries []any) error {
 	named := d.mentionedVirtual(queries)
 	d.setVirtual(named)
@@ -44,8 +44,8 @@ func without(columns []*workpb.Column, c *workpb.Column) []*workpb.Column {
 	return slices.DeleteFunc(slices.Clone(columns), func(other *workpb.Column) bool { return other == c })
 }
 
-// keepAliases hides the virtual column c from each SELECT that has an alias of the same name, provided that the
-// query still binds without the column there.
+// keepAliases keeps the virtual column c from shadowing an alias of the same name. It hides c from each SELECT
+// that defines such an alias, unless the query would then fail to bind.
 func (d *deriver) keepAliases(ctx context.Context, queries []any, c *workpb.Column) {
 	isAlias := func(item node) bool { return sameName(text(item, "alias"), c.GetName()) }
 	for _, at := range find(queries, func(n node) bool { return slices.ContainsFunc(nodes(n, "select_list"), isAlias) }) {
@@ -67,7 +67,7 @@ func (d *deriver) binds(ctx context.Context, queries []any) bool {
 	})
 }
 
-// hideAll applies hide to a whole tree.
+// hideAll calls hide for every node of a tree, so that `*` and similar forms omit the virtual columns.
 func (d *deriver) hideAll(ctx context.Context, t any) error {
 	for n := range objects(t) {
 		if err := d.hide(ctx, t, n); err != nil {
@@ -83,7 +83,8 @@ func hasColumn(columns []*workpb.Column, name string) bool {
 
 func (d *deriver) isVirtual(name string) bool { return hasColumn(d.virtual, name) }
 
-// tablesOf returns the places where a SELECT, PIVOT or JOIN reads input or batch directly.
+// tablesOf returns the references to `input` or `batch` that a SELECT, PIVOT or JOIN reads directly, not through a
+// subquery.
 func tablesOf(n node) []node {
 	switch kind(n) {
 	case "SELECT_NODE":
@@ -94,7 +95,7 @@ func tablesOf(n node) []node {
 	return tablesIn(n)
 }
 
-// tablesIn returns the places where a FROM reads input or batch directly.
+// tablesIn returns the references to `input` or `batch` in a FROM clause. It doesn't look into subqueries.
 func tablesIn(from node) []node {
 	switch {
 	case isData(from):
@@ -120,13 +121,15 @@ func hasName(names []string, name string) bool {
 	return slices.ContainsFunc(names, func(s string) bool { return sameName(s, name) })
 }
 
-// hide keeps the virtual columns out of the constructs in n that use all columns of a table, such as `*`.
+// hide rewrites the node n so that constructs that use all columns of a table, such as `*`, don't see the virtual
+// columns. The argument t is the whole tree.
 func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	tables := tablesOf(n)
 	switch {
 	case len(tables) == 0 || len(d.virtual) == 0:
 	case kind(n) == "PIVOT":
-		// A PIVOT groups by all columns that it doesn't name, so pass it only the virtual columns that it names.
+		// A PIVOT implicitly groups by every column that it doesn't mention. So hide the virtual columns from it,
+		// except for the ones that it mentions.
 		parts := maps.Clone(n)
 		delete(parts, "source")
 		enclose(child(n, "source"), slices.DeleteFunc(slices.Clone(d.virtual), func(c *workpb.Column) bool { return !mentions(parts, c.GetName()) }))
@@ -135,7 +138,8 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	case kind(n) == "SELECT_NODE":
 		for _, table := range tables {
 			if slices.ContainsFunc(elements[string](table, "column_name_alias"), d.isVirtual) {
-				enclose(table, nil) // a column alias has the name of a virtual column
+				// One of the table's column aliases clashes with a virtual column, so hide all virtual columns.
+				enclose(table, nil)
 			} else if err := d.leaveOut(ctx, t, n, table); err != nil {
 				return err
 			}
@@ -144,7 +148,8 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	return nil
 }
 
-// enclose replaces a FROM with a subquery that selects `*` and the given virtual columns.
+// enclose replaces a part of a FROM clause with a subquery that selects `*` and the given virtual columns from it.
+// Other virtual columns are then hidden.
 func enclose(from node, virtual []*workpb.Column) {
 	inner := maps.Clone(from)
 	items := []any{star()}
@@ -159,14 +164,15 @@ func enclose(from node, virtual []*workpb.Column) {
 	overwrite(from, outer)
 }
 
-// expressions are the parts of a SELECT that hold expressions over its FROM.
+// expressions are the JSON fields of a SELECT that hold expressions over the columns of its FROM clause.
 var expressions = []string{"select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers"}
 
 // leaveOut rewrites the expressions of a SELECT so that they omit the virtual columns of one table.
 func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 	for _, item := range nodes(n, "select_list") {
 		if text(item, "alias") == "" && d.isVirtual(plainName(item)) {
-			item["alias"] = names(item)[0] // DuckDB names the column as the query spells it
+			// Add an alias, so that the result column is spelled as in the query.
+			item["alias"] = names(item)[0]
 		}
 	}
 	err := d.writeRows(ctx, t, n, table)
@@ -175,8 +181,8 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 			if class(e) == "STAR" && err == nil {
 				err = d.exclude(ctx, e, alias(table))
 			}
-			// Refuse a position that could refer to a virtual column, or to a column after it. In ORDER BY,
-			// positions refer to the answer's columns, so they are safe.
+			// Refuse a positional reference such as #5 if it could point to a virtual column, or to a column after
+			// one. ORDER BY is exempt, because positions there refer to the answer's columns.
 			if class(e) == "POSITIONAL_REFERENCE" && number(e["index"]) > len(d.in.Columns) && key != "modifiers" {
 				err = at(e, "a query that reads %s can't name this column by its position: write its name", d.virtual[0].GetName())
 			}
@@ -186,7 +192,8 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 	return err
 }
 
-// writeRows replaces a table's name, used as a value, by a struct of the table's own columns.
+// writeRows rewrites uses of a table's name as a value, as in SELECT t FROM input t. Each use becomes a struct of
+// the table's real columns, without the virtual ones.
 func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
 	uses, err := d.rowUses(ctx, t, n, table)
 	if len(uses) == 0 || err != nil {
@@ -205,9 +212,9 @@ func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
 	return nil
 }
 
-// rowUses returns the places in a SELECT where a table's name refers to its whole row, rather than to a column, an
-// alias or a lambda's parameter. It tests each place by substituting a struct of all columns, which must give the
-// same plan.
+// rowUses returns the places in a SELECT where a table's name stands for its whole row, rather than for a column,
+// an alias or a lambda's parameter. To test a place, it substitutes a struct of all columns, and checks that the
+// plan stays the same.
 func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, error) {
 	uses := find(n, func(e node) bool { return sameName(plainName(e), alias(table)) })
 	if len(uses) == 0 {
@@ -218,7 +225,8 @@ func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, 
 		root = t.([]any)[len(t.([]any))-1].(node)
 	}
 	plan := d.unnamedPlan(ctx, root)
-	if plan == "" { // the query may bind only after the rewrite, or after its PIVOT has run
+	// Fall back to a guess. A valid query may not bind until it is rewritten, or until its PIVOT has run.
+	if plan == "" {
 		return d.likelyRowUses(ctx, t, n, table, uses)
 	}
 	row, err := d.rowOf(ctx, table, d.columns)
@@ -233,8 +241,9 @@ func (d *deriver) rowUses(ctx context.Context, t any, n, table node) ([]*place, 
 	}), nil
 }
 
-// likelyRowUses is the fallback for rowUses if the query has no plan. It returns the uses of the table's name in
-// the SELECT's expressions, unless a column has that name too.
+// likelyRowUses is the fallback for rowUses if the query has no plan. It assumes that the table's name stands for
+// the whole row wherever it occurs in the SELECT's expressions. If a column has the same name as the table, it
+// returns nothing.
 func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses []*place) ([]*place, error) {
 	uses = slices.DeleteFunc(uses, func(at *place) bool {
 		for at.parent.parent != nil {
@@ -252,7 +261,8 @@ func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses 
 	return uses, nil
 }
 
-// rowOf returns a struct expression with the given leading columns of a table.
+// rowOf returns a struct_pack expression over the given columns of a table. They must be the table's first
+// columns, in order.
 func (d *deriver) rowOf(ctx context.Context, table node, columns []*workpb.Column) (node, error) {
 	fields := format.NamesOf(columns)
 	copy(fields, elements[string](table, "column_name_alias"))
@@ -275,14 +285,14 @@ func (d *deriver) exclude(ctx context.Context, star node, table string) error {
 		if !slices.ContainsFunc(d.virtual, func(c *workpb.Column) bool { return matches(pattern, c.GetName()) }) {
 			return nil
 		}
-		// Use a lambda, which matches the pattern against the names that remain after an inner star has excluded
-		// the virtual columns.
+		// Replace the pattern with a lambda, because that form has an inner star. The virtual columns can then be
+		// excluded from the inner star before the pattern is matched.
 		e, err := expression(ctx, d.q, "COLUMNS(lambda name: regexp_matches(name, "+quoteText(pattern)+"))")
 		if err != nil {
 			return err
 		}
 		star["expr"] = e["expr"]
-		return nil // the walk visits that star next
+		return nil // the caller's walk visits the inner star next, and excludes the columns
 	}
 	if relation := text(star, "relation_name"); star["expr"] != nil || relation != "" && !sameName(relation, table) {
 		return nil
@@ -301,8 +311,8 @@ func matches(pattern, name string) bool {
 	return found || err != nil
 }
 
-// joinUsing rewrites a NATURAL JOIN as a join with USING. It matches the columns of `*` on the left
-// with any on the right.
+// joinUsing rewrites a NATURAL JOIN as a join with USING. The join columns are the left side's columns that the
+// right side also has. Virtual columns count only on the right side.
 func (d *deriver) joinUsing(ctx context.Context, t any, join node) error {
 	// Mark the join as CROSS for now, so that describing its sides doesn't rewrite it again.
 	join["ref_type"] = "CROSS"
@@ -330,7 +340,7 @@ func (d *deriver) joinUsing(ctx context.Context, t any, join node) error {
 	return nil
 }
 
-// columnsOf returns the columns of `*` over a FROM.
+// columnsOf returns the columns that `SELECT *` would return for the given FROM clause.
 func (d *deriver) columnsOf(ctx context.Context, t any, from node) ([]*workpb.Column, error) {
 	var with []node
 	for n := range objects(t) {

@@ -16,7 +16,7 @@ import (
 )
 
 // TestVirtual checks that queries over files give the same answers as in DuckDB, whose readers have the virtual
-// column `filename`. $ stands for the files.
+// column `filename`. In the queries, $ stands for the files.
 func TestVirtual(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -133,7 +133,9 @@ func TestVirtualColumnsHideNoName(t *testing.T) {
 	w.exec(`CREATE TABLE input AS FROM (VALUES (1, 'x'), (2, 'y')) t(a, k); CREATE TABLE u AS SELECT 1 AS a, 'x' AS filename`)
 	virtual := []*workpb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
 	in := Table{Columns: w.types("input"), Virtual: virtual, PerFile: []string{"filename"}, Others: []string{"u"}}
-	for query, same := range map[string]string{ // the same query without virtual columns, if it needs one
+	// If a query does need a virtual column, the map's value is an equivalent query without virtual columns.
+	// Otherwise it is empty.
+	for query, same := range map[string]string{
 		`SELECT a * 100 AS "offset" FROM input WHERE "offset" > 150`:                                          "",
 		`SELECT a * 100 AS "offset", "offset" + 1 FROM input`:                                                 "",
 		"SELECT k AS filename FROM input WHERE filename = 'x'":                                                "",

@@ -13,7 +13,7 @@ func walk(v any, visit func(n node) bool) {
 		if !visit(v) {
 			return
 		}
-		var room [8]string // keeps the keys on the stack
+		var room [8]string // a buffer for the keys, which avoids a heap allocation
 		for _, k := range childKeys(v, room[:0]...) {
 			walk(v[k], visit)
 		}
@@ -24,8 +24,8 @@ func walk(v any, visit func(n node) bool) {
 	}
 }
 
-// childKeys returns the sorted keys under which n may hold other objects. It appends them to keys, which must be
-// empty.
+// childKeys returns the keys of n whose values may contain other objects, in sorted order. The keys argument is an
+// optional empty buffer for the result.
 func childKeys(n node, keys ...string) []string {
 	for k, v := range n {
 		_, isObject := v.(node)
@@ -61,8 +61,8 @@ func walkHere(v any, visit func(n node) bool) {
 	})
 }
 
-// rewrite replaces objects in v from the top down. The replace function returns the new object, and true if its
-// children should be left unchanged.
+// rewrite replaces objects in v from the top down, and returns the result. The replace function returns the
+// object's replacement, and true if rewrite should not descend into that replacement.
 func rewrite(v any, replace func(n node) (node, bool)) any {
 	switch v := v.(type) {
 	case node:
@@ -126,8 +126,8 @@ func (p *place) within(of string) bool {
 	return p != nil && (kind(p.node) == of || p.parent.within(of))
 }
 
-// withClauses yields the WITH queries that are visible at a place, one clause at a time, innermost first. A WITH
-// query can see only the earlier queries of its own clause.
+// withClauses yields the WITH queries that are visible at p, one WITH clause at a time, innermost first. If p is
+// inside a WITH query, only the earlier queries of the same clause are visible.
 func (p *place) withClauses() iter.Seq[[]node] {
 	return func(yield func([]node) bool) {
 		for at := p; at.parent != nil; at = at.parent {

@@ -16,30 +16,33 @@ import (
 type Groups struct {
 	// Keys is the number of leading columns that identify a partial's group.
 	Keys int
-	// Window is the key that rises with the records' time; nil if there is none.
+	// Window describes the grouping key that is a time window, and so increases with the records' time. It is nil
+	// if there is no such key.
 	Window *Window
 }
 
-// Window is a key like time_bucket(INTERVAL '10 s', ts). Times are in microseconds since
-// 1970.
+// Window describes a grouping key that is a time window, such as time_bucket(INTERVAL '10 s', ts). Times are in
+// microseconds since 1970.
 type Window struct {
-	// Kind says how records are assigned to windows. For hopping windows, In and Of give the oldest window that
-	// contains a time.
+	// Kind says how records are assigned to windows. If a time is in several hopping windows, the fields In and Of
+	// refer to the oldest of these windows.
 	Kind workpb.WindowKind
 	// Time and In are expressions over `batch`. Time is a record's time, and In is the start of the record's
 	// window.
 	Time, In string
-	// Computed means that Time and In may fail for a record, and that TRY can catch that.
+	// Computed means that the time is computed rather than read from a column. Evaluating Time and In may then
+	// fail for a record, and SQL's TRY can catch the error.
 	Computed bool
-	// First is where the time comes from. If an earlier stage computed the window, Time is only the window's
-	// start.
+	// First says at which of the stream's stages the records' time is first available. If an earlier stage has
+	// already computed the window, the exact time is available only there, and Time is just the window's start.
 	First FirstTime
-	// Start is the start of a partial's window: an expression over the partial's columns. It is empty
-	// if the query has no partials of groups.
+	// Start is an expression that computes the window's start from the columns of a partial. It is empty if the
+	// query doesn't compute partial aggregates by window.
 	Start string
 	// Of is a query that takes a time as its parameter, and returns the start of that time's window.
 	Of string
-	// ReadsClock means that Of depends on the time of planning.
+	// ReadsClock means that the query in the field Of calls a clock function, so its result depends on when the
+	// job was planned.
 	ReadsClock bool
 	// Keyed says what the query does within a window.
 	bound.Keyed
@@ -60,13 +63,15 @@ func (d *deriver) checkEndless(ctx context.Context, root node, inputs int) error
 	return nil
 }
 
-// refuseAcrossWindows returns the refusal for an error of keyedBy.
+// refuseAcrossWindows turns an error of keyedBy into a refusal, which tells the user that a stream can't combine
+// rows of different windows.
 func refuseAcrossWindows(err error) error {
 	return refuse("%v, but a stream has one window at a time: put the window into each GROUP BY and PARTITION BY, "+
 		"and for a LIMIT write QUALIFY row_number() OVER (PARTITION BY the window ORDER BY …) <= 10", err)
 }
 
-// groups returns the groups of a query over input; nil if a row may depend on all records.
+// groups describes how a stream can answer a query group by group, or window by window. It returns nil if the
+// query doesn't group, or if an output row may depend on all records.
 func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	plan, err := d.boundPlan(ctx, root)
 	if err != nil || plan.CheckSplit(inputNumber(root)) == nil {
@@ -77,7 +82,7 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 			"use a time in the records, such as kafka_time, or add now() as a column in a first job and group in a second")
 	}
 	var keys []node
-	var ofKeys node // the query for the keys of the first GROUP BY
+	var ofKeys node // a query that selects the keys of the innermost GROUP BY
 	s, err := d.findSpot(ctx, root, plan)
 	if err == nil && s.bound.Records != nil {
 		g, err := d.newGrouping(ctx, s)
@@ -108,7 +113,8 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	return &Groups{Keys: len(keys)}, ctx.Err()
 }
 
-// startOfPartials computes Window.Start. ofKeys is the query for the partials' keys, and may be nil.
+// startOfPartials returns the expression for Window.Start, or "" if none of the labels is a grouping key. The
+// ofKeys argument is a query that selects the partials' keys, and may be nil.
 func (d *deriver) startOfPartials(ctx context.Context, ofKeys node, labels []label) string {
 	if len(list(ofKeys, "select_list")) == 0 {
 		return ""
@@ -121,14 +127,15 @@ func (d *deriver) startOfPartials(ctx context.Context, ofKeys node, labels []lab
 	return ""
 }
 
-// candidate is a bucket that may be a query's window, with the query's labels for it.
+// candidate is a time bucket that may serve as a query's window. It includes the expressions by which the query
+// identifies the bucket.
 type candidate struct {
 	*Window
 	labels []label
 }
 
-// candidates returns the windows that the given expressions over the input identify. Plain buckets in the query
-// itself come first.
+// candidates returns the time windows that the given expressions identify. The expressions must be in terms of the
+// input's columns. Windows that are written as direct calls of time_bucket or date_trunc come first.
 func (d *deriver) candidates(ctx context.Context, terms []node) (found []*candidate) {
 	plain := slices.DeleteFunc(slices.Clone(terms), func(e node) bool { return !isBucket(e) })
 	for _, e := range append(plain, slices.DeleteFunc(slices.Clone(terms), isBucket)...) {
@@ -150,8 +157,8 @@ func (w *Window) SameTime(other *Window) bool {
 	return w.First.Stage == other.First.Stage && w.First.Time == other.First.Time
 }
 
-// labelled returns the window that e labels, and the label.start function for e. The expression e is over the
-// input. labelled returns nil if e is not a label.
+// labelled checks whether e, an expression over the input, identifies a time window. If so, it returns the window,
+// and a function that recomputes the window's start from the value of e. Otherwise the window is nil.
 func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) string) {
 	if bucket := core(e); isBucket(bucket) && !anywhere(bucket, isVolatile) {
 		w, of := d.window(ctx, bucket)
@@ -193,11 +200,13 @@ func (d *deriver) keyedBy(ctx context.Context, query node, key ...node) (bound.K
 	return plan.KeyedBy(inputNumber(query), ofKey)
 }
 
-// Within describes a query that runs over whole windows. Each of the columns named in `window` identifies the
-// window. Within returns a *Refusal if the query combines rows from several windows.
+// Within analyzes a query that a stream runs on complete windows, after the stage that forms them. The window
+// argument names the input columns that each identify a row's window. Within returns a *Refusal if the query
+// combines rows from several windows.
 func (of *Derivation) Within(ctx context.Context, q Querier, window []string) (bound.Keyed, error) {
 	root, err := parseOne(ctx, q, of.tree)
-	if err != nil { // the derivation has no parse tree
+	// of.tree is empty for a query that can't be rewritten, such as a query with a PIVOT or a time key.
+	if err != nil {
 		return bound.Keyed{}, refuse("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hopKey, sessionKey)
 	}
 	d := &deriver{q: q, columns: of.BatchColumns}
@@ -212,7 +221,8 @@ func (of *Derivation) Within(ctx context.Context, q Querier, window []string) (b
 	return keyed, nil
 }
 
-// combinesGroups reports whether a row of a SELECT that aggregates may depend on several groups.
+// combinesGroups reports whether an output row of an aggregating SELECT may depend on more than one group, as with
+// LIMIT or a window function.
 func combinesGroups(s *bound.Select) bool {
 	m, err := s.Modifiers()
 	limited := err != nil || m.Limit >= 0 || m.Offset >= 0
@@ -231,8 +241,8 @@ var instants = map[string]instant{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// window describes a bucket expression over `input`, and returns its samples. The window is nil if the bucket's
-// type is not a time type.
+// window returns the Window for a call of time_bucket or date_trunc over `input`. It also returns the sample
+// windows on which labels are tested. The Window is nil if the call doesn't take and return a time.
 func (d *deriver) window(ctx context.Context, key node) (*Window, samples) {
 	time := nodes(key, "children")[timeArgument]
 	types, err := d.describe(ctx, selectNode([]any{time, key}, tableRef(microBatch, "")), d.columns)
@@ -256,12 +266,13 @@ func (d *deriver) window(ctx context.Context, key node) (*Window, samples) {
 	return w, samples{types[0].GetType(), texts[1]}
 }
 
-// isComputed returns Window.Computed for a time.
+// isComputed reports whether a time expression is more than a column reference, and has no subquery. The result is
+// the value for Window.Computed.
 func isComputed(time node) bool {
 	return class(time) != "COLUMN_REF" && !anywhere(time, isClass("SUBQUERY"))
 }
 
-// ifFinite returns an expression that is NULL unless a time is finite.
+// ifFinite returns an SQL expression that equals value if the given time is finite, and is NULL otherwise.
 func ifFinite(time, value string) string {
 	return fmt.Sprintf("CASE WHEN isfinite(%s) THEN %s END", time, value)
 }
@@ -279,7 +290,8 @@ func isBucket(n node) bool {
 	return roundsTime(n)
 }
 
-// isBucketOfClock reports whether n is a window of processing time.
+// isBucketOfClock reports whether n buckets the current time rather than a column, as in date_trunc('minute',
+// now()).
 func isBucketOfClock(n node) bool {
 	return roundsTime(n) && anywhere(n, isClockCall) && !anywhere(n, isClass("COLUMN_REF"))
 }

@@ -10,8 +10,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A window is recognized by each of its labels, wherever the query computes it. The window's time is then an
-// expression over the input's own columns.
+// A time window must be recognized from any expression that identifies it, wherever the query computes that
+// expression. The window's time is then expressed in terms of the input's own columns.
 func TestWindow(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	w := openWorld(t)
@@ -19,7 +19,8 @@ func TestWindow(t *testing.T) {
 		{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}, {Name: "zoned", Type: "TIMESTAMP WITH TIME ZONE"}, {Name: "s", Type: "STRUCT(t TIMESTAMP)"},
 	}}
 	write := strings.NewReplacer("HOUR", "time_bucket(INTERVAL '1 hour', ts)", "NAMES", "(SELECT 'a' AS key, TIMESTAMP '2026-01-01' AS since) u").Replace
-	for _, c := range []struct{ key, from, time string }{ // without a time, the query has running totals
+	// An empty time means that the key is not a window, so the query computes running totals.
+	for _, c := range []struct{ key, from, time string }{
 		{"HOUR", "input", "ts"},
 		{"date_trunc('hour', i.ts)", "input i JOIN NAMES USING (key)", "ts"},
 		{"date_trunc('hour', input.ts)", "input JOIN NAMES ON input.key = u.key", "ts"},

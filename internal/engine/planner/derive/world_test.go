@@ -13,8 +13,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A world is a DuckDB with a table `input` of awkward data. It answers each query twice: directly over the whole
-// table, and through the query's derivation over random batches.
+// A world is a DuckDB whose table `input` is filled with edge-case values. It answers each query twice: directly
+// over the whole table, and through the query's derivation over random batches.
 type world struct {
 	t       testing.TB
 	db      *duckdb.DB
@@ -58,8 +58,8 @@ var worldColumns = []struct{ name, kind, values string }{
 	{"Odd Name", "INTEGER", `1|2|NULL`},
 }
 
-// table is the input of a world, with the virtual column that DuckDB's tables
-// have.
+// table describes the world's input for Derive. It includes rowid, which DuckDB's tables have, as a virtual
+// column.
 func (w *world) table() Table {
 	return Table{Columns: w.columns, Virtual: []*workpb.Column{{Name: "rowid", Type: "BIGINT"}}}
 }
@@ -72,7 +72,7 @@ func openWorld(t testing.TB) *world {
 	}
 	t.Cleanup(func() { _ = db.Close() })
 	w := &world{t: t, db: db}
-	w.exec("SET TimeZone = 'UTC'") // the zone of a job that names none
+	w.exec("SET TimeZone = 'UTC'") // this is the default time zone of a job
 	w.columns = append(w.columns, &workpb.Column{Name: "id", Type: "INTEGER"})
 	for _, c := range worldColumns {
 		w.columns = append(w.columns, &workpb.Column{Name: c.name, Type: c.kind})
@@ -164,8 +164,7 @@ func (w *world) types(name string) []*workpb.Column {
 	return columns
 }
 
-// cut splits the input at random into queries for its batches, some of them
-// empty.
+// cut splits the input into random batches, some of them empty. It returns a query for each batch.
 func (w *world) cut() []string {
 	n := 1 + w.r.IntN(6)
 	bounds := []int{0}
@@ -188,7 +187,7 @@ func (w *world) virtual(d *Derivation) {
 	}
 }
 
-// derived answers a query by its derivation.
+// derived answers a query by running the queries of its derivation over random batches.
 func (w *world) derived(ctx context.Context, d *Derivation) (*answer, error) {
 	w.virtual(d)
 	if d.Kind == One {
@@ -210,7 +209,7 @@ func (w *world) derived(ctx context.Context, d *Derivation) (*answer, error) {
 		partials = append(partials, p)
 	}
 	if w.rows == 0 && w.r.IntN(2) == 0 {
-		partials = []string{partials[0] + " WHERE false"} // no batch at all
+		partials = []string{partials[0] + " WHERE false"} // simulate an input without any batches
 	}
 	if d.Kind == Direct {
 		got, err := w.ask(ctx, strings.Join(partials, " UNION ALL "))
@@ -229,7 +228,7 @@ func (w *world) derived(ctx context.Context, d *Derivation) (*answer, error) {
 	return w.ask(ctx, d.Merge)
 }
 
-// combine merges random runs of neighbouring partials.
+// combine applies the Combine query to random groups of neighbouring partials.
 func (w *world) combine(d *Derivation, partials []string) ([]string, error) {
 	for len(partials) > 1 && d.Combine != "" && w.r.IntN(3) > 0 {
 		from := w.r.IntN(len(partials) - 1)
@@ -246,7 +245,7 @@ func (w *world) combine(d *Derivation, partials []string) ([]string, error) {
 	return partials, nil
 }
 
-// forget drops the tables that keep created.
+// forget drops the tables that the method keep has created.
 func (w *world) forget() {
 	var drops strings.Builder
 	for i := range w.views {
@@ -276,12 +275,13 @@ func (w *world) verify(d *Derivation) {
 	}
 }
 
-// String names the kind.
+// String returns the name of the Kind.
 func (k Kind) String() string {
 	return [...]string{"one", "direct", "partial+merge"}[k]
 }
 
-// perBatch sets the partial of a Direct derivation to its whole query.
+// perBatch lets a Direct derivation be run like a partial query. It returns a derivation whose Partial is d.Whole.
+// Other kinds are returned unchanged.
 func perBatch(d *Derivation) *Derivation {
 	if d.Kind != Direct {
 		return d

@@ -10,9 +10,9 @@ type Copy struct {
 	Options []Value
 }
 
-// CutCopy splits off a final COPY statement. It returns the script with a plain query in place of the COPY, on the
-// same lines, and the destination. If there is no COPY, it returns the unchanged script and nil. It doesn't need
-// DuckDB.
+// CutCopy extracts the destination from a COPY statement at the end of a script. It returns the script with the
+// COPY replaced by its query, and the destination. The query keeps its line numbers. If there is no COPY, CutCopy
+// returns the script unchanged and a nil destination. It doesn't need DuckDB.
 func CutCopy(sql string) (string, *Copy, error) {
 	s := newSource(sql)
 	statements := s.statements()
@@ -71,7 +71,7 @@ func (s *source) copied(what span) (query string, ok bool) {
 	}
 }
 
-// copyOption reads a name, and then a value, a list of values, or nothing.
+// copyOption parses one option of COPY: a name, optionally followed by a value or a list of values.
 func (s *source) copyOption(in span) (v Value, ok bool) {
 	v = Value{Name: sqlname.Fold(s.token(in.from).text), Text: "true"}
 	switch value := in.from + 1; {

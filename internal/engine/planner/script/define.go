@@ -14,7 +14,7 @@ import (
 // definitions are the macros and views of a script. They never reach DuckDB's catalog, so no other job can see them.
 type definitions struct {
 	db     derive.Querier
-	macros map[key][]*macro // each with its overloads
+	macros map[key][]*macro // the overloads of each macro or view
 	names  int              // the number of names that expansions have generated so far
 
 	rounding []string // see Query.Rounding
@@ -38,18 +38,20 @@ type macro struct {
 	scalar     bool
 	// columns is a view's list of column names, in brackets; empty if it has none.
 	columns string
-	// tree is a query that contains the macro's body, which starts at the first bracket.
+	// tree is a parsed query that wraps the macro's body. The body starts at the query's first bracket.
 	*tree
 	body span
 }
 
-// parameter is a macro's parameter. Its type and its default are SQL, and may be empty.
+// parameter is a macro's parameter. The fields typ and fallback hold the SQL of its type and its default value,
+// and may be empty.
 type parameter struct{ name, typ, fallback string }
 
-// roundingType matches the names of the integer and decimal types.
+// roundingType matches the names of the integer and decimal types. A cast to such a type may round a number.
 var roundingType = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
 
-// add reads CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name ….
+// add parses a statement CREATE [OR REPLACE] [TEMP] MACRO|FUNCTION|VIEW [IF NOT EXISTS] name …, and records the
+// definition.
 func (d *definitions) add(ctx context.Context, s *source, statement span) error {
 	at := statement.from + 1
 	skip := func(words ...string) bool {
@@ -140,7 +142,7 @@ func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) 
 	return m, body.to, nil
 }
 
-// parameters reads a list of name [type] [:= default].
+// parameters parses a macro's parameter list. Each parameter has the form `name [type] [:= default]`.
 func (s *source) parameters(in span) (all []parameter) {
 	for _, one := range s.split(in, ",") {
 		assign := s.find(one, ":", "=")
@@ -151,7 +153,7 @@ func (s *source) parameters(in span) (all []parameter) {
 	return all
 }
 
-// argument is SQL that a call passes to a macro.
+// argument is one argument of a macro call, as SQL text.
 type argument struct {
 	name string // empty if it is passed by position
 	sql  string

@@ -13,10 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// maxDepth is how deeply macros and views may use each other.
+// maxDepth limits the nesting of macros and views that use other macros and views.
 const maxDepth = 64
 
-// errTooLarge is returned if expansion exceeds maxDepth, or if the query grows larger than a job may be.
+// errTooLarge is returned if macros and views nest deeper than maxDepth, or if the expanded query exceeds
+// jobspec.MaxQueryBytes.
 var errTooLarge = &derive.Refusal{
 	Message: "the macros and views use each other too often, or one uses itself: remove the circle, or split the query into several stages", Position: -1,
 }
@@ -45,7 +46,8 @@ func (d *definitions) expand(ctx context.Context, sql string) (*Query, error) {
 	}
 }
 
-// expandOnce returns the edits for the outermost macros and views, and the unnamed columns that they change.
+// expandOnce returns the edits that expand the outermost macros and views. It also returns the select items
+// without an alias that contain these edits, so that the caller can preserve their column names.
 func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error) {
 	size, last := len(t.text), span{}
 	for _, p := range t.all {
@@ -81,7 +83,8 @@ func (d *definitions) expandNode(t *tree, p *place) (edit, error) {
 	return edit{}, nil
 }
 
-// isOwnSchema reports whether the qualifiers before a table's name refer to the schema that contains all tables.
+// isOwnSchema reports whether a name's qualifiers, such as main or memory.main, refer to the default schema, which
+// holds all of a job's tables.
 func isOwnSchema(parts []string) bool {
 	return slices.Contains([]string{"main", "memory", "temp", "memory.main", "temp.main"}, sqlname.Fold(strings.Join(parts, ".")))
 }
@@ -157,7 +160,7 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 		return edit{}, nil
 	}
 	opener := t.afterName(first)
-	// The call is not in the text: DuckDB generated it from other syntax.
+	// If the macro's name isn't in the text here, DuckDB generated the call from other syntax. Leave it alone.
 	if !sqlname.Equal(t.token(opener-1).text, name) || !t.is(opener, "(") {
 		return edit{}, nil
 	}
@@ -169,7 +172,7 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 	if t.is(first-1, ".") {
 		e.from = t.expressionStart(list[node](p.node, "children")[0], first-1)
 	}
-	if followsColumn(p.node) || e.from < first { // x.f(y) is f(x, y)
+	if followsColumn(p.node) || e.from < first { // in the form x.f(y), x is the first argument
 		given = slices.Insert(given, 0, span{e.from, opener - 2})
 	}
 	var err error
@@ -180,8 +183,9 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 	return e, err
 }
 
-// readsAsReference reports whether DuckDB would interpret sql, if substituted for the node at p, as a position or
-// an alias in the SELECT list, as in ORDER BY (1).
+// readsAsReference reports whether substituting sql for the node at p would change its meaning, because DuckDB
+// would read it as a reference to the select list. For example, ORDER BY (1) sorts by the first column, not by the
+// number 1.
 func (t *tree) readsAsReference(p *place, sql string) bool {
 	words := slices.DeleteFunc(newSource(sql).tokens, func(t token) bool { return t.word == "(" || t.word == ")" })
 	if len(words) != 1 {
@@ -193,7 +197,8 @@ func (t *tree) readsAsReference(p *place, sql string) bool {
 	return isNumber && isGroup || sortsRows || p.parent.is("DISTINCT_MODIFIER")
 }
 
-// followsColumn reports whether a call is written as x.f(). The tree has x as the function's schema.
+// followsColumn reports whether a call has the form x.f(), where x is a column. The parser records x as the
+// function's schema.
 func followsColumn(function node) bool {
 	before := nameBefore(function)
 	return len(before) > 0 && !isOwnSchema(before) && !sqlname.Equal(before[0], "system")
@@ -237,7 +242,8 @@ func (t *tree) arguments(call *place, given []span) (all []argument) {
 	return all
 }
 
-// isColumn reports whether a node's first token names a column, or a parameter that stands in for a column.
+// isColumn reports whether a node starts with the name of a column. In a macro's body, that name may also be a
+// parameter.
 func (t *tree) isColumn(p *place) bool {
 	at, before := t.at(p.node), nameBefore(p.node)
 	if p.is("COLUMN_REF") {
@@ -246,8 +252,8 @@ func (t *tree) isColumn(p *place) bool {
 	return len(before) > 0 && t.token(at).isName() && sqlname.Equal(t.token(at).text, before[0])
 }
 
-// call returns the body of the overload that matches the arguments. The name argument is the index of the token
-// with the macro's name.
+// call expands a macro call. It picks the overload that matches the arguments, and returns its body with the
+// arguments substituted. The name argument is the index of the token with the macro's name.
 func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []argument) (string, error) {
 	var fitting []*macro
 	var signatures []string
@@ -272,12 +278,13 @@ func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []ar
 	return "", t.refuse(name, "the arguments fit several overloads of the macro, and types can't choose one here: give the overloads different names")
 }
 
-// substitute returns a macro's body with the arguments in place of its parameters. As in DuckDB, names in an
-// argument of a scalar macro keep their meaning, even if a lambda or a subquery in the body declares the same
-// names. Names in an argument of a table macro can refer to the body's columns.
+// substitute returns a macro's body with the arguments in place of its parameters. Names in the arguments are
+// resolved as in DuckDB. For a scalar macro, they refer to the caller's columns, even if a lambda or a subquery in
+// the body declares the same names. For a table macro, they can also refer to the body's columns.
 func (d *definitions) substitute(m *macro, arguments []argument) (string, error) {
 	changed, size := d.renameLambdas(m, arguments), 0
-	passed := map[int][]string{} // the arguments that each subquery reads, by its opening bracket
+	// passed maps the opening bracket of each subquery in the body to the arguments that the subquery reads.
+	passed := map[int][]string{}
 	for _, p := range m.all {
 		at := m.at(p.node)
 		i := m.parameter(m.token(at).text)
@@ -288,8 +295,9 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 		if size += len(changed[at]); size > jobspec.MaxQueryBytes {
 			return "", errTooLarge
 		}
-		// Pass the argument into the subquery under a new name, so that its columns keep their meaning. Don't do
-		// that for a table function, which takes a name as text, as in query_table(t).
+		// If the parameter is used in a subquery, evaluate the argument outside and pass it in under a new name.
+		// Otherwise the subquery's columns could shadow the argument's columns. Don't do that inside a call such
+		// as query_table(t), which needs the argument's text.
 		if subquery := m.outermostQuery(at); m.scalar && subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
 			name := d.newName()
 			passed[subquery], changed[at] = append(passed[subquery], changed[at]+" AS "+name), name
@@ -297,7 +305,8 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 	}
 	for opener, columns := range passed {
 		from, closer := " FROM (SELECT "+strings.Join(columns, ", ")+")", m.token(opener).last
-		// Wrap ARRAY(subquery) as a whole, because a join would lose the order of the subquery's rows.
+		// For ARRAY(subquery), put the arguments' FROM clause around the whole ARRAY expression. Joining them with
+		// the subquery itself would lose the order of its rows.
 		if m.is(opener-1, "array") {
 			changed[opener-1], changed[closer] = "(SELECT ARRAY", ")"+from+")"
 		} else {
@@ -319,7 +328,7 @@ func (t *tree) isOfTable(column *place) bool {
 	})
 }
 
-// namesTable reports whether a node is in the call of a function that reads a table or files.
+// namesTable reports whether a node is inside a call of a table function that reads a table or files.
 func (t *tree) namesTable(p *place) bool {
 	return p != nil && (p.is("TABLE_FUNCTION") && t.refAt(p) != nil || t.namesTable(p.parent))
 }
@@ -341,7 +350,8 @@ func (s *source) outermostQuery(i int) int {
 	return found
 }
 
-// lambdaParameters returns the parameters of a lambda; none for another node, such as JSON's operator ->.
+// lambdaParameters returns the parameter names of a lambda. It returns nil for other nodes, including the JSON
+// operator ->, which parses like a lambda.
 func (t *tree) lambdaParameters(p *place) (names []string) {
 	if !p.is("LAMBDA") || p.parent == nil {
 		return nil
@@ -366,8 +376,8 @@ func (t *tree) inLambdaOf(p *place, name string) bool {
 	return p != nil && (hasName(t.lambdaParameters(p), name) || t.inLambdaOf(p.parent, name))
 }
 
-// renameLambdas renames the lambda parameters that have the same name as a column in an argument. It returns the
-// new names by token index.
+// renameLambdas picks new names for the lambda parameters in a macro's body that would shadow a column in one of
+// the arguments. It returns the new names, keyed by the index of each token to replace.
 func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]string {
 	changed := map[int]string{}
 	for _, p := range m.all {
@@ -387,10 +397,12 @@ func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]stri
 	return changed
 }
 
-// lambdaTokens returns the tokens that a lambda covers: the arguments of its call that follow the list, or an
-// entire list comprehension.
+// lambdaTokens returns the range of tokens in which a lambda's parameters can occur. For a lambda in a function
+// call, the range runs from the lambda to the end of the call's arguments. For a list comprehension, it is the
+// entire comprehension.
 func (t *tree) lambdaTokens(lambda *place) span {
-	// DuckDB locates a lambda at its arrow, or at its first parameter.
+	// Check for an explicit lambda. In DuckDB's tree, its position is that of the arrow, or of the first parameter
+	// after the keyword `lambda`.
 	if at := t.at(lambda.node); t.is(at, "-") || t.is(at-1, "lambda") {
 		in := t.inside(t.token(at).opener)
 		for i := in.from; i < at; i = t.next(i) {

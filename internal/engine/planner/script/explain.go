@@ -6,9 +6,9 @@ type Explain int
 const (
 	// NoExplain asks for the query's result.
 	NoExplain Explain = iota
-	// ExplainPlan asks for its plan.
+	// ExplainPlan asks for the query's plan.
 	ExplainPlan
-	// ExplainAnalyze asks for the times of a run.
+	// ExplainAnalyze asks to run the query and report its timings.
 	ExplainAnalyze
 )
 

@@ -1,9 +1,10 @@
-// Package script turns the SQL that a user wrote into one SELECT over named tables. It decides which
-// statements may come before the query, expands macros and views, and finds the tables in DuckDB's
-// parse tree. It edits the text and keeps its line numbers, so that DuckDB's errors show the user's own query.
+// Package script turns the SQL that a user wrote into one SELECT over named tables. It decides which statements
+// may come before the query, expands macros and views, and finds the tables in DuckDB's parse tree. It edits the
+// SQL text and keeps the line numbers, so that DuckDB's errors point into the user's own query.
 //
-// DuckDB gives parse trees only for SELECT, so this package itself parses the few words around the SELECT in
-// CREATE MACRO, CREATE VIEW and COPY. Nothing here guards the sandbox: derive checks the final query again.
+// DuckDB provides parse trees only for SELECT. For CREATE MACRO, CREATE VIEW and COPY, this package parses the few
+// words around the SELECT itself. The sandbox doesn't rely on this package, because package derive checks the
+// final query again.
 package script
 
 import (
@@ -40,7 +41,7 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 			err = s.refuse(statement.from, "the dot commands of DuckDB's shell are not supported: remove the line, and use flags such as --output and --output-format")
 		case s.is(statement.from, "set") && s.is(statement.from+1, "variable"):
 			err = s.refuse(statement.from, "SET VARIABLE is not supported: write CREATE MACRO name() AS value, and call name()")
-		case s.loadsBuiltIn(statement) && i < len(statements)-1: // there is nothing to load
+		case s.loadsBuiltIn(statement) && i < len(statements)-1: // ignore it: the extension's features are built in
 		case s.is(statement.from, "create"):
 			err = defined.add(ctx, s, statement)
 		case refused:
@@ -65,14 +66,16 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 
 func (s *source) statements() []span { return s.split(span{0, len(s.tokens)}, ";") }
 
-// loadsBuiltIn reports whether a statement installs or loads an extension that queries don't need here.
+// loadsBuiltIn reports whether a statement installs or loads an extension whose features Millrace already
+// provides, such as httpfs or json.
 func (s *source) loadsBuiltIn(statement span) bool {
 	builtIn := []string{"httpfs", "aws", "azure", "json", "parquet", "icu", "delta", "iceberg"}
 	return s.is(statement.from, "install", "load") && statement.to == statement.from+2 &&
 		slices.Contains(builtIn, sqlname.Fold(s.token(statement.from+1).text))
 }
 
-// refuseBucketSettings returns an error if a statement configures a bucket.
+// refuseBucketSettings returns an error if a statement sets credentials or options for cloud storage, as CREATE
+// SECRET and SET s3_region do.
 func (s *source) refuseBucketSettings() error {
 	for _, statement := range s.statements() {
 		at := statement.from + 1
@@ -97,7 +100,8 @@ func Mentions(sql string, is func(text string) bool) bool {
 	return slices.ContainsFunc(newSource(sql).tokens, func(t token) bool { return is(t.text) })
 }
 
-// unsupported maps the first word of each unsupported statement to the end of its error message.
+// unsupported maps the first word of each unsupported statement to the advice that follows "… is not supported" in
+// the error message.
 var unsupported = func() map[string]string {
 	all := map[string]string{}
 	for words, advice := range map[string]string{
@@ -123,7 +127,7 @@ var unsupported = func() map[string]string {
 	return all
 }()
 
-// refuse returns a refusal that shows the place of a token.
+// refuse returns a refusal whose message points to the token at the given index.
 func (s *source) refuse(at int, format string, args ...any) error {
 	return derive.Locate(&derive.Refusal{Message: fmt.Sprintf(format, args...), Position: s.token(at).from}, s.text)
 }

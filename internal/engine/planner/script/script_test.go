@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// open returns an instance with two tables that share the column a.
+// open returns a DuckDB with two tables, which both have a column named a.
 func open(t *testing.T) *duckdb.DB {
 	t.Helper()
 	if !duckdb.Built {
@@ -42,7 +42,7 @@ func answer(t *testing.T, db *duckdb.DB, query string) string {
 
 func TestRefs(t *testing.T) {
 	db := open(t)
-	// A path is in angle brackets.
+	// In the wanted results, paths are shown in angle brackets.
 	for query, want := range map[string]string{
 		`FROM a, "B c" x JOIN d AS y ON f(1, 'n.o') IN ('p.q', e), g WHERE h`:              "a B c d g",
 		`SELECT 'x.y', a FROM 'o/*.pq' o LEFT JOIN'd/c.csv.gz'USING (id, k), 'orders'`:     "<o/*.pq> <d/c.csv.gz> <orders>",
@@ -77,8 +77,8 @@ func TestRefs(t *testing.T) {
 	}
 }
 
-// DuckDB first runs each script as written. The expanded query must then give the same answer without the
-// definitions, and over a renamed table.
+// DuckDB first runs each script as written. The expanded query must then give the same answer, although the
+// script's macros and views don't exist and its table has been renamed.
 func TestScriptsGiveDuckDBsAnswer(t *testing.T) {
 	db := open(t)
 	if err := db.Exec(t.Context(), "CREATE TABLE renamed AS FROM t"); err != nil {

@@ -18,9 +18,11 @@ import (
 
 // Query is one SELECT, and the tables that it reads.
 type Query struct {
-	// Refs are in the order of the text. References to WITH queries are left out.
+	// Refs lists the query's references to tables and files, in the order of the text. References to WITH queries
+	// are left out.
 	Refs []*Ref
-	// Rounding lists the parameters of the called macros whose types round a number, such as "n INTEGER".
+	// Rounding lists the macro parameters that may round their argument because of their type, such as "n
+	// INTEGER". It covers only the macros that the query calls.
 	Rounding []string
 
 	tree *tree
@@ -32,17 +34,18 @@ type Ref struct {
 	Name string
 	// Path means that the name is written like a path: as a string, or with a dot or a slash.
 	Path bool
-	// Call means that the reference calls a table function that reads files, or that derive forbids for another
-	// reason.
+	// Call means that the reference is a call of a table function that package derive doesn't allow, such as
+	// read_csv. The caller must replace or refuse it.
 	Call bool
-	// At means that the name has a clause AT (…), which chooses a snapshot. Rewrite removes it with the name.
+	// At means that the name is followed by an AT (…) clause, which chooses a snapshot. When Rewrite replaces the
+	// name, it removes the clause too.
 	At bool
 
 	tokens span
 	place  *place
 }
 
-// newQuery finds the tables of a tree without macros and views.
+// newQuery returns the Query for a tree whose macros and views are already expanded.
 func newQuery(t *tree, rounding []string) (*Query, error) {
 	q := &Query{Rounding: rounding, tree: t}
 	for _, p := range t.all {
@@ -51,7 +54,7 @@ func newQuery(t *tree, rounding []string) (*Query, error) {
 			if err := t.check(p); err != nil {
 				return nil, err
 			}
-		} else if n := len(q.Refs); n == 0 || q.Refs[n-1].tokens != r.tokens { // skip repeats: DuckDB copies the operand of a CASE
+		} else if n := len(q.Refs); n == 0 || q.Refs[n-1].tokens != r.tokens { // skip repeats, as in a CASE whose operand DuckDB copies
 			q.Refs = append(q.Refs, r)
 		}
 	}
@@ -96,9 +99,9 @@ func nameParts(table node) []string {
 	return append(slices.DeleteFunc(parts, func(part string) bool { return part == "" }), text(table, "table_name"))
 }
 
-// Rewrite returns the query with its table references replaced. The `with` function returns the replacement for a
-// reference, either a quoted name or a subquery, or "" to keep the reference. Each table keeps its alias, and each
-// column keeps its name. Each PIVOT gets a list of values: see derive.PivotValues.
+// Rewrite returns the query with its table references replaced. For each reference, the `with` function returns a
+// quoted name or a subquery to put in its place, or "" to keep it. Table aliases and result column names are
+// preserved. Rewrite also gives each PIVOT without values a placeholder list: see derive.PivotValues.
 func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) string) (string, error) {
 	var edits []edit
 	var items []node
@@ -117,8 +120,8 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 	return q.tree.edited(append(edits, names...)), err
 }
 
-// Outline returns a text that is the same for queries that differ only in spaces, comments, and the spelling of
-// certain tables. The name function returns the text to use for such a table, and "" for other tables.
+// Outline returns a normalized text of the query, for comparing queries. It ignores spaces and comments. It also
+// replaces each table reference with the result of the name function, unless that result is "".
 func (q *Query) Outline(name func(*Ref) string) string {
 	words := make([]string, len(q.tree.tokens))
 	for i, t := range q.tree.tokens {
@@ -142,14 +145,16 @@ func (t *tree) replace(r *Ref, sql string) edit {
 	if t.is(e.from-1, "table") {
 		e.from--
 	}
-	// These statements take only a bare name or a query, so turn the replacement into a query.
+	// After TABLE, DESCRIBE and similar keywords, only a bare name or a query may follow. So turn the replacement
+	// into a query.
 	if t.is(r.tokens.from-1, "table", "describe", "desc", "summarize", "show") {
 		e.text = "FROM " + e.text
 	}
 	return e
 }
 
-// atClause returns the tokens of a reference's AT (…). An alias may come before them.
+// atClause returns the tokens of a reference's AT (…) clause. It skips an alias between the table's name and the
+// clause.
 func (t *tree) atClause(r *Ref) span {
 	i := r.tokens.to
 	for i < len(t.tokens) && (!t.is(i, "at") || !t.is(i+1, "(") || !t.is(i+2, "version", "timestamp")) {
@@ -178,7 +183,7 @@ func (r *Ref) defaultAlias() string {
 	return cmp.Or(stem, r.Name)
 }
 
-// Refuse returns a refusal that shows the place of a reference.
+// Refuse returns a refusal whose message points to the reference r in the query.
 func (q *Query) Refuse(r *Ref, format string, args ...any) error {
 	return q.tree.refuse(r.tokens.from, format, args...)
 }
@@ -186,17 +191,18 @@ func (q *Query) Refuse(r *Ref, format string, args ...any) error {
 // Forbid returns the refusal for a call of a table function that is not a supported file reader.
 func (q *Query) Forbid(r *Ref) error { return q.tree.check(r.place) }
 
-// Value is a constant: a text, a list, or a struct. Numbers and booleans are text.
+// Value is a constant in a query: a scalar, a list or a struct. Scalars, including numbers and booleans, are held
+// as text.
 type Value struct {
 	// Name is the name of an option, or of a struct's field; otherwise empty.
 	Name string
-	// Text is the value unless it is a list or a struct.
+	// Text is the value of a scalar. It is empty for a list or a struct.
 	Text string
-	// Items are the elements of a list, or the fields of a struct; nil for a text.
+	// Items are the elements of a list, or the fields of a struct. It is nil for a scalar.
 	Items []Value
 }
 
-// Texts returns a list's texts, or a single text as a list.
+// Texts returns the elements of a list as strings. For a scalar, it returns a slice with one element.
 func (v Value) Texts() (texts []string) {
 	if v.Items == nil {
 		return []string{v.Text}

@@ -13,10 +13,10 @@ import (
 
 // token is a word, a quoted text or a punctuation mark.
 type token struct {
-	text     string // without quotes
-	word     string // in lower case; empty if the token is quoted
+	text     string // the token's text, without quotes
+	word     string // the text in lower case; empty if the token is quoted
 	quote    byte   // ' for a string, " for a name, and otherwise 0
-	from, to int    // its bytes in the text
+	from, to int    // the token's byte range in the SQL
 	// last is the index of the matching closing bracket if the token is an opening bracket. Otherwise it is the
 	// token's own index.
 	last int
@@ -80,10 +80,11 @@ func newSource(text string) *source {
 	return s
 }
 
-// firstToken returns the token at the start of a text, and its length. A space or a comment is the zero token.
+// firstToken returns the token at the start of a text, and its length. For a space or a comment, it returns the
+// zero token.
 func firstToken(text string) (t token, size int) {
 	switch c, width := utf8.DecodeRuneInString(text); {
-	case c == 0: // DuckDB's parser refuses it
+	case c == 0: // keep a NUL byte as a token, so that the parser refuses it
 	case isSpace(c):
 		return t, width
 	case strings.HasPrefix(text, "--"):
@@ -117,7 +118,8 @@ func isWordByte(c byte) bool {
 	return c == '_' || c >= utf8.RuneSelf || '0' <= c && c <= '9' || 'a' <= c|0x20 && c|0x20 <= 'z'
 }
 
-// wordSize returns the length of the word at the start of a text. The word may contain the extra characters.
+// wordSize returns the length of the word at the start of a text. The characters in the string extra count as word
+// characters too.
 func wordSize(text, extra string) int {
 	for i, c := range text {
 		if isSpace(c) || !isWordByte(text[i]) && !strings.ContainsRune(extra, c) {
@@ -184,7 +186,8 @@ func (s *source) token(i int) token {
 // is reports whether token i is one of the given words or punctuation marks.
 func (s *source) is(i int, words ...string) bool { return slices.Contains(words, s.token(i).word) }
 
-// isKeyword is like is, but false for a word that is used as a name.
+// isKeyword is like the method `is`, but returns false for a word that follows a dot or AS, where it is a name
+// rather than a keyword.
 func (s *source) isKeyword(i int, words ...string) bool {
 	return s.is(i, words...) && !s.is(i-1, ".", "as")
 }
@@ -205,7 +208,8 @@ func (s *source) find(in span, words ...string) int {
 	return min(i, in.to)
 }
 
-// split divides a span at a mark outside of brackets. It leaves out empty parts.
+// split divides a span at each occurrence of a punctuation mark, such as a comma, that is outside of brackets. It
+// leaves out empty parts.
 func (s *source) split(in span, mark string) (parts []span) {
 	for in.from < in.to {
 		end := in.from
@@ -220,7 +224,7 @@ func (s *source) split(in span, mark string) (parts []span) {
 	return parts
 }
 
-// afterName returns the index after a name whose parts are joined by dots.
+// afterName returns the index of the token that follows the dotted name, such as a.b.c, that starts at token i.
 func (s *source) afterName(i int) int {
 	for s.is(i+1, ".") {
 		i += 2
@@ -228,7 +232,7 @@ func (s *source) afterName(i int) int {
 	return i + 1
 }
 
-// written returns the text of a span, with the comments in it.
+// written returns the original text of a span, including its comments.
 func (s *source) written(in span) string {
 	if in.isEmpty() {
 		return ""
@@ -236,8 +240,8 @@ func (s *source) written(in span) string {
 	return s.text[s.token(in.from).from:s.token(in.to-1).to]
 }
 
-// linesBefore returns the line breaks that precede token i. Prefixing a statement with them preserves its line
-// numbers.
+// linesBefore returns one newline for each line break before token i. A statement that is cut out of the script
+// keeps its line numbers if it is prefixed with the result.
 func (s *source) linesBefore(i int) string { return lineBreaks(s.text[:s.token(i).from]) }
 
 func lineBreaks(text string) string { return strings.Repeat("\n", strings.Count(text, "\n")) }
@@ -278,7 +282,8 @@ func (s *source) edited(edits []edit) string {
 			continue
 		}
 		out.WriteString(s.text[done:from])
-		// Insert a space if the old token touched the previous one, as a quoted token may.
+		// If the replaced token directly follows the previous token, as in FROM'a.csv', insert a space so that the
+		// new text doesn't merge with that token.
 		if e.from > 0 && s.token(e.from-1).to == from && !s.is(e.from-1, "(") {
 			out.WriteByte(' ')
 		}

@@ -39,11 +39,11 @@ func text(n node, key string) string {
 // tree is a SELECT with its parse tree.
 type tree struct {
 	*source
-	all []*place // its nodes
+	all []*place // all nodes of the parse tree, in the order of the text
 	// offsets are the tokens' positions in the text that DuckDB has parsed.
 	offsets []int
-	// inserted holds the text that was inserted after certain tokens before DuckDB parsed the query: see
-	// pivotValues.
+	// inserted maps a token's index to the text that was inserted after that token before DuckDB parsed the query.
+	// See pivotValues.
 	inserted map[int]string
 }
 
@@ -61,7 +61,8 @@ func parse(ctx context.Context, db derive.Querier, sql string) (*tree, error) {
 	return t, derive.Locate(err, t.text)
 }
 
-// with returns the text with the given insertions, and records the tokens' new offsets in t.offsets.
+// with returns the SQL text with additional text inserted after certain tokens, given by their index. It records
+// the tokens' new offsets in t.offsets.
 func (t *tree) with(after map[int]string) string {
 	var sql []byte
 	done := 0
@@ -84,7 +85,7 @@ func (s *source) pivotValues() map[int]string {
 		}
 		end := s.find(span{i + 1, len(s.tokens)}, ")", "group", "order", "limit", "offset", "union", "except", "intersect", "pivot")
 		columns := span{end, end}
-		// Find the last ON. The earlier ones belong to joins.
+		// Find the last ON, which starts the PIVOT's columns. Any earlier ON belongs to a join.
 		for on := s.find(span{i, end}, "on"); on < end; on = s.find(span{on + 1, end}, "on") {
 			columns.from = on + 1
 		}
@@ -117,7 +118,7 @@ func (t *tree) at(n node) int {
 	return i - 1
 }
 
-// place is a node with its surroundings.
+// place is a parse tree node together with its parent and the WITH queries in scope.
 type place struct {
 	node
 	parent *place // nil for the root
@@ -136,7 +137,8 @@ func (s *scope) has(name string) bool {
 	return s != nil && (sqlname.Equal(s.name, name) || s.outer.has(name))
 }
 
-// places returns all nodes below a root, in the order of the text. Parents come before children at the same token.
+// places returns all nodes below a root, in the order of the text. If a parent and its child start at the same
+// token, the parent comes first.
 func (t *tree) places(root node) (all []*place) {
 	var visit func(v any, at place)
 	visit = func(v any, at place) {
@@ -182,8 +184,9 @@ func (p *place) is(kind string) bool { return p != nil && text(p.node, "type") =
 // within reports whether the node or one of its ancestors has the given type.
 func (p *place) within(kind string) bool { return p != nil && (p.is(kind) || p.parent.within(kind)) }
 
-// keepNames returns edits that pin the current names of SELECT-list expressions by adding aliases. DuckDB names a
-// column after its expression, and other edits are about to change these expressions.
+// keepNames returns edits that give each of the select items its current column name as an alias. Without an
+// alias, DuckDB names a column after its expression, so the name would change when other edits change the
+// expression.
 func (t *tree) keepNames(ctx context.Context, db derive.Querier, items []node) (edits []edit, err error) {
 	var named []node
 	seen := map[int]bool{}
@@ -203,7 +206,8 @@ func (t *tree) keepNames(ctx context.Context, db derive.Querier, items []node) (
 	return edits, err
 }
 
-// itemStart returns the first token of an expression in a SELECT list; -1 if its columns aren't named after it.
+// itemStart returns the index of the first token of a select item. It returns -1 for an item that needs no alias
+// because its column isn't named after the expression's text, such as a star or a plain column.
 func (t *tree) itemStart(item node) int {
 	inner := -1
 	for _, p := range t.places(item) {
@@ -215,7 +219,8 @@ func (t *tree) itemStart(item node) int {
 			inner = t.at(p.node)
 		}
 	}
-	for ; inner >= 0; inner = t.token(inner).opener { // from the expression's own brackets outwards
+	// Look for the item's SELECT at each level of brackets, from the innermost outwards.
+	for ; inner >= 0; inner = t.token(inner).opener {
 		start := -1
 		for i := t.token(inner).opener + 1; i < inner; i = t.next(i) {
 			switch {

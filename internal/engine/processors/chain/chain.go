@@ -21,21 +21,21 @@ import (
 // Link is one step of a chain, ready to run.
 type Link struct {
 	Step processor.Step
-	// Format of the bytes that the step writes, if it writes bytes.
+	// Format is the format of the step's output, if the step writes bytes rather than records.
 	Format pb.Format
 	// Encodes means that the step only converts the previous step's records to another format.
 	Encodes bool
 	// Headed means that the step's output begins with a header line, which is not a record.
 	Headed bool
-	// Stops means that the step ends when the next step needs no more input. This is true for a program, and for
-	// steps that pass on a program's output. Other steps finish their batch.
+	// Stops means that the step is ended early when the next step needs no more input. This applies to a program,
+	// and to the steps that pass on a program's output. Other steps always finish their batch.
 	Stops bool
-	// TakesUnread means that the step's input may have a *processor.Unread.
+	// TakesUnread means that the step accepts a *processor.Unread in its input.
 	TakesUnread bool
 }
 
-// New makes the links of a plan's steps. After an error, the caller closes the links that
-// were made.
+// New creates a link for each step of a plan, using the make function. If it fails, it returns the links created
+// so far, and the caller must close them.
 func New(steps []*workpb.Step, make func(*workpb.Step) (processor.Step, error)) (links []Link, err error) {
 	stops := false
 	for _, step := range steps {
@@ -94,15 +94,18 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	}()
 	rest, err := pipe.input(links[0].Format, in.MaxRecordBytes)
 	if err == nil {
-		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // the records still come from that file
+		// The next step's records still come from the same file, so pass on the file's name.
+		if len(in.Parts) == 1 && len(rest.Parts) == 1 {
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
 		if rest.MadeOf = in.MadeOf; len(in.Parts) == 1 { // an empty input has no part
 			rest.MadeOf = cmp.Or(in.MadeOf, in.Parts[0].Given)
 		}
 		later := *a
-		later.Read, later.Track = func(int64, int64) {}, nil // only the first step's input counts
-		pipe.readerWaits.Store(0)                            // discard the earlier wait: the next step starts only now
+		// Only the first step reports progress, so that the input isn't counted twice.
+		later.Read, later.Track = func(int64, int64) {}, nil
+		// Discard the time spent waiting for the first write, because the next step starts only now.
+		pipe.readerWaits.Store(0)
 		err = run(ctx, &later, links[1:], rest, out, times[1:])
 		times[1] = pipe.readerWaits.deduct(times[1])
 	}
@@ -148,11 +151,11 @@ type item struct {
 // pipe carries the output of one step to the next. A write returns when the reader has consumed all of it.
 type pipe struct {
 	items   chan item
-	current item          // received, but not yet fully consumed
+	current item          // the item that the reader has received, but not yet fully consumed
 	taken   chan struct{} // signals that the current item was consumed
-	ended   chan struct{} // closed when the writer has ended, with err
+	ended   chan struct{} // closed when the writer has ended; err then holds its result
 	err     error
-	stopped chan struct{} // closed when the reader has ended; writes then return quit
+	stopped chan struct{} // closed when the reader has ended; writes then fail with the error quit
 	quit    error
 
 	writerWaits, readerWaits waits
@@ -163,8 +166,8 @@ type waits struct{ atomic.Int64 }
 
 func (w *waits) addSince(start time.Time) { w.Add(int64(time.Since(start))) }
 
-// deduct subtracts the waits from a step's time. The result is at least 0, because a program can wait for both
-// neighbours at once.
+// deduct subtracts the waiting time from a step's running time. The waits can exceed the running time, because a
+// program can wait for both neighbours at once. The result is then 0.
 func (w *waits) deduct(from time.Duration) time.Duration { return max(from-time.Duration(w.Load()), 0) }
 
 func newPipe() *pipe {
@@ -252,13 +255,13 @@ func (p *pipe) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// headed reports whether a step writes a program's table with its header.
+// headed reports whether a step converts a program's output to CSV with a header line.
 func headed(step *workpb.Step) bool {
 	how := step.GetUnite().GetPrinted()
 	return how.GetTo() == pb.Format_FORMAT_CSV && !how.GetKeepsText()
 }
 
-// written returns the format of a step's output, if that is bytes.
+// written returns the format in which a step writes its output, if the step writes bytes.
 func written(step *workpb.Step) pb.Format {
 	switch {
 	case step.GetPython().GetJson():

@@ -70,8 +70,9 @@ func (a Allowed) Processors() []string {
 	return slices.Compact(names)
 }
 
-// Check refuses a step whose program isn't allowed. It also refuses uploaded programs, and variables that
-// aren't allowed, because many variables make a program run another one.
+// Check refuses a step whose program isn't allowed. Unless all programs are allowed, it also refuses a job with
+// uploaded files, and a job that sets an environment variable that the box doesn't permit. Many variables can make
+// an allowed program run a different program.
 func (a Allowed) Check(step *workpb.CommandStep, uploaded bool, in *box.Box) error {
 	if slices.Contains(a, Any) {
 		return nil
@@ -98,7 +99,7 @@ var launchers = strings.Fields(`sh bash dash zsh ksh fish busybox env xargs para
 	awk gawk mawk nawk sed ed vi vim less find sort split tar zip rsync ssh scp wget git make rg mlr gcc go
 	python pypy perl ruby node php lua java julia R Rscript sqlite duckdb psql mysql`)
 
-// Launchers lists the allowed programs that are known to run others. It is empty if every
+// Launchers returns the allowed programs that are known to run other programs. The result is empty if every
 // program is allowed.
 func (a Allowed) Launchers() []string {
 	return slices.DeleteFunc(slices.Clone(a), func(name string) bool {

@@ -61,7 +61,8 @@ func TestAllowed(t *testing.T) {
 
 func TestAJobThatBringsProgramsNeedsAWorkerThatAllowsAll(t *testing.T) {
 	step := &workpb.CommandStep{Argv: []string{"./clean.sh"}}
-	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{}) // the worker's own program has the same name
+	// The worker allows its own ./clean.sh, but must refuse an uploaded program of the same name.
+	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{})
 	var failure *processor.Failure
 	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		t.Error(err)

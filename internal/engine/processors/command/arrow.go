@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// NewArrowWriter starts an Arrow IPC stream for a program. The schema's metadata has the batch's
-// environment variables, in lowercase.
+// NewArrowWriter starts an Arrow IPC stream for a program. The schema's metadata describes the batch. Its keys are
+// the names of the MILLRACE_ environment variables, in lower case.
 func NewArrowWriter(a *processor.Attempt, in processor.Input, schema *arrow.Schema, to io.Writer) *ipc.Writer {
 	metadata := map[string]string{}
 	for name, value := range variables(a, in) {
@@ -49,14 +49,14 @@ func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, t
 // errNoStream means that the output is empty.
 var errNoStream = errors.New("there is no Arrow stream")
 
-// outputError is an error of the processor.Output, and not the program's fault.
+// outputError wraps an error from writing to the processor.Output, to show that it isn't the program's fault.
 type outputError struct{ error }
 
 // Unwrap returns the failure.
 func (e outputError) Unwrap() error { return e.error }
 
-// CopyArrow passes on the records of one Arrow IPC stream, and reads nothing after it. It drops the
-// metadata of WriteArrow, which many programs copy.
+// CopyArrow copies the records of one Arrow IPC stream to out, and doesn't read past the stream's end. It drops
+// the schema metadata that WriteArrow adds, because many programs copy it from their input to their output.
 func CopyArrow(from io.Reader, out processor.Output) error {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(from, first); err == io.EOF {
@@ -86,7 +86,8 @@ func CopyArrow(from io.Reader, out processor.Output) error {
 	return stream.Err()
 }
 
-// explainArrow explains an error of CopyArrow.
+// explainArrow converts an error of CopyArrow to a failure that tells the user what the program should write. An
+// outputError is only unwrapped.
 func (p *program) explainArrow(err error) error {
 	if output, ok := errors.AsType[outputError](err); ok || err == nil {
 		return output.error
@@ -94,7 +95,7 @@ func (p *program) explainArrow(err error) error {
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.name, err)
 }
 
-// receive passes on a warm program's answer to one batch.
+// receive copies a warm program's answer for one batch to out.
 func (p *program) receive(from io.Reader, out processor.Output) error {
 	err := CopyArrow(from, out)
 	if err == errNoStream {

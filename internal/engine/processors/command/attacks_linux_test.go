@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// fort is a worker with secrets, whose programs are in a sandbox.
+// fort is a test worker that has secrets to protect, and runs its programs in a sandbox.
 type fort struct {
 	*box.Box
 	dir string
@@ -44,7 +44,7 @@ func newFort(t *testing.T) fort {
 			t.Fatal(err)
 		}
 	}
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "hidden-word") // a program's own environment
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "hidden-word") // a program must not inherit this secret
 	b, err := box.Open(box.Config{
 		Sandbox: box.On, Roots: []string{dir + "/data"}, Temp: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
 		Secrets: []string{dir + "/keys/worker.key", dir + "/data/pki/gossip.key"},
@@ -63,7 +63,7 @@ func (f fort) run(t *testing.T, script string) (string, error) {
 	return run(t, s, texts("a\n"))
 }
 
-// finds are attacks that reveal a secret if there is no sandbox.
+// finds are scripts that would reveal a secret if there were no sandbox.
 var finds = map[string]string{
 	"read the worker's key":                `cat @/keys/worker.key`,
 	"read a key in a data folder":          `cat @/data/pki/gossip.key`,
@@ -75,7 +75,8 @@ var finds = map[string]string{
 	"list the folders around its own data": `ls @/home/notes`,
 }
 
-// breaks are attempts to do damage or to escape. The worker's user may lack the rights for some of them anyway.
+// breaks are scripts that try to do damage or to escape from the sandbox. Some of them may fail even without a
+// sandbox, if the worker's user lacks the rights.
 var breaks = map[string]string{
 	"write beside the data folders":        `touch @/home/notes`,
 	"write to the system":                  `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
@@ -186,7 +187,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 	}
 }
 
-// A program that uses too many resources is killed without affecting others, and its batch is made smaller.
+// A program that exceeds its limit on memory or on processes fails alone, and the failure names the limit.
 func TestAProgramThatTakesTooMuch(t *testing.T) {
 	b, err := box.Open(box.Config{Temp: t.TempDir(), Logger: slog.Default()})
 	if err != nil {

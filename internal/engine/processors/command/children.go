@@ -12,13 +12,14 @@ import (
 )
 
 const (
-	// pollMillis is the interval at which a wait for children checks whether the run was killed.
+	// pollMillis is how often, in milliseconds, the worker checks whether a run was killed while it waits for the
+	// run's children.
 	pollMillis = 100
 	// unknownChild is used in place of a process name that can't be found.
 	unknownChild = "unknown"
 )
 
-// Tests change these times.
+// These durations are variables so that tests can change them.
 var (
 	// childGrace is how long a child process may keep running after its run has ended.
 	childGrace = time.Second
@@ -26,8 +27,9 @@ var (
 	quietWait = 3 * time.Second
 )
 
-// awaitRun waits until a program has exited and, if it succeeded, until its children have closed its output. It
-// then kills the rest of the process group. If the run leaves no children, no search for processes is needed.
+// awaitRun waits until a program has exited. If the program succeeded, it also waits until the program's children
+// have closed its output. It then kills the rest of the process group. It avoids the cost of searching for
+// processes if the run leaves no children.
 func (p *program) awaitRun(proc *process) {
 	defer proc.end()
 	proc.reap()
@@ -46,9 +48,9 @@ func (p *program) awaitRun(proc *process) {
 	}
 }
 
-// endFamily kills all children of a run that has {out}, so that none of them changes the file while the worker
-// reads it. Killing a daemon that has left the process group, such as gpg-agent, fails the run only if the daemon
-// has {out} open.
+// endFamily kills all remaining children of a run that writes to {out}, so that none of them changes the file
+// while the worker reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a
+// daemon such as gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) endFamily(proc *process) {
 	family := func() []int { return append(proc.members(), marked(proc.mark, proc.pid)...) }
 	if !p.outlasts(proc.report.current(), family) {
@@ -59,19 +61,20 @@ func (p *program) endFamily(proc *process) {
 	}
 	proc.signalGroup(unix.SIGKILL)
 	killMarked(proc.mark, proc.pid)
-	waitWhile(func() bool { return len(family()) > 0 }, termGrace) // a sandbox's init process ends last
+	// Wait until all processes are gone, including a sandbox's init process, which ends last.
+	waitWhile(func() bool { return len(family()) > 0 }, termGrace)
 }
 
-// endDetached kills the processes that have the given mark, started after the program, and have left its process
-// group.
+// endDetached kills a program's descendants that have left its process group. It finds them by their mark (see
+// markName). The program argument is the program's PID.
 func (p *program) endDetached(a *processor.Attempt, mark string, program int) {
 	if p.outlasts(a, func() []int { return marked(mark, program) }) {
 		killMarked(mark, program)
 	}
 }
 
-// outlasts reports whether any of the listed children is still running after childGrace. If so, it tells the user,
-// and the caller kills the children.
+// outlasts waits up to childGrace for the listed children to exit, and reports whether any is still running. If
+// so, it tells the user that the child is being killed, and the caller must kill it.
 func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 	var left []int
 	waitWhile(func() bool { left = list(); return len(left) > 0 }, childGrace)
@@ -85,7 +88,8 @@ func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 func (p *process) awaitOutput() {
 	began := time.Now()
 	for searched := began; !isClosed(p.stdout.File) || !isClosed(p.stderr); {
-		// Notice promptly if the process group has ended, before the system reuses its ID.
+		// Probe the process group on every iteration. If the group has ended, that must be recorded before the
+		// system reuses its ID.
 		p.signalGroup(0)
 		if p.wasKilled() {
 			return
@@ -95,7 +99,8 @@ func (p *process) awaitOutput() {
 		}
 		searched = time.Now()
 		child := nameOfAny(p.writers())
-		if child == "" && p.cell.Sandboxed() { // only the sandbox's init process holds the pipes
+		// Only the sandbox's init process still holds the pipes, so there is no child to wait for.
+		if child == "" && p.cell.Sandboxed() {
 			return
 		}
 		if time.Since(began) >= quietWait {

@@ -27,7 +27,7 @@ import (
 // patience is how long a test waits for a process to exit. It is far longer than an exit ever takes.
 const patience = 20_000 // milliseconds
 
-// watched is a process that should end.
+// watched is a process that the test expects to exit.
 type watched struct{ pid, fd int }
 
 // watch opens a handle to a process, so that the test isn't confused if its PID is reused.
@@ -69,8 +69,9 @@ func (w watched) gone(t *testing.T, what string) {
 
 var members = []string{"the child", "the grandchild", "the child in a session of its own"}
 
-// everyWay runs a test in four ways: for programs that get values and programs that read standard input, each with
-// and without a sandbox. The test's `step` argument makes a step whose script starts in the given folder.
+// everyWay runs a test in four ways: for programs that get values as arguments and programs that read standard
+// input, each with and without a sandbox. The test gets a folder, and a function that makes a step whose script
+// starts in that folder.
 func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(script string) processor.Step)) {
 	for _, way := range []string{"input", "values", "input in a sandbox", "values in a sandbox"} {
 		t.Run(way, func(t *testing.T) {
@@ -94,7 +95,7 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 func TestChildrenFinishTheirFiles(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	defer func(before time.Duration) { childGrace = before }(childGrace)
-	childGrace = time.Minute // even an exit may take long here
+	childGrace = time.Minute // under this load, even exiting may take a child long
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		s := step("seq 30000 | tee >(gzip >$MILLRACE_BATCH.gz) >/dev/null")
 		var runs sync.WaitGroup
@@ -227,8 +228,8 @@ func TestNothingOutlivesAWorkerThatIsKilled(t *testing.T) {
 	}
 }
 
-// A process that is in exec shows no environment, and is checked again. Other processes without an environment are
-// not checked again.
+// A process shows an empty environment while it is in exec, so the search for marked processes must check it
+// again. Other processes with an empty environment are not checked again.
 func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 	stat := filepath.Join(t.TempDir(), "stat")
 	write := func(state, flags, envStart, envEnd string) {
@@ -243,7 +244,8 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 		want                           bool
 	}{
 		{"R", "4194304", "0", "0", true}, {"R", "4194304", "140725214400001", "0", true},
-		{"S", "4194304", "140725214400001", "140725214400489", true}, // the process was in exec when it was checked
+		// This process has an environment now, so it was in exec when the environment appeared empty.
+		{"S", "4194304", "140725214400001", "140725214400489", true},
 		{"S", "4194304", "140725214400489", "140725214400489", false},
 		{"Z", "4194304", "0", "0", false}, {"S", "2129984", "0", "0", false},
 	} {
@@ -257,7 +259,8 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 	}
 }
 
-// The program has exited, and its child is neither in its process group nor has its mark.
+// The sandbox must end with the worker even if a child is hard to find. Here the program has exited, and its child
+// has left the process group and cleared its environment.
 func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
 	f := newFort(t)
 	s := New(&workpb.CommandStep{
@@ -269,7 +272,7 @@ func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
 	childGrace = time.Hour
 	ctx, cancel := context.WithTimeout(t.Context(), patience*time.Millisecond)
 	defer cancel()
-	// Closing the pipe is all that the guard sees of a worker's death.
+	// Simulate the worker's death by closing the guard's pipe, which is all that the guard would notice.
 	die := func(string) { guard.mu.Lock(); defer guard.mu.Unlock(); guard.pipe.Close() }
 	if _ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: die}); ctx.Err() != nil {
 		t.Error("the child lives on")

@@ -1,9 +1,11 @@
-// Package command runs programs over batches, with records on standard input or in arguments and
-// results on standard output, and decides what their exit, failure or hang means. The plan decides the
-// formats. docs/reference/programs.md describes what programs see, and the protocol of warm programs.
+// Package command runs the user's programs over batches. A program gets records on its standard input or in its
+// arguments, and writes results to its standard output. The package decides what a program's exit, failure or hang
+// means. The plan decides the formats. docs/reference/programs.md describes what programs see, and the protocol
+// for warm programs, which keep running across batches.
 //
-// A run ends when the program's children have closed its output. Then its process group is killed, and on
-// Linux also processes that have left it. If the worker is killed, a guard process does the same.
+// A run ends when the program has exited and its children have closed its output. Its process group is then
+// killed. On Linux, descendants that have left the group are killed too. If the worker itself is killed, a guard
+// process kills its programs.
 package command
 
 import (

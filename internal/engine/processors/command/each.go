@@ -22,32 +22,36 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// each runs one process for each record or file, by the rules of processor.Calls.
+// each is the step that runs one process for each record or file. It retries and stops as processor.Calls
+// describes.
 type each struct {
 	*program
-	logged *atomic.Bool // the first retry was logged
+	logged *atomic.Bool // set once a retry has been logged; later retries aren't logged
 }
 
-// runs is the state of one batch of runs.
+// runs holds the state of one batch of an `each` step, which runs the program once per item.
 type runs struct {
 	filler
-	logged *atomic.Bool // see each
+	logged *atomic.Bool // shared with each.logged
 	in     processor.Input
 	output *runOutput
-	take   func(context.Context, item) error // runItem, except for a Lister
+	take   func(context.Context, item) error // handles one item; runItem, except in a dry run or a Lister
 	others string                            // see Lister.Others
-	// launch uses the same mark for all runs, because searching for detached processes after each run would cost
-	// more than a short run.
+	// launch holds the process settings that all runs share. They also share one mark (see markName), so that
+	// detached processes are searched for once per batch. A search after each run would cost more than a short
+	// run.
 	launch   launch
-	firstPID int // 0 before the first run
+	firstPID int // the PID of the batch's first run; 0 before that run
 
 	values   placeholder.Values // the values of the latest run
-	finished bool               // a run has succeeded
+	finished bool               // at least one run has succeeded
 	index    int64              // the index of the next record in the input
 
 	// The following fields are used when the items are files that the previous program made.
-	madeName string   // the name of the current file
-	gathered *outFile // see gather; nil unless the files come from a folder
+	madeName string // the name of the current file
+	// gathered is the folder that collects the outputs of all runs; see gather. It is nil unless the previous
+	// program made a folder.
+	gathered *outFile
 }
 
 // Run runs the program for each record of a batch.
@@ -66,7 +70,8 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 		r.take = r.printItem
 	}
 	for _, part := range in.Parts {
-		r.in.Parts = []processor.Part{part} // for MILLRACE_FILE
+		// Keep only the current part, so that MILLRACE_FILE names its file.
+		r.in.Parts = []processor.Part{part}
 		if err := r.runPart(ctx, part); errors.Is(err, processor.ErrStopped) {
 			break
 		} else if err != nil {
@@ -86,7 +91,7 @@ func (r *runs) close() {
 	r.output.close()
 }
 
-// setNames prepares the command for records with these columns.
+// setNames parses the command's placeholders for records with the given column names.
 func (r *runs) setNames(names placeholder.Names) (err error) {
 	if r.command != nil && slices.Equal(names, r.names) {
 		return nil
@@ -106,7 +111,8 @@ func (r *runs) setNames(names placeholder.Names) (err error) {
 	return nil
 }
 
-// failedRun is the failure of one run. Any other error ends the batch.
+// failedRun is the error for a failed run of the program, which may be retried or skipped. Any other error ends
+// the batch.
 type failedRun struct{ *processor.Failure }
 
 // runItem runs the program for the next record, and passes its output on.
@@ -142,7 +148,8 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 		r.index++
 		return nil
 	case errors.Is(err, processor.ErrStopped): // the item's retry is postponed
-	// Keep the finished runs, and leave the error to the next batch.
+	// The error isn't the item's fault. End the batch before this item, so that the finished runs are kept. If the
+	// error persists, the next batch reports it.
 	case mayHandBack && ctx.Err() == nil && r.handBack(it):
 		return processor.ErrStopped
 	}
@@ -153,7 +160,7 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	return err
 }
 
-// pass passes the output of the latest run on.
+// pass hands the output of the latest run to the next step.
 func (r *runs) pass(ctx context.Context) error {
 	switch {
 	case r.made == nil:
@@ -167,8 +174,8 @@ func (r *runs) pass(ctx context.Context) error {
 	return r.passOut(ctx, r.values, r.in, r.output)
 }
 
-// valuesOf returns an item's values. If the step names its outputs after the values, valuesOf also names the
-// item's output.
+// valuesOf returns an item's placeholder values. If the job names its output files after these values, valuesOf
+// also sets the name of the item's output.
 func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 	values, err := it.values()
 	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
@@ -178,7 +185,7 @@ func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 	return values, err
 }
 
-// printItem replaces runItem in a dry run.
+// printItem prints the command line for an item instead of running it. It replaces runItem in a dry run.
 func (r *runs) printItem(_ context.Context, it item) error {
 	r.attempt.Calls.Begin()
 	values, err := r.valuesOf(it)
@@ -214,7 +221,7 @@ func (r *runs) mark(record *processor.BadRecord) processor.Mark {
 
 func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(it.record())) }
 
-// blame names an item in the failure of its run.
+// blame records in a run's failure which item has failed, and returns that item as a bad record.
 func blame(it item, failure *processor.Failure) *processor.BadRecord {
 	bad := it.record()
 	bad.Reason, bad.Trace, bad.Output = failure.Error(), failure.Detail.GetDetail(), failure.Detail.GetOutput()
@@ -262,7 +269,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		}
 		select {
 		case <-time.After(calls.Pause(retries + 1)):
-			a.Number++ // for MILLRACE_ATTEMPT
+			a.Number++ // the next run sees this number in MILLRACE_ATTEMPT
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -302,7 +309,8 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 		r.notePipeline(proc)
 		return nil
 	}
-	// A shell's status 126 or 127 may be caused by the item's value rather than by the worker.
+	// A shell's status 126 or 127 normally means that this worker can't run the program. Here the item's value may
+	// be the cause, so treat it as an ordinary failure of the run.
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
@@ -347,5 +355,5 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 	}
 }
 
-// slowBytes limits how much of a slow or failed run's values is shown.
+// slowBytes limits the length of a run's placeholder values in messages about a slow or failed run.
 const slowBytes = 200

@@ -22,10 +22,10 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// item is the record or the file of one run.
+// item is the record or the file for which the program is run once.
 type item struct {
 	values func() (placeholder.Values, error)
-	// record returns the item's text and place.
+	// record returns the item's text and its position in the input, for use in reports.
 	record func() *processor.BadRecord
 	bytes  int64 // the item's size in the input, for progress
 }
@@ -47,7 +47,8 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 	if err := r.setNames(nil); err != nil {
 		return err
 	}
-	defer func() { _ = os.RemoveAll(r.launch.visible) }() // the attempt's folder is removed later anyway
+	// Remove any copy of the file. Errors are ignored, because the attempt's whole folder is removed later.
+	defer func() { _ = os.RemoveAll(r.launch.visible) }()
 	release := func() {}
 	defer func() { release() }()
 	return r.take(ctx, item{
@@ -94,7 +95,8 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 // maxNameBytes is the maximum length of a file name in a file system. An object's name may be longer.
 const maxNameBytes = 255
 
-// placeCopy returns the path for a copy of a file, in a new folder that the program sees.
+// placeCopy creates a folder that the program can access in its sandbox, and returns the path in it to which the
+// part's file should be copied.
 func (r *runs) placeCopy(part processor.Part) (string, error) {
 	temp, err := r.attempt.TempDir()
 	if err != nil {
@@ -174,7 +176,8 @@ func (r *runs) runText(ctx context.Context, part processor.Part) error {
 	}
 	buffer := buffers.Get().(*[]byte)
 	defer buffers.Put(buffer)
-	left := part.Bytes // an underestimate if the text is compressed
+	// left is the number of bytes not yet reported as read. It is an underestimate if the text is compressed.
+	left := part.Bytes
 	for block, err := range format.Blocks(ctx, part, dialect, func() []byte { return *buffer }) {
 		for len(block.Text) > 0 && err == nil {
 			text := block.Text
@@ -227,8 +230,8 @@ func (r *runs) textValues(d *reader.Dialect, part processor.Part, record, line [
 	return v, nil
 }
 
-// csvValues returns a value for each of r.names. The header argument lists the file's own columns, if they differ
-// from r.names.
+// csvValues parses a CSV record, and returns its value for each column in r.names. The header argument lists the
+// file's own columns if they differ from r.names, and is nil otherwise.
 func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]string, error) {
 	fields, err := d.Fields(record)
 	if err != nil {
@@ -251,8 +254,8 @@ func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]s
 	return values, nil
 }
 
-// jsonValues returns the fields that the command uses: strings without their quotes, nothing for null, and
-// other values as they are written.
+// jsonValues returns the placeholder values for a JSON record. A string loses its quotes, null becomes empty, and
+// other values keep their JSON text. Fields that aren't needed are left empty.
 func (r *runs) jsonValues(record []byte) ([]string, error) {
 	needsAll := r.step.GetOptions().GetTag() || r.step.GetNamesOutput() || r.attempt.Single != nil
 	var fields map[string]json.RawMessage

@@ -23,9 +23,9 @@ type runOutput struct {
 	text    protocol.Joiner
 	passed  bool // an earlier run had output
 
-	tags      []printed.Tag // of the current run
+	tags      []printed.Tag // the tags of the current run
 	start     []byte
-	file      *os.File // nil until a run needs it
+	file      *os.File // holds the output beyond heldBytes; nil until a run needs it
 	fileBytes int64
 }
 

@@ -17,13 +17,14 @@ import (
 type Lister struct {
 	// Step is the program.
 	Step *workpb.CommandStep
-	// Others is a text with further placeholders for the same items, such as the name of their outputs.
+	// Others is another template that is filled in from the same items, such as the name of their output files.
+	// The columns that it uses are part of the key too.
 	Others string
-	// Visit is called for each record. The key holds the values that the placeholders refer to, and is nil if they
-	// can't be read.
+	// Visit is called for each record. The key holds the record's values that the placeholders refer to. It is nil
+	// if the record can't be parsed.
 	Visit func(key []string, value func() processor.Value) error
-	// Columns and KeyColumns are set by Run. Columns has the names for Value.Columns, and KeyColumns the names for
-	// a key's values.
+	// Columns and KeyColumns are set by Run. Columns has the column name for each entry of Value.Columns.
+	// KeyColumns has the column name for each entry of the key that Visit gets.
 	Columns, KeyColumns []string
 
 	used []int // the key's columns; nil if the key is the whole record
@@ -60,21 +61,21 @@ func (l *Lister) visit(r *runs, it item) error {
 		}
 	}
 	return l.Visit(key, func() processor.Value {
-		// Do this only on demand, because locating a row in its file is slow.
+		// Get the record's position only on demand, because locating a row in its file is slow.
 		record := it.record()
 		v.File, v.Offset, v.Record = record.File, record.Offset, record.Record
 		return v
 	})
 }
 
-// chooseKey omits unused columns from the key, and sorts the rest by name. The key then stays the same if the user
-// adds, edits or reorders unused columns.
+// chooseKey decides which columns form the key that identifies a record. It takes only the columns that
+// placeholders use, sorted by name. The key then stays the same if the user adds, edits or reorders other columns.
 func (l *Lister) chooseKey(r *runs) {
 	l.Columns = r.names
 	switch isJSON := r.in.Format == pb.Format_FORMAT_JSON; {
 	case r.in.Format == pb.Format_FORMAT_LINES, isJSON && r.command.UsesWhole():
-		// Use the same name as for a single list of values, so that the key stays the same if the user moves the
-		// list into a file.
+		// Name the key column "1", which is also the name of a single list of values given in the job. The key
+		// then stays the same if the user moves that list into a file.
 		l.KeyColumns = []string{"1"}
 		return
 	case r.command.UsesWhole():
@@ -99,7 +100,8 @@ func (r *runs) runValues(ctx context.Context) error {
 		return err
 	}
 	for _, v := range r.in.Values {
-		r.in.Parts = []processor.Part{{Name: v.File}} // for MILLRACE_FILE
+		// Set the part's name, so that MILLRACE_FILE names the record's file.
+		r.in.Parts = []processor.Part{{Name: v.File}}
 		err := r.take(ctx, item{
 			record: func() *processor.BadRecord { return format.NewBadRecord(v.File, v.Offset, v.Record, "") },
 			values: func() (_ placeholder.Values, err error) {

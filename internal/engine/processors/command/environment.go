@@ -15,18 +15,20 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 )
 
-// markName is the environment variable that marks all processes that a program starts.
+// markName is the name of an environment variable whose value, the mark, identifies a started program. Child
+// processes inherit it, so the worker can find all of a program's descendants.
 const markName = "MILLRACE_RUN"
 
 var (
-	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of this process's marks
+	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of all marks that this worker creates
 	programs   atomic.Uint64
 )
 
-// newMark returns the mark for one program.
+// newMark returns a new, unique value for the variable markName.
 func newMark() string { return workerMark() + "." + strconv.FormatUint(programs.Add(1), 10) }
 
-// inherited returns the part of the worker's environment that programs get, and the job's variables.
+// inherited returns the base environment of a program. It consists of the worker's variables that the box lets
+// through, plus the job's own variables, which are given in `more`.
 func inherited(b *box.Box, more map[string]string) []string {
 	var env []string
 	for _, entry := range b.Environ() {
@@ -41,8 +43,8 @@ func inherited(b *box.Box, more map[string]string) []string {
 	return env
 }
 
-// variables returns the environment variables that describe a batch to its program. The variable for the file is
-// empty unless the batch has exactly one file.
+// variables returns the environment variables that describe a batch to its program. MILLRACE_FILE is empty unless
+// the batch has exactly one file.
 func variables(a *processor.Attempt, in processor.Input) map[string]string {
 	file := ""
 	if len(in.Parts) == 1 {
@@ -54,7 +56,8 @@ func variables(a *processor.Attempt, in processor.Input) map[string]string {
 	}
 }
 
-// environment returns a process's environment. For a warm program, it doesn't describe the batch.
+// environment returns the environment for a new process. A warm program doesn't get the variables that describe a
+// batch, because it serves many batches.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
 	env := append(withResources(p.base(), a), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
@@ -82,7 +85,8 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 // thread for each core.
 var threadVariables = []string{"OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
 
-// withResources returns a copy of an environment with a process's cores and GPUs.
+// withResources returns a copy of an environment, plus the variables that tell a process how many cores and which
+// GPUs it may use.
 func withResources(base []string, a *processor.Attempt) []string {
 	sets := func(name string) func(string) bool {
 		prefix := name + "="
@@ -108,7 +112,8 @@ func withResources(base []string, a *processor.Attempt) []string {
 	return env
 }
 
-// variableRune maps a character of a table's name to its form in the name of the table's environment variable.
+// variableRune converts a character of a table's name for use in the variable name MILLRACE_TABLE_…. ASCII letters
+// become upper case, digits stay, and everything else becomes an underscore.
 func variableRune(c rune) rune {
 	if c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) {
 		return '_'

@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// guardScript kills the programs of a dead worker. Each worker process starts one shell that runs it, called the
-// guard. The guard reads a pipe that only the worker holds open, so it notices when the worker dies for any
-// reason. It finds processes by their mark, even if they have left their process group.
+// guardScript kills the programs of a dead worker. Each worker process starts one shell, called the guard, that
+// runs this script. The guard reads a pipe that only the worker holds open, so it notices when the worker dies for
+// any reason. It finds processes by the environment variable markName, even if they have left their process group.
 const guardScript = `
 read -r end && exit 0
 quiet=0 sweeps=0
@@ -27,7 +27,8 @@ while [ $quiet -lt 3 ] && [ $sweeps -lt 100 ]; do
 done
 `
 
-// guard is the process's guard. It runs while any step holds it.
+// guard is the shell that kills this worker's programs if the worker dies (see guardScript). It runs as long as
+// any step holds it with holdGuard.
 var guard struct {
 	mu      sync.Mutex
 	holders int
@@ -35,7 +36,7 @@ var guard struct {
 	pipe    *os.File
 	// status is the guard's status file in /proc. It stays open, because it is read at the end of every run.
 	status *os.File
-	text   bytes.Buffer // what was last read from status
+	text   bytes.Buffer // the buffer for reading the status file
 }
 
 // holdGuard keeps the guard running until release is called. Without /bin/sh there is no guard.
@@ -73,14 +74,16 @@ func startGuard() {
 	argv := []string{"sh", "-c", guardScript, "millrace-guard", markName + "=" + workerMark() + "."}
 	guard.process, err = os.StartProcess("/bin/sh", argv, &os.ProcAttr{
 		Dir: "/", Env: []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"}, Files: []*os.File{theirs, nil, nil},
-		Sys: &syscall.SysProcAttr{Setsid: true}, // survives a signal to the worker's group
+		// Give the guard its own session, so that it survives a signal to the worker's process group.
+		Sys: &syscall.SysProcAttr{Setsid: true},
 	})
 	if err != nil {
 		ours.Close()
 		return
 	}
 	guard.pipe = ours
-	guard.status, _ = os.Open("/proc/" + strconv.Itoa(guard.process.Pid) + "/status") // nil without /proc
+	// Ignore the error. If there is no /proc, status stays nil.
+	guard.status, _ = os.Open("/proc/" + strconv.Itoa(guard.process.Pid) + "/status")
 }
 
 func releaseGuard() {
@@ -89,7 +92,7 @@ func releaseGuard() {
 	if guard.holders--; guard.holders > 0 || guard.pipe == nil {
 		return
 	}
-	_, _ = guard.pipe.WriteString("end\n") // nothing is left to guard
+	_, _ = guard.pipe.WriteString("end\n") // tell the guard to exit without killing anything
 	guard.pipe.Close()
 	_, _ = guard.process.Wait()
 	guard.status.Close()

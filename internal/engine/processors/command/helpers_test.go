@@ -99,8 +99,7 @@ func texts(parts ...string) processor.Input {
 	return in
 }
 
-// inFile is an input of one whole file with this content, as the source reads
-// it.
+// inFile returns an input that consists of one whole file with the given content, as package source would open it.
 func inFile(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) processor.Input {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)

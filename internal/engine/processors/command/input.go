@@ -13,16 +13,18 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 )
 
-// input is a batch on its way to a program.
+// input is a batch that is being fed to a program.
 type input struct {
-	// write writes the batch, and counts it as read.
+	// write writes the batch's data to the program, and reports it as read.
 	write  func(to io.Writer) error
 	cancel context.CancelFunc
 	over   atomic.Bool // the program has ended
 
 	// The following fields are used for a batch that is one whole file.
-	text  io.ReadCloser
-	file  *os.File     // if set, the program reads it directly, and text is read only for counting
+	text io.ReadCloser
+	// file, if set, is passed to the program as its standard input. The worker then reads text only to count the
+	// records.
+	file  *os.File
 	limit atomic.Int64 // write stops after this many bytes
 }
 
@@ -49,8 +51,8 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 	return i, nil
 }
 
-// openWhole opens a batch that is one file, with all its bytes. If the file is plain, it becomes
-// the program's standard input.
+// openWhole opens a batch that consists of one whole file, which the program gets unchanged. If the file is local
+// and needs no decoding, the program reads it directly as its standard input.
 func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processor.Input) error {
 	dialect, err := format.DialectOf(in)
 	if err != nil {
@@ -68,7 +70,7 @@ func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processo
 	}
 	file, err := part.File()
 	if err != nil {
-		return nil // reading the text will report the error
+		return nil // fall back to i.text, which reports any real error
 	}
 	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
 		i.file = file
@@ -96,8 +98,8 @@ func (i *input) copyWhole(to io.Writer, counter *format.Counter, a *processor.At
 	return err
 }
 
-// ended stops the input after the program has ended. If the program read directly from a file, only the part that
-// it read is counted. But if the file's offset never moved, the whole file is counted.
+// ended stops feeding the input after the program has ended. If the program read directly from a file, only the
+// bytes up to the file's offset count as read. But if the offset is still 0, the whole file counts.
 func (i *input) ended() {
 	if i.file == nil {
 		i.over.Store(true)

@@ -23,9 +23,9 @@ const newsEvery = 400 * time.Millisecond
 type news struct {
 	mu      sync.Mutex
 	timer   *time.Timer        // nil after stopNews
-	input   func() string      // describes the run's values; nil for the batch's input
-	awaited string             // as in pb.RunningProgram
-	shownIn *processor.Attempt // nil before the first entry
+	input   func() string      // describes the run's values; nil if the run reads the whole batch
+	awaited string             // the name of a child that keeps the output open after the program's exit
+	shownIn *processor.Attempt // the attempt that displays the entry; nil before it is first shown
 }
 
 func (n *news) setInput(describe func() string) {
@@ -72,7 +72,8 @@ func (p *process) stopNews() {
 	p.show(nil)
 }
 
-// show replaces the process's entry. A warm process may have moved to another attempt. The caller holds news.mu.
+// show replaces the process's entry in the progress display. If a warm process has moved to another attempt, it
+// first removes the entry from the previous attempt. The caller must hold news.mu.
 func (p *process) show(latest *pb.RunningProgram) {
 	a, before := p.report.current(), p.news.shownIn
 	if before != nil && before != a {
@@ -94,7 +95,7 @@ func (r *report) latestLine() string {
 	return out
 }
 
-// recent keeps the last bytes of one of a program's streams.
+// recent keeps the last bytes that a program has written to its standard output or standard error.
 type recent struct {
 	secrets mask.Secrets
 
@@ -102,10 +103,12 @@ type recent struct {
 	bytes   []byte
 	total   int64
 	addedAt time.Time
-	midLine bool // the last write was a full buffer, which may end anywhere, even inside a secret
+	// midLine means that the last write looked like a flush of a full buffer. Such a write may end anywhere, even
+	// inside a secret, so its last line isn't shown.
+	midLine bool
 }
 
-// smallestBuffer is the size of the smallest usual output buffer, in bytes.
+// smallestBuffer is the smallest size, in bytes, that programs commonly use for their output buffer.
 const smallestBuffer = 1 << 10
 
 func (r *recent) add(data []byte) {
@@ -126,7 +129,8 @@ func (r *recent) reset() {
 // escapes matches the sequences that set a terminal's colours and move its cursor.
 var escapes = regexp.MustCompile(`\x1b\[[0-?]*[ -/]*[@-~]`)
 
-// text returns the bytes without secrets and escapes, or false if they are binary. The caller holds mu.
+// text returns the kept bytes as text, with secrets masked and terminal escape sequences removed. It returns false
+// if the bytes are binary. The caller must hold mu.
 func (r *recent) text() (string, bool) {
 	text := r.secrets.Whole(string(r.bytes))
 	// The buffer has dropped older bytes, so it may begin with the end of a secret. Cut that part off.
@@ -137,11 +141,13 @@ func (r *recent) text() (string, bool) {
 	if strings.Contains(text, "\x00") || invalid > utf8.UTFMax+len(text)/4 {
 		return "", false
 	}
-	// Mask secrets again, because an escape sequence may have split one.
+	// Mask secrets again after removing the escape sequences, because a sequence in the middle of a secret may
+	// have hidden it from the first pass.
 	return r.secrets.Whole(escapes.ReplaceAllString(text, "")), true
 }
 
-// end returns the text for Failure.output.
+// end returns the end of the program's output, for the field Failure.output. Binary output is described by its
+// size.
 func (r *recent) end() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -25,14 +25,14 @@ import (
 type outFile struct {
 	folder, name string
 	premade      bool
-	files        []string // the paths of its files below the folder, once the run has succeeded
+	files        []string // all its regular files, relative to folder; set after the run succeeds
 }
 
 func (o *outFile) path() string { return filepath.Join(o.folder, o.name) }
 
 func (o *outFile) remove() {
 	if o != nil {
-		_ = os.RemoveAll(o.folder) // the attempt's folder is removed later anyway
+		_ = os.RemoveAll(o.folder) // ignore errors: the attempt's folder is removed later anyway
 	}
 }
 
@@ -62,8 +62,8 @@ func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 	return cmp.Or(stem, v.Stem(), "out") + out.Extension
 }
 
-// list fills in o.files, and returns any other entries that the run left in the folder. The error's text continues
-// a sentence whose subject is the program.
+// list fills in o.files, and returns the names of any entries that the run left next to {out}. An error's text
+// starts with a verb, as in "made …", because the caller prefixes it with the program's name.
 func (o *outFile) list() (others []string, _ error) {
 	made := false
 	err := fs.WalkDir(os.DirFS(o.folder), ".", func(name string, entry fs.DirEntry, err error) error {
@@ -95,18 +95,20 @@ func (o *outFile) list() (others []string, _ error) {
 	return nil, errors.New("succeeded, but wrote nothing to {out}")
 }
 
-// filler fills in the placeholders that differ from run to run, and passes each run's {out} on.
+// filler fills in the placeholders that differ from run to run, such as {out} and {%}. It also hands the file that
+// a run writes at {out} to the next step.
 type filler struct {
 	*program
 	attempt *processor.Attempt
 	command *placeholder.Command
 	names   placeholder.Names
-	made    *outFile // by the latest run; nil without {out}
-	// inFolder means that the item is one of a folder's files, so its output is only a part of the final output.
+	made    *outFile // the {out} of the latest run; nil if the command has no {out}
+	// inFolder means that the current item is one of several files in a folder that the previous program made. Its
+	// output is then only a part of the final output.
 	inFolder bool
 }
 
-// busySlots holds the values of {%} that this worker's processes are using.
+// busySlots holds the slot numbers that this worker's running processes have been given for the placeholder {%}.
 var busySlots sync.Map
 
 // takeSlot returns the lowest slot number that no other run of the step is using.
@@ -122,7 +124,8 @@ func (f *filler) takeSlot() (slot int, free func()) {
 	}
 }
 
-// fill completes a launch, runs it, and checks its {out}. The error may be a failedRun.
+// fill fills in the placeholders in the command's arguments, and calls run with the resulting launch. Afterwards
+// it checks what the program wrote at {out}. The error may be a failedRun.
 func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (err error) {
 	if f.command.UsesSlot() {
 		slot, free := f.takeSlot()
@@ -158,7 +161,8 @@ func (p *program) failed(reason any) error {
 
 func (p *program) cantRun(reason any) error { return p.failed(fmt.Sprint("can't be run: ", reason)) }
 
-// finalName returns the name that a run's {out} will keep, or "".
+// finalName returns the base name under which a run's {out} ends up in the output, or "" if that name isn't
+// determined here.
 func (f *filler) finalName(v placeholder.Values) string {
 	switch {
 	case f.inFolder && *f.command.Out == placeholder.Out{}:
@@ -174,7 +178,8 @@ func (p *program) staysFile() bool {
 	return p.step.GetOut() == workpb.OutUse_OUT_USE_RESULT || p.step.GetOut() == workpb.OutUse_OUT_USE_NEXT_PROGRAM
 }
 
-// passOut passes on the {out} of a run that has succeeded.
+// passOut hands the {out} of a successful run to its consumer: the next program, the job's output, or the next
+// step.
 func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor.Input, to *runOutput) error {
 	made, single := f.made, f.attempt.Single
 	switch f.made = nil; f.step.GetOut() {
@@ -204,7 +209,7 @@ func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor
 	return nil
 }
 
-// runWithStdin is Run for a program that reads standard input, and has {out} or {%}.
+// runWithStdin implements Run for a program that reads standard input and also uses the placeholder {out} or {%}.
 func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	f, values := &filler{program: p, attempt: a}, placeholder.Values{Paths: true}
 	if f.command, err = placeholder.Parse(p.argv, jobspec.HasShell(p.step.GetOptions()), nil); err != nil {

@@ -16,9 +16,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file passes the files at {out} to the next step as its input.
+// This file turns the files that a program writes at {out} into the next step's input.
 
-// passFile passes on the content of one file, or a record that describes it.
+// passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
+// or a record that describes the file.
 func (f *filler) passFile(ctx context.Context, folder, name string, in processor.Input, to *runOutput) error {
 	src, shown, use := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}, name, f.step.GetOut()
 	switch {
@@ -49,8 +50,8 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 }
 
 // runMade runs the program for each file that the previous program made. If these files are in a folder, their
-// outputs form a folder too. As an exception, a program that writes the final output itself, such as tar, gets the
-// whole folder at once.
+// outputs are collected in a folder too. There is one exception: a program that writes the job's final output
+// itself, such as tar, is run once for the whole folder.
 func (r *runs) runMade(ctx context.Context) error {
 	previous := *r.attempt.Single
 	input := &outFile{folder: filepath.Dir(previous.Made), name: filepath.Base(previous.Made)}
@@ -86,7 +87,7 @@ func (r *runs) runMade(ctx context.Context) error {
 func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous processor.Single) error {
 	path := filepath.Join(folder, name)
 	r.in.Parts, r.madeName = []processor.Part{{Name: path, Given: previous.Item}}, name
-	// Give the program a copy of the text, because the file may be compressed.
+	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
 	if r.step.GetReadsStdin() {
 		text, err := newOutFile(r.attempt, "stdin", false)
 		if err != nil {
@@ -107,9 +108,9 @@ func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous pr
 	})
 }
 
-// watchInput returns a check to call at the end of a run. The check fails if the program printed nothing, and
-// instead changed its temporary input or wrote a file next to it, as sed -i and gzip do. Without the check, the
-// output file would be empty.
+// watchInput returns a check to call at the end of a run. The check fails if the program printed nothing, but
+// changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary file, so
+// without the check that work would be lost, and the job's output would be empty.
 func (r *runs) watchInput(path string) (check func() error) {
 	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
 		return func() error { return nil }
@@ -127,7 +128,8 @@ func (r *runs) watchInput(path string) (check func() error) {
 	}
 }
 
-// gather moves the latest run's {out} into the folder of all outputs, at the same relative path as its input.
+// gather moves the latest run's {out} into the folder r.gathered. The output goes into the same subfolder as the
+// run's input file had.
 func (r *runs) gather() error {
 	_, inner, _ := strings.Cut(r.madeName, "/")
 	to := filepath.Join(r.gathered.path(), filepath.Dir(inner), r.made.name)

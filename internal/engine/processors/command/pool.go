@@ -14,7 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Pool lends warm processes to a step that has its own protocol.
+// Pool manages long-running (warm) processes for a step that talks to them with its own protocol, such as the
+// Python step.
 type Pool struct{ *warm }
 
 // NewPool makes a pool whose processes run in the box. name is the program's name in messages.
@@ -33,8 +34,8 @@ func (p Pool) Borrow(a *processor.Attempt, in processor.Input) (*Warm, error) { 
 // Return keeps a process for later batches.
 func (p Pool) Return(k *Warm) { p.keep(k) }
 
-// Exit stops a process whose output has ended or is invalid, and returns a failure that describes how it ended.
-// Only the reader of Stdout may call it.
+// Exit stops a process whose output has ended or is invalid. It returns a failure that describes how the process
+// ended. Only the goroutine that reads Stdout may call it.
 func (p Pool) Exit(k *Warm) *processor.Failure {
 	k.awaitOwnExit()
 	k.Discard()
@@ -56,10 +57,11 @@ func (k *warmProcess) Printed() string {
 	return k.report.end()
 }
 
-// Secrets returns the inherited values that must be hidden in the process's errors.
+// Secrets returns the secret values that the process has inherited in its environment. They must be masked in its
+// error messages.
 func (k *warmProcess) Secrets() mask.Secrets { return k.report.secrets }
 
-// ReportTo sends further standard error to another attempt.
+// ReportTo directs everything that the process writes to standard error from now on to the given attempt.
 func (k *warmProcess) ReportTo(a *processor.Attempt) {
 	k.report.catchUp(k.stderr)
 	k.report.mu.Lock()
@@ -69,21 +71,22 @@ func (k *warmProcess) ReportTo(a *processor.Attempt) {
 
 // Discard stops the process, and waits until it has ended. It may be called several times.
 func (k *warmProcess) Discard() {
-	k.stdin.Close() // a process that handles SIGTERM must not wait for more input
+	// Close stdin first, so that a process that handles SIGTERM doesn't keep waiting for input.
+	k.stdin.Close()
 	k.kill()
 	<-k.exited
 	k.finish()
 }
 
-// cursor is a number in a file that a process maps into its memory. The process sets it without a
-// system call, and the worker can read it even if the process hangs or has crashed.
+// cursor is a number that a process shares with the worker through a memory-mapped file. The process sets it
+// without a system call, and the worker can read it even if the process hangs or has crashed.
 type cursor struct {
 	file *os.File
 	fd   int           // the file's descriptor in the process
 	last atomic.Uint32 // the value when the file was closed
 }
 
-// open creates the file, and adds it to the command's files.
+// open creates the cursor's file, and adds it to the files that the new process inherits.
 func (c *cursor) open(a *processor.Attempt, command *box.Command) error {
 	folder, err := a.TempDir()
 	if err != nil {
@@ -107,8 +110,8 @@ func (k *warmProcess) CursorFD() int { return k.cursor.fd }
 // Cursor returns the number that the process has last written to its cursor.
 func (k *warmProcess) Cursor() uint32 { return k.cursor.read() }
 
-// Calling reports whether the process is making calls. The process signals this by setting the number that follows
-// the cursor in the file.
+// Calling reports whether the process is calling the user's code. The process signals this by writing a non-zero
+// value to the second uint32 in the cursor's file.
 func (k *warmProcess) Calling() bool {
 	var value [4]byte
 	_, err := k.cursor.file.ReadAt(value[:], 4)

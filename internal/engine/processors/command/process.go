@@ -19,16 +19,18 @@ import (
 )
 
 const (
-	// pipeGrace is how long a pipe may stay open after the program and its children were killed.
-	// Only a process that has escaped can still hold it.
+	// pipeGrace is how long a pipe may stay open after the program and its children were killed. By then, only a
+	// process that has escaped the kill can still hold the pipe.
 	pipeGrace = time.Second
-	// Once pipeGrace is over, each read waits at most lastReadWait, and all reads together take at most leftBytes,
-	// which is more than a pipe holds.
+	// These two limits apply to reading the rest of a pipe after pipeGrace is over. Each read waits at most
+	// lastReadWait. All reads together return at most leftBytes, which is more than a pipe holds.
 	lastReadWait = 10 * time.Millisecond
 	leftBytes    = 2 << 20
-	// copyBytes is how much is read at once. A read or write of largeBytes enlarges the pipe.
+	// copyBytes is the size of the buffer for copying a pipe's data. A single read or write of at least largeBytes
+	// causes the pipe to be enlarged.
 	copyBytes, largeBytes = 128 << 10, 64 << 10
-	// A sandbox whose program was killed exits with bySignal plus the signal's number.
+	// If a signal kills a sandboxed program, the sandbox exits with the status bySignal plus the signal's number.
+	// lastSignal is the highest signal number.
 	bySignal, lastSignal = 128, 64
 )
 
@@ -43,10 +45,11 @@ type process struct {
 	news   news
 	cursor *cursor // may be nil
 
-	outFolder  string // as in launch
-	unfinished string // the name of a child that was killed, and may not have finished {out}
+	outFolder  string // the folder that holds {out}; see launch.outFolder
+	unfinished string // the name of a killed child that may have been writing {out}
 
-	// finish sets these fields if the program reached a limit.
+	// lacksMemory and lacksProcesses mean that the program reached its limit on memory or on processes. The method
+	// finish sets them.
 	lacksMemory, lacksProcesses bool
 
 	stdin, stderr *os.File // the worker's ends of the pipes; stdin is nil if the program reads a file
@@ -61,8 +64,8 @@ type process struct {
 	killed bool // the worker killed the program
 }
 
-// stdoutPipe is a program's standard output. After the deadline, a slow reader still gets the data that the pipe
-// held at the deadline.
+// stdoutPipe is the worker's end of a program's standard output. A read deadline is set when the program ends, but
+// a slow reader still gets the data that is left in the pipe at that deadline.
 type stdoutPipe struct {
 	*os.File
 	ended bool
@@ -82,7 +85,7 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 }
 
 // startProcess starts a program in the given folder, or in the worker's folder if the argument is empty. The
-// process takes ownership of the cell.
+// process takes ownership of the cell, which holds its sandbox and resource limits.
 func startProcess(cell *box.Cell, command *box.Command, folder string, l launch, r *report) (*process, error) {
 	defer command.Close()
 	p := &process{report: r, cell: cell, outFolder: l.outFolder, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
@@ -115,7 +118,8 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 	return p, nil
 }
 
-// feed writes a batch to the program's standard input, and closes it. The program may stop reading.
+// feed writes a batch to the program's standard input, and then closes the pipe. It is not an error if the program
+// stops reading early.
 func (p *process) feed(in *input) error {
 	if p.stdin == nil {
 		return in.write(io.Discard)
@@ -123,7 +127,7 @@ func (p *process) feed(in *input) error {
 	defer p.stdin.Close()
 	err := ignoreClosed(chain.Caught(func() error { return in.write(&growingPipe{pipe: p.stdin}) }))
 	if in.over.Load() {
-		return nil // the program has ended, which interrupted the write
+		return nil // ignore the error, which the program's exit has caused
 	}
 	if err != nil {
 		p.kill()
@@ -165,15 +169,16 @@ func (p *process) copyOut(out io.Writer) error {
 	}
 }
 
-// termGrace is the time from SIGTERM to SIGKILL. It must stay well below the time after which a worker
-// gives up on an attempt that doesn't stop. Tests change it.
+// termGrace is how long a program has to exit after SIGTERM before it gets SIGKILL. It must be much shorter than
+// the time that a worker waits for a cancelled attempt to stop. Tests change it.
 var termGrace = 5 * time.Second
 
 // SetGrace sets the time from SIGTERM to SIGKILL for all programs. Call it before the first one starts.
 func SetGrace(grace time.Duration) { termGrace = grace }
 
 // kill sends SIGTERM to the program and its descendants, waits up to termGrace for them to exit, and then sends
-// SIGKILL. It holds the lock throughout, so that children can clean up after their parent has exited.
+// SIGKILL. It holds p.mu throughout. That keeps the method `end` from killing the children while they clean up
+// after their parent has exited.
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -212,7 +217,7 @@ func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *pr
 	return f
 }
 
-// died reports whether the program failed by itself.
+// died reports whether the program failed on its own, rather than because the worker killed it.
 func (p *process) died() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -220,20 +225,21 @@ func (p *process) died() bool {
 	return p.wantsTerminal || p.status.ExitStatus() != 0 && !byUs
 }
 
-// reap waits for the program itself to exit. If the program uses the terminal, the system stops it, because its
-// process group is in the background. It could never continue, so reap kills it.
+// reap waits for the program itself to exit, and records its status. If the program tries to use the terminal, the
+// system suspends it, because its process group is in the background. It could never continue, so reap kills it.
 func (p *process) reap() {
 	for {
 		_, err := syscall.Wait4(p.pid, &p.status, syscall.WUNTRACED, nil)
 		switch stop := p.status.StopSignal(); {
 		case errors.Is(err, syscall.EINTR):
-		case err != nil: // the status is lost, and must not count as a success
+		case err != nil: // the status is unknown, so record a failure
 			p.status = syscall.WaitStatus(syscall.SIGKILL)
 			return
 		case p.status.Exited(), p.status.Signaled():
 			return
 		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU:
-		case p.wantsTerminal: // it used the terminal again while cleaning up
+		// The program used the terminal again while handling SIGTERM, so kill it outright.
+		case p.wantsTerminal:
 			p.signalGroup(syscall.SIGKILL)
 		default:
 			p.wantsTerminal = true

@@ -18,10 +18,12 @@ import (
 // widePipe is the size of an enlarged pipe, in bytes.
 const widePipe = 1 << 20
 
-// attributes starts a program in its own process group, within its cell. A sandboxed program also gets its
-// own session, so that it can't inject commands into the worker's terminal.
+// attributes returns the attributes that start a program in its own process group, and in its cell's cgroup. A
+// sandboxed program also gets its own session, so that it can't inject commands into the worker's terminal.
 func attributes(cell *box.Cell) *syscall.SysProcAttr {
-	if cell != nil { // don't leak files that the worker inherited or a library opened
+	// Mark all descriptors close-on-exec, so that the program doesn't get files that the worker inherited or that
+	// a library opened.
+	if cell != nil {
 		_ = unix.CloseRange(3, math.MaxUint32, unix.CLOSE_RANGE_CLOEXEC)
 	}
 	sys := &syscall.SysProcAttr{Setpgid: !cell.Sandboxed(), Setsid: cell.Sandboxed()}
@@ -38,7 +40,8 @@ func enlarge(pipe *os.File) {
 	}
 }
 
-// maxSweeps limits the searches for marked processes. sweepPause gives killed processes time to exit.
+// maxSweeps limits how often the search for a program's descendants is repeated. sweepPause is the pause between
+// two searches, which gives killed processes time to exit.
 const (
 	maxSweeps  = 100
 	sweepPause = time.Millisecond
@@ -46,7 +49,8 @@ const (
 
 // killMarked kills the program's descendants that have left its process group.
 func killMarked(mark string, program int) {
-	for range maxSweeps { // a killed process may have forked
+	// Search again after each round, because a process may have forked just before it was killed.
+	for range maxSweeps {
 		pids := marked(mark, program)
 		if len(pids) == 0 {
 			return
@@ -58,8 +62,8 @@ func killMarked(mark string, program int) {
 	}
 }
 
-// marked lists processes that have the mark and started after the program. The list is empty only if no such
-// process exists.
+// marked returns the PIDs of the processes that have the given mark (see markName) and started after the program.
+// It may miss some of them, but the list is empty only if no such process exists.
 func marked(mark string, program int) []int {
 	for range maxSweeps {
 		last := lastPID()
@@ -74,7 +78,8 @@ func marked(mark string, program int) []int {
 	return nil
 }
 
-// markedGroups lists the process groups of all programs' descendants, such as the group of timeout(1).
+// markedGroups lists the process groups of all processes that this worker's programs have started. That includes
+// new groups, such as the one that timeout(1) creates.
 func markedGroups() (groups []int) {
 	pids, _ := withMark(listYounger(0, 0), workerMark()+".")
 	for _, pid := range pids {
@@ -96,8 +101,9 @@ func lastPID() int {
 	return pid
 }
 
-// younger lists the PIDs that may belong to processes started after program. It lists /proc if the range is
-// large or has wrapped around.
+// younger lists the PIDs that may belong to processes started after the given program. The last argument is the
+// newest PID. If the range between the two is small, younger returns all of it. Otherwise, or if PIDs have wrapped
+// around, it reads the list from /proc.
 func younger(program, last int) []int {
 	const few = 256
 	if last > program && last-program <= few {
@@ -110,7 +116,7 @@ func younger(program, last int) []int {
 	return listYounger(program, last)
 }
 
-// listYounger is like younger, but omits the IDs of threads.
+// listYounger is like younger, but always reads the list from /proc, which omits the IDs of threads.
 func listYounger(program, last int) []int {
 	dir, err := os.Open("/proc")
 	if err != nil {
@@ -128,8 +134,8 @@ func listYounger(program, last int) []int {
 	return pids
 }
 
-// withMark returns the processes whose mark begins with start. It reports unsure if a process was in the middle of
-// exec, when its environment appears empty.
+// withMark returns those of the given processes whose mark has the prefix `start`. The result `unsure` is true if
+// a process couldn't be checked because it was in the middle of exec, when its environment appears empty.
 func withMark(pids []int, start string) (found []int, unsure bool) {
 	mark := []byte(markName + "=" + start)
 	for _, pid := range pids {
@@ -137,7 +143,9 @@ func withMark(pids []int, start string) (found []int, unsure bool) {
 		env, err := os.ReadFile(filepath.Join(proc, "environ"))
 		switch {
 		case err != nil && !errors.Is(err, unix.ESRCH):
-		case len(env) == 0: // in exec, or exiting and waiting for its sandbox
+		// The environment appears empty while a process is in exec, or while it is exiting and waits for its
+		// sandbox.
+		case len(env) == 0:
 			unsure = wasInExec(filepath.Join(proc, "stat")) || unsure
 		case bytes.Contains(env, mark):
 			found = append(found, pid)

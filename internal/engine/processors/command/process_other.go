@@ -9,13 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 )
 
-// attributes starts a program in its own process group.
+// attributes returns the attributes that start a program in its own process group.
 func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// enlarge does nothing: pipes have a fixed size here.
+// enlarge does nothing, because pipes have a fixed size on this platform.
 func enlarge(*os.File) {}
 
-// Without /proc, individual processes can't be found.
+// marked returns nil, because individual processes can't be found without /proc.
 func marked(string, int) []int  { return nil }
 func markedGroups() []int       { return nil }
 func (*process) writers() []int { return nil }
@@ -35,15 +35,16 @@ func (p *process) members() []int {
 	return []int{p.pid}
 }
 
-// killMarked does nothing: processes that have left their group can't be found here.
+// killMarked does nothing, because processes that have left their group can't be found on this platform.
 func killMarked(string, int) {}
 
-// holdGuard does nothing: here the programs of a killed worker keep running.
+// holdGuard does nothing. On this platform, programs keep running if their worker is killed.
 func holdGuard() (release func()) { return func() {} }
 
 func guardWasSignalled() bool { return false }
 
-// terminate sends SIGTERM to a program's process group. The result reports whether the group still exists.
+// terminate sends SIGTERM to a program's process group. The returned function reports whether the group still
+// exists.
 func (p *process) terminate() (running func() bool) {
 	p.signalGroup(syscall.SIGTERM)
 	return func() bool { return p.signalGroup(0) }

@@ -31,15 +31,15 @@ import (
 type program struct {
 	step    *workpb.CommandStep
 	box     *box.Box
-	secrets mask.Secrets // the keys that the program inherits; only this worker knows them
-	name    string       // for messages: the command "wc -w"
+	secrets mask.Secrets // inherited credentials to mask in the output; only this worker knows them
+	name    string       // the name in messages, such as: the command "wc -w"
 	argv    []string
 	find    func() (string, error) // the path of its executable, looked up once
 	base    func() []string        // the part of the environment that all batches share
-	guarded sync.Once              // holdGuard was called
+	guarded sync.Once              // ensures that holdGuard is called only once
 	guard   func()                 // releases the guard
 
-	hasCursor bool // each process gets a cursor
+	hasCursor bool // each process gets a cursor file; set for a Pool
 }
 
 func newProgram(step *workpb.CommandStep, in *box.Box) *program {
@@ -50,7 +50,7 @@ func newProgram(step *workpb.CommandStep, in *box.Box) *program {
 	return p
 }
 
-// namedProgram returns a program that has its arguments and its name, but can't be started.
+// namedProgram returns a program with only its arguments and its name set. It can't be started.
 func namedProgram(step *workpb.CommandStep) *program {
 	p := &program{step: step, argv: argvOf(step)}
 	line := strings.Join(p.argv, " ")
@@ -113,7 +113,7 @@ func permit(ctx context.Context, a *processor.Attempt) error {
 	return a.Permit(ctx)
 }
 
-// run feeds a process, passes its output on, and waits for its end.
+// run feeds the input to a process, copies its output to out, and waits for it to end.
 func (p *program) run(ctx context.Context, proc *process, input *input, out processor.Output) error {
 	fed := make(chan error, 1)
 	go func() { fed <- proc.feed(input) }()
@@ -127,10 +127,11 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	outErr := chain.Caught(func() error { return p.take(proc, out) })
 	enough := errors.Is(outErr, processor.ErrEnough)
 	if enough {
-		// As in a shell pipeline, the program gets SIGPIPE on its next write, and its exit status is ignored.
+		// The next step needs no more input, so close the program's output. As in a shell pipeline, the program
+		// gets SIGPIPE on its next write, and its exit status is ignored.
 		proc.stdout.Close()
 	} else if outErr != nil {
-		proc.kill() // its output has no reader
+		proc.kill() // stop the program, because nothing reads its output any more
 	}
 	<-exited
 	inErr := <-fed
@@ -150,11 +151,12 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	return outErr
 }
 
-// quotedText matches the parts of a shell script in which | is no pipe, and the operator ||.
+// quotedText matches the places in a shell script where a | doesn't mean a pipe: quoted text, escaped characters,
+// and the operator ||.
 var quotedText = regexp.MustCompile(`(?s)\\.|'[^']*'|"(\\.|[^"\\])*"|\|\|`)
 
-// notePipeline warns that a successful run may hide a failure. /bin/sh reports only the status of a pipe's last
-// program, so text on standard error is the only sign that an earlier program has failed.
+// notePipeline warns the user if a shell pipeline succeeded but wrote to standard error. /bin/sh reports only the
+// status of a pipeline's last program, so such text is the only sign that an earlier program may have failed.
 func (p *program) notePipeline(proc *process) {
 	a := proc.report.current()
 	if p.step.GetOptions().GetShell() != pb.Shell_SHELL_SH || a.Note == nil || proc.report.end() == "" {
@@ -174,7 +176,8 @@ func asFailedRun(err error) error {
 	return err
 }
 
-// take passes on a program's output: bytes as they are, or the records of an Arrow stream.
+// take copies a program's standard output to out. It copies the bytes unchanged, or decodes them to records if the
+// program writes an Arrow stream.
 func (p *program) take(proc *process, out processor.Output) error {
 	if p.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW {
 		return proc.copyOut(out)
@@ -200,7 +203,8 @@ func (p *program) succeeded(proc *process) bool {
 	return code == 0 && len(ok) == 0 || slices.Contains(ok, uint32(code))
 }
 
-// judge is like exitFailure, but cancels the attempt if the worker's shutdown may have ended the process.
+// judge is like exitFailure, but first checks whether the worker is shutting down, which may have caused the exit.
+// In that case it cancels the attempt instead of blaming the program.
 func (p *program) judge(ctx context.Context, proc *process) error {
 	err := p.exitFailure(proc)
 	failure, _ := errors.AsType[*processor.Failure](err)
@@ -208,8 +212,8 @@ func (p *program) judge(ctx context.Context, proc *process) error {
 }
 
 // checkShutdown calls Shutdown.Check for a process that has ended. The failure is nil if the process succeeded. A
-// success is accepted even while the worker drains, unless the program got the signal too: it may have trapped the
-// signal and left its output incomplete.
+// success is accepted even while the worker is shutting down, unless the program got the shutdown signal too. In
+// that case it may have trapped the signal and exited with 0, leaving its output incomplete.
 func (p *process) checkShutdown(ctx context.Context, failure *processor.Failure) error {
 	shutdown, ran := p.report.current().Shutdown, time.Since(p.began)
 	switch {
@@ -261,10 +265,12 @@ func (p *program) exitFailure(proc *process) error {
 	return f
 }
 
-// shellStatuses are the exit statuses of a shell that can't start a program. Another worker may have that program.
+// shellStatuses maps the exit statuses of a shell that can't start a program to a hint for the error message.
+// After such a status, the batch may still succeed on another worker.
 var shellStatuses = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
 
-// lastLine quotes the last line of a program's standard error.
+// lastLine returns the last line of a program's standard error, shortened and prefixed with ": ", for appending to
+// an error message.
 func lastLine(text string) string {
 	text = strings.TrimSpace(text)
 	if text == "" {
@@ -273,7 +279,7 @@ func lastLine(text string) string {
 	return ": " + shorten(text[strings.LastIndexByte(text, '\n')+1:])
 }
 
-// Close releases the guard.
+// Close releases the step's hold on the guard process (see holdGuard).
 func (p *program) Close() error {
 	if p.guard != nil {
 		p.guard()
@@ -281,7 +287,7 @@ func (p *program) Close() error {
 	return nil
 }
 
-// start starts a process. Its standard input is file, or a pipe if that is nil.
+// start starts a process. Its standard input is the given file, or a pipe if the file is nil.
 func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
 	return p.startWith(a, in, launch{argv: p.argv, stdin: file, mark: newMark()})
 }
@@ -289,11 +295,11 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 // launch has the settings that differ between the processes of one program.
 type launch struct {
 	argv    []string
-	stdin   *os.File // nil for a pipe
+	stdin   *os.File // the standard input; nil if it should be a pipe
 	mark    string
 	visible string // a folder that the process can use in its sandbox; may be empty
-	// outFolder holds {out}. If it is set, standard output carries only messages, and is merged into standard
-	// error.
+	// outFolder is the folder that holds {out}. If it is set, the program's result is that file, so its standard
+	// output is treated as messages and merged into standard error.
 	outFolder string
 }
 

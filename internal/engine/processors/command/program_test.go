@@ -33,7 +33,7 @@ func TestBytesPassUntouched(t *testing.T) {
 	}
 }
 
-// late is an output that accepts nothing until the grace period of an exited program is over.
+// late is a slow output. It blocks all writes until the grace period for reading an exited program's pipe is over.
 type late struct {
 	sink
 	waited bool
@@ -278,7 +278,7 @@ func TestASecretIsHiddenAcrossReads(t *testing.T) {
 	}
 }
 
-// Invalid UTF-8 grows when it is replaced. The end of the text must survive anyway.
+// Replacing invalid UTF-8 makes the text longer. Truncating it to the limit must still keep the end of the text.
 func TestLastWordsThatAreNotTextKeepTheirEnd(t *testing.T) {
 	r := &report{attempt: &processor.Attempt{}}
 	r.take(append(bytes.Repeat([]byte("x\xff"), 2*maxDetail), "\nthe end\n"...))

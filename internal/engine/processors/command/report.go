@@ -15,17 +15,17 @@ import (
 )
 
 const (
-	// maxDetail is how much of the end of standard error is kept, in bytes.
+	// maxDetail is how many of the last bytes of standard error are kept.
 	maxDetail = 8 << 10
-	// maxReportLine is the longest line that can be a counter or a status.
+	// maxReportLine is the maximum length of a line that reports a counter or a status.
 	maxReportLine = 4 << 10
 	reportPrefix  = "reporter:"
 )
 
-// report reads a program's standard error. It passes on counters and status lines, and keeps the
-// end of all other text.
+// report reads a program's standard error. Lines that start with "reporter:" update a counter or the status. Other
+// lines go to the job's log, and the last of them are kept for error messages.
 type report struct {
-	secrets mask.Secrets // hidden before any text is cut or passed on
+	secrets mask.Secrets // these are masked before any text is truncated or passed on
 
 	stdout, stderr recent
 
@@ -41,7 +41,7 @@ func newReport(a *processor.Attempt, secrets mask.Secrets) *report {
 	return &report{attempt: a, secrets: secrets, stdout: recent{secrets: secrets}, stderr: recent{secrets: secrets}}
 }
 
-// current returns the attempt that the program works for.
+// current returns the attempt to which the program currently reports.
 func (r *report) current() *processor.Attempt {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -56,7 +56,7 @@ func (r *report) begin(a *processor.Attempt) {
 	r.stderr.reset()
 }
 
-// end returns the end of the text, at most maxDetail bytes.
+// end returns the last part of the program's standard error, at most maxDetail bytes.
 func (r *report) end() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -78,15 +78,16 @@ func (r *report) follow(pipe *os.File) {
 	}
 }
 
-// catchUp reads the text that is in the pipe now.
+// catchUp processes the text that is waiting in the pipe, without blocking.
 func (r *report) catchUp(pipe *os.File) {
 	if conn, err := pipe.SyscallConn(); err == nil {
 		_ = conn.Control(func(fd uintptr) { r.drain(int(fd)) })
 	}
 }
 
-// drain reads a pipe without blocking, and reports whether the pipe has ended. It holds the lock throughout, so
-// that catchUp can't return before the text that follow has read is processed.
+// drain reads a pipe without blocking, and reports whether the pipe has ended. It holds the lock while it reads
+// and processes the text. Otherwise catchUp could find the pipe empty and return while the method follow still has
+// unprocessed text.
 func (r *report) drain(fd int) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -107,7 +108,7 @@ func (r *report) drain(fd int) bool {
 	}
 }
 
-// take cuts text into lines.
+// take splits newly read text into lines, and processes each complete line.
 func (r *report) take(text []byte) {
 	r.stderr.add(text)
 	for len(text) > 0 {
@@ -133,7 +134,8 @@ func (r *report) log() {
 	r.unsent = r.unsent[:0]
 }
 
-// takeLine passes on the current line, except for its last keep bytes.
+// takeLine processes the text in r.line. The keep argument is the number of trailing bytes that stay in r.line for
+// later.
 func (r *report) takeLine(keep int) {
 	line := r.secrets.Whole(string(r.line))
 	end := max(0, len(line)-keep)
@@ -147,7 +149,8 @@ func (r *report) takeLine(keep int) {
 	}
 }
 
-// parse passes on a counter or a status, and reports whether the text is one.
+// parse handles a "status:" or "counter:" line by reporting it to the attempt. It returns false for any other
+// text.
 func (r *report) parse(text string) bool {
 	if status, ok := strings.CutPrefix(text, "status:"); ok {
 		r.attempt.Status(status)

@@ -17,7 +17,7 @@ var (
 	starting sync.RWMutex
 )
 
-// spawn starts the process, and adds it to started.
+// spawn starts the process, and adds it to the set `started`.
 func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
 	starting.RLock()
 	defer starting.RUnlock()
@@ -27,11 +27,13 @@ func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
 	}
 	p.pid, p.began = handle.Pid, time.Now()
 	started.Store(p, nil)
-	return handle.Release() // reap waits by PID instead, which also reports stops
+	// Release the handle. The method reap calls wait4 on the PID instead, which also reports when the process is
+	// suspended.
+	return handle.Release()
 }
 
-// Suspend stops all programs while the function `during` runs. It is needed because a terminal's Ctrl-Z doesn't
-// reach their process groups.
+// Suspend pauses all programs while the function `during` runs. It is needed because Ctrl-Z in a terminal doesn't
+// reach the programs' process groups.
 func Suspend(during func()) {
 	starting.Lock()
 	defer starting.Unlock()

@@ -31,8 +31,9 @@ func fileTags(in processor.Input) []printed.Tag {
 	return []printed.Tag{{Name: "filename", Value: name}}
 }
 
-// tagsOf returns the tags of a run for one item. The tag for an input line is named "1", as for a single list of
-// values, because the output may have its own column named `line`.
+// tagsOf returns the tags of a run for one item. If the item is a plain line of input, its tag is named "1" rather
+// than "line", because the output may have its own column named `line`. A single list of values has the name "1"
+// too.
 func (r *runs) tagsOf(values placeholder.Values) (tags []printed.Tag) {
 	switch {
 	case !r.step.GetOptions().GetTag():

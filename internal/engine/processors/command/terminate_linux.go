@@ -23,7 +23,7 @@ func (p *process) terminate() (running func() bool) {
 	}
 	return func() bool {
 		if left = slices.DeleteFunc(left, func(pid int) bool { return groupOf(pid) == 0 }); len(left) == 0 {
-			left = p.family() // they may have started others
+			left = p.family() // search again, because the exited processes may have started others
 		}
 		return len(left) > 0
 	}
@@ -44,7 +44,7 @@ func (p *process) family() []int {
 	return append(found, p.members()...)
 }
 
-// writers lists the processes of the family that hold the program's standard output, standard error or {out}.
+// writers lists the program's descendants that have its standard output, its standard error or {out} open.
 func (p *process) writers() []int {
 	var pipes []string
 	for _, pipe := range []*os.File{p.stdout.File, p.stderr} {
@@ -75,7 +75,7 @@ func nameOfAny(pids []int) string {
 	return ""
 }
 
-// groupOf returns the group of a process; 0 if the process has ended.
+// groupOf returns the process group ID of a process, or 0 if the process has ended.
 func groupOf(pid int) int {
 	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	fields := bytes.Fields(text[bytes.LastIndexByte(text, ')')+1:])

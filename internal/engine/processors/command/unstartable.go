@@ -16,7 +16,8 @@ import (
 // carriageReturn explains why a script with Windows line ends does not start.
 const carriageReturn = "its #! line ends in a carriage return: convert the script to Unix line ends (dos2unix)"
 
-// lookUp finds a program's executable. If this worker lacks it, another may have it.
+// lookUp finds a program's executable. If it is missing, the failure has the class UNABLE, because another worker
+// may have the program.
 func lookUp(argv []string) (string, error) {
 	if len(argv) == 0 {
 		return "", processor.Fatal("the command is empty")
@@ -40,8 +41,8 @@ func lookUp(argv []string) (string, error) {
 	return "", processor.Unable("the program %q can't be run: %v", name, err)
 }
 
-// startFailure explains why a program did not start. It does not read the program's file,
-// because the job controls that path.
+// startFailure explains why a program did not start. It doesn't read the program's file to find out more, because
+// the job chooses that path and could point it at any file.
 func startFailure(name string, err error) error {
 	if errors.Is(err, syscall.ENOEXEC) {
 		return processor.Unable("%s can't be run: unknown executable format; a script needs a #! line, such as #!/bin/sh", name)
@@ -52,5 +53,6 @@ func startFailure(name string, err error) error {
 	return fmt.Errorf("start %s: %w", name, err)
 }
 
-// envCarriageReturn matches the complaint of #!/usr/bin/env about a name that ends in a carriage return.
+// envCarriageReturn matches the error that /usr/bin/env prints if the interpreter's name in a #! line ends in a
+// carriage return.
 var envCarriageReturn = regexp.MustCompile(`\benv: .*(\r|\\r)`)

@@ -25,7 +25,7 @@ type warm struct {
 // warmProcess is a running warm program.
 type warmProcess struct {
 	*process
-	// State belongs to the user of a Pool. It is nil in a new process.
+	// State is for the Pool's caller to keep its own data about the process. It is nil in a new process.
 	State any
 
 	out    *bufio.Reader // reads the program's standard output
@@ -56,7 +56,7 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	return nil
 }
 
-// keep makes a program idle.
+// keep adds a process to the idle list, for use by a later batch.
 func (w *warm) keep(k *warmProcess) {
 	k.report.catchUp(k.stderr)
 	w.mu.Lock()
@@ -80,7 +80,7 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*warmProcess, e
 		k := w.idle[len(w.idle)-1]
 		w.idle = w.idle[:len(w.idle)-1]
 		select {
-		case <-k.exited: // it ended between batches
+		case <-k.exited: // the process exited while it was idle
 			k.finish()
 			continue
 		default:
@@ -117,13 +117,15 @@ func (w *warm) answer(ctx context.Context, k *warmProcess, a *processor.Attempt,
 		k.awaitOwnExit()
 		k.kill()
 	}
-	if failed := ignoreClosed(<-sent); failed != nil { // the send error has killed the program
+	// Sending failed and killed the program, so the send error is the real cause.
+	if failed := ignoreClosed(<-sent); failed != nil {
 		return errors.Join(failed, err)
 	}
 	return err
 }
 
-// awaitOwnExit waits for a program that has closed its output, to learn its own exit status.
+// awaitOwnExit gives a program that has closed its output a moment to exit by itself. Killing it at once would
+// hide its real exit status.
 func (k *warmProcess) awaitOwnExit() {
 	if !k.stdout.ended {
 		return
@@ -134,21 +136,22 @@ func (k *warmProcess) awaitOwnExit() {
 	}
 }
 
-// discard kills a program after a failure. It returns the program's exit status instead of err if the status
-// explains the failure better.
+// discard kills a program after a failure. If the program had already failed on its own, discard returns that
+// failure instead of err, because it explains more.
 func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 	k.Discard()
 	if ctx.Err() != nil {
 		return w.stopped(ctx, k.process)
 	}
 	if k.died() {
-		// Keep err if the status is an accepted one: exiting without an answer is still a failure.
+		// If the step accepts the program's exit status, judge returns nil. Keep err then, because exiting without
+		// an answer is still a failure.
 		err = cmp.Or(w.judge(ctx, k.process), err)
 	}
 	return k.detailed(err)
 }
 
-// Close ends the input of the programs, and kills a program that doesn't exit in time.
+// Close closes the standard input of each idle program, and kills any program that doesn't exit within exitGrace.
 func (w *warm) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -31,7 +31,8 @@ var answerSchema = arrow.NewSchema([]arrow.Field{
 	{Name: "pid", Type: arrow.PrimitiveTypes.Int64},
 }, nil)
 
-// beWarm answers each stream with the stream's strings in upper case, and with its own number.
+// beWarm acts as a warm program. It answers each Arrow stream with the stream's strings in upper case, and with
+// its own process ID.
 func beWarm() {
 	in, out := bufio.NewReader(os.Stdin), bufio.NewWriter(os.Stdout)
 	for {
@@ -84,7 +85,7 @@ func warmStep(t *testing.T) processor.Step {
 	}, os.Args[0])
 }
 
-// strs is an input of Arrow records.
+// strs returns an input of Arrow records with the given strings.
 func strs(values ...string) processor.Input {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "line", Type: arrow.BinaryTypes.String}}, nil)
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{{Records: func(context.Context) processor.Records {
@@ -210,8 +211,8 @@ func TestWarmPython(t *testing.T) {
 	}
 }
 
-// A column with only nulls is valid, although Arrow's reader omits data that Arrow's own record validation
-// expects.
+// A program may return a column of the type null. That must work, although Arrow's reader omits data for such a
+// column that Arrow's own record validation expects.
 func TestNullsOfPrograms(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "n", Type: arrow.PrimitiveTypes.Int64},

@@ -14,21 +14,23 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// carefulCalls is how many calls after each pulse are careful: they are timed, and their output can always be
-// undone. That costs up to a microsecond per call. A function that makes more calls per pulse is cheap to repeat.
+// carefulCalls is the number of calls that are made in careful mode after each pulse, the periodic progress check.
+// A careful call is timed, and its output can always be undone. This costs up to a microsecond per call. Later
+// calls do without it, because a function that is so fast is cheap to run again.
 const carefulCalls = 512
 
-// openCalls is how many calls after each pulse are open: while they run, the following records can be released to
-// other batches. That costs about 10 ns per call, which would slow down a function that makes more calls.
+// openCalls is the number of calls that are "open" after each pulse, the periodic progress check. While an open
+// call runs, the records after its own can be handed to other batches. This costs about 10 ns per call, which
+// would noticeably slow down a function that is fast enough to exceed this number.
 const openCalls = 1 << 17
 
-// caller calls a function of one record under the rules of processor.Calls.
+// caller calls a per-record function, and applies the rules of processor.Calls, such as retries.
 type caller[R any] struct {
 	*env
 	ctx     context.Context
 	f       func(R) error
 	results results
-	took    time.Duration // the duration of the latest call; 0 unless it was careful
+	took    time.Duration // how long the latest call took; 0 if it wasn't timed (see carefulCalls)
 	isRetry bool          // the batch begins with a retry
 
 	slow     *time.Timer
@@ -55,7 +57,7 @@ func callEach[R any](ctx context.Context, e *env, read reader[R], results result
 	return nil
 }
 
-// end waits until release can't run any more.
+// end waits for any running call of release, and makes later calls of release do nothing.
 func (c *caller[R]) end() {
 	c.ended = true
 	c.moving.Unlock()
@@ -64,7 +66,7 @@ func (c *caller[R]) end() {
 	}
 }
 
-// release gives the records after the running call's record to other batches.
+// release gives up all records after the one that the function is working on, so that other batches can take them.
 func (c *caller[R]) release() {
 	c.moving.Lock()
 	defer c.moving.Unlock()
@@ -114,7 +116,7 @@ func (c *caller[R]) try(record R) (err error) {
 			c.took = time.Since(began)
 			c.watch(false)
 		}
-		if c.each { // the call has not returned
+		if c.each { // each is still set, so the function panicked instead of returning
 			v := recover()
 			if _, left := v.(stop); left {
 				panic(v)
@@ -175,7 +177,7 @@ func (c *caller[R]) settle(record R, err error) error {
 	}
 }
 
-// watch starts or stops watching the current call.
+// watch starts or stops watching the current call. If a watched call is slow, its record is reported to the user.
 func (c *caller[R]) watch(on bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,7 +197,7 @@ func (c *caller[R]) showSlow() {
 	}
 }
 
-// permit waits until the job's rate allows a call.
+// permit waits until the job's rate limit allows another call.
 func (e *env) permit(ctx context.Context) error {
 	if e.Permit == nil {
 		return nil

@@ -49,7 +49,8 @@ func TestFailedCallLeavesNoValues(t *testing.T) {
 	}
 }
 
-// Values that were already combined can't be taken back, so the whole batch must fail.
+// A fast keyed call combines its values with others at once, and they can't be taken back. So if such a call
+// fails, the whole batch must fail.
 func TestCheapKeyedCallFailsItsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := Keyed("keys", func(line string, emit func(string, int64)) error {

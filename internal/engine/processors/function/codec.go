@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// values says how the values of a keyed function become columns. Sorted streams use codec, and the result uses the
-// other fields.
+// values describes how the values of a keyed function are converted to columns. The field codec is for the
+// intermediate sorted streams. The other fields are for the final result.
 type values[V any] struct {
 	codec   sorted.Codec[V]
 	columns []*workpb.Column
@@ -23,11 +23,11 @@ type values[V any] struct {
 	result  func(values []V) ([]arrow.Array, error)
 }
 
-// valueName is the column of a value that is not a struct.
+// valueName is the column name for values that are not structs.
 const valueName = "value"
 
-// valuesOf finds how values of type V become columns. A type with a binary encoding is transferred in that
-// encoding. In the result, it is written as text if it also has a text encoding.
+// valuesOf determines how values of type V are converted to columns. If V has a binary encoding, values travel
+// between stages in that encoding. If V has a text encoding as well, the final result uses the text.
 func valuesOf[V any]() (v values[V], err error) {
 	t := reflect.TypeFor[V]()
 	_, marshals := any(new(V)).(encoding.BinaryMarshaler)

@@ -13,10 +13,10 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// column is a field of a struct, or a plain value, as a column of records.
+// column describes how a struct field, or a value that is not a struct, maps to a column.
 type column struct {
 	name     string
-	optional bool // the input may lack it
+	optional bool // the input may lack this column
 	offset   uintptr
 	kind
 }
@@ -64,7 +64,7 @@ func columnsOf(t reflect.Type) ([]column, error) {
 	return columns, nil
 }
 
-// nameOf returns the name of a field's column; ok is false if it has none.
+// nameOf returns the column name for a struct field. ok is false if the field has no column.
 func nameOf(f reflect.StructField) (name string, optional, ok bool) {
 	tag, tagged := f.Tag.Lookup("json")
 	if !tagged {

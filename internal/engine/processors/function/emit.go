@@ -18,15 +18,16 @@ import (
 const (
 	// emitBytes is how much text is buffered before it is written.
 	emitBytes = 128 << 10
-	// emitRows limits the rows of a record batch, and emitData the bytes in any one of its columns.
+	// emitRows limits the number of rows in a record batch. emitData limits the bytes in each of its columns.
 	emitRows = 8 << 10
 	emitData = 4 << 20
 )
 
-// emitter creates the emit function for an attempt, and the results to which that function adds values.
+// emitter creates an attempt's emit function. It also returns the buffer in which that function collects the
+// values.
 type emitter[O any] func(ctx context.Context, e *env) (emit func(O), r results)
 
-// results has the values that a function has emitted.
+// results buffers the values that a function has emitted.
 type results interface {
 	// keep commits the values of the latest call.
 	keep() error
@@ -36,10 +37,12 @@ type results interface {
 	finish() error
 }
 
-// callRoom is the factor by which one call may exceed the usual buffer limits before its values are written.
+// callRoom is the factor by which the output buffer may exceed its usual limits while a call is running. Beyond
+// that, the call's values are written before the call ends.
 const callRoom = 64
 
-// room returns the multiple of the usual buffer limits at which values are written while a call is running.
+// room returns the factor by which the output buffer's limits are currently multiplied: callRoom during a call for
+// one record, and 1 otherwise.
 func (e *env) room() int {
 	if e.each {
 		return callRoom
@@ -47,10 +50,12 @@ func (e *env) room() int {
 	return 1
 }
 
-// sent replaces the position of a call's first value once that value has been written.
+// sent is stored in place of the buffer position at which the current call's values begin. It means that the
+// buffer was flushed, so these values can't be dropped any more.
 const sent = -1
 
-// emitterOf finds how values of type O are written; columns is nil for lines.
+// emitterOf returns the emitter for values of type O, and the output's columns. The columns are nil if the values
+// are written as lines.
 func emitterOf[O any]() (emitter[O], []*workpb.Column, error) {
 	t := reflect.TypeFor[O]()
 	switch {
@@ -106,7 +111,7 @@ func (l *lineResults) finish() (err error) {
 	return cmp.Or(err, context.Cause(l.ctx))
 }
 
-// must panics out of the user's function if err is not nil, which means that the output can't be written.
+// must panics if err, an error from writing the output, is not nil. The panic unwinds the user's function.
 func must(err error) {
 	if err != nil {
 		panic(stop{err})

@@ -13,8 +13,8 @@ import (
 // frameRows limits the rows per record batch in an exchange, because a consumer always reads whole record batches.
 const frameRows = 2048
 
-// scatter calls the function for each record, and writes the combined values for a range exchange. The key is
-// also the last column, which the exchange removes.
+// scatter calls the function for each record, and writes the combined values to a range exchange. It appends a
+// copy of the key as the last column. The exchange sorts by that column and then removes it.
 func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
 	key, rangeKey := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}, arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
 	schema := arrow.NewSchema(slices.Concat([]arrow.Field{key}, k.codec.Fields, []arrow.Field{rangeKey}), nil)
@@ -33,8 +33,8 @@ func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
 	})
 }
 
-// gatherRange combines a range of the exchange into a part of the result. The values of each key arrive in
-// source order.
+// gatherRange reads one key range of the exchange, combines the values of each key, and writes that part of the
+// result. The values of each key arrive in source order.
 func (k *keyed[R, K, V]) gatherRange(ctx context.Context, e *env) error {
 	o := k.options(e)
 	o.Form = k.form

@@ -34,7 +34,7 @@ func TestErrorsSayWhere(t *testing.T) {
 	}
 }
 
-// A function that sees all records of a batch may have failed on any of them.
+// The failure of a batch function names no record, because any record of the batch may have caused it.
 func TestFunctionsOfBatchesBlameNoRecord(t *testing.T) {
 	f := Batch("picky", func(_ context.Context, batch *Input[string], emit func(string)) error {
 		for range batch.All() {

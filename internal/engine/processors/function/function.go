@@ -1,6 +1,7 @@
 // Package function runs Go functions that are compiled into the worker's binary. It decides which types can be a
 // record, a key, a value and an output, and how to handle a panic, an error, and a function that doesn't return.
-// Package sorted decides how keyed values are gathered, sorted and merged, and the plan decides when.
+// Package sorted decides how keyed values are gathered, sorted and merged. The job's plan decides when each of
+// these steps runs.
 package function
 
 import (
@@ -21,16 +22,16 @@ type Info struct {
 	Keyed bool
 	// Batches says that the function gets each batch as a whole.
 	Batches bool
-	// Columns are the columns of the result, which for a keyed function is the output of REDUCE. If they are set,
-	// the output is ARROW. If they are nil, the output is BYTES: lines of text.
+	// Columns are the columns of the result. For a keyed function, the result is the output of the REDUCE phase.
+	// If Columns is set, the output format is ARROW. If it is nil, the format is BYTES, which means lines of text.
 	Columns []*workpb.Column
 	// Record lists the fields of the record struct, as columns. It is nil if records are text.
 	Record []*workpb.Column
 }
 
-// Wants returns the type in which the function wants a column of a text file. That is the column's own type,
-// unless the record's field is a string. A string field gets the text as written, so a code keeps its leading
-// zeros.
+// Wants returns the type in which a column of a text file should be read for this function. That is normally the
+// column's own type. But if the matching field of the record struct is a string, the column is read as text, so
+// that a code such as 007 keeps its leading zeros.
 func (i Info) Wants(c *workpb.Column) string {
 	for _, field := range i.Record {
 		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {

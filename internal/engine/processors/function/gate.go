@@ -33,20 +33,20 @@ func (g *gate) through(f func() error) error {
 	return f()
 }
 
-// Write passes bytes on.
+// Write forwards bytes to the output if the gate is open.
 func (g *gate) Write(p []byte) (n int, err error) {
 	err = g.through(func() (err error) { n, err = g.out.Write(p); return err })
 	return n, err
 }
 
-// WriteRecords passes records on.
+// WriteRecords forwards records to the output if the gate is open.
 func (g *gate) WriteRecords(batch arrow.RecordBatch) error {
 	return g.through(func() error { return g.out.WriteRecords(batch) })
 }
 
 // The following methods shadow the attempt's functions, and call them through the gate.
 
-// Read counts input.
+// Read adds to the attempt's counts of input records and bytes.
 func (e *env) Read(records, bytes int64) {
 	_ = e.out.through(func() error { e.Attempt.Read(records, bytes); return nil })
 }

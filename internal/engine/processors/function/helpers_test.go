@@ -29,7 +29,7 @@ const (
 	fatal     = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 )
 
-// sink is an output that keeps what it is given.
+// sink is an output that keeps everything written to it.
 type sink struct {
 	text    strings.Builder
 	batches []arrow.RecordBatch
@@ -60,7 +60,7 @@ func (s *sink) rows() []string {
 	return rows
 }
 
-// rowText shows a row.
+// rowText formats a row as text.
 func rowText(batch arrow.RecordBatch, row int) string {
 	values := make([]string, batch.NumCols())
 	for i, c := range batch.Columns() {
@@ -129,8 +129,8 @@ func texts(parts ...string) processor.Input {
 	return in
 }
 
-// inFile is an input of one whole file, as the source reads it. The first line of
-// CSV has the names of its columns.
+// inFile returns an input that consists of one whole file, as package source would read it. For CSV, the first
+// line holds the column names.
 func inFile(t *testing.T, name, content string) processor.Input {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), name)

@@ -23,12 +23,11 @@ type keyed[R any, K Key, V any] struct {
 	combine func(a, b V) V
 
 	codec sorted.Codec[V]
-	form  *sorted.Form[V] // the form of the result
-	idle  sync.Pool       // Gathers that are kept to reuse their memory
+	form  *sorted.Form[V] // the columns of the final result
+	idle  sync.Pool       // idle sorted.Gather values, kept to reuse their memory
 }
 
-// prepare finds how keys and values become columns, and returns the result's
-// columns.
+// prepare determines how keys and values are converted to columns, and returns the result's columns.
 func (k *keyed[R, K, V]) prepare() ([]*workpb.Column, error) {
 	v, err := valuesOf[V]()
 	if err != nil {
@@ -54,8 +53,7 @@ func (k *keyed[R, K, V]) options(e *env) sorted.Options[V] {
 	}
 }
 
-// run calls the function for each record, and writes what it emitted as a
-// sorted stream.
+// run calls the function for each record, and writes the emitted keys and values as a sorted stream.
 func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
 	return k.mapTo(ctx, e, e.out.WriteRecords)
 }
@@ -77,14 +75,14 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 	return r.finish()
 }
 
-// keyedResults gathers values under keys. A value can't be taken back once it is combined with others, so the
-// values of a careful call are held until the call ends.
+// keyedResults gathers emitted values by key. A value can't be taken back once it is combined with other values.
+// So if a call must be undoable (see carefulCalls), its values are held back until it ends.
 type keyedResults[K Key, V any] struct {
 	ctx    context.Context
 	write  func(arrow.RecordBatch) error
 	gather *sorted.Gather[V]
 	add    func(K, V)
-	before int64 // the values that were gathered before the current call
+	before int64 // the number of values gathered before the current call
 	keys   []K
 	values []V
 }
@@ -140,8 +138,8 @@ func (k *keyed[R, K, V]) noResult() arrow.RecordBatch {
 	return processor.None(arrow.NewSchema(append([]arrow.Field{k.form.Key}, k.form.Fields...), nil))
 }
 
-// merge merges sorted streams: into the result when reduce is set, and into
-// another sorted stream otherwise.
+// merge returns the phase that merges sorted streams. If reduce is set, the phase writes the final result.
+// Otherwise it writes another sorted stream.
 func (k *keyed[R, K, V]) merge(reduce bool) phase {
 	return func(ctx context.Context, e *env) error {
 		o := k.options(e)

@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
 )
 
-// An integer key sorts as its 8 bytes in big-endian order. A signed one has its sign bit flipped.
+// An integer key is encoded as 8 bytes in big-endian order. The sign bit of a signed key is flipped, so that the
+// bytes sort in numeric order.
 const (
 	intKeyBytes = 8
 	signBit     = 1 << 63
@@ -36,7 +37,7 @@ func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data [
 	}
 }
 
-// emitTo makes the function that emits into g.
+// emitTo returns an emit function that adds each key and value to g.
 func emitTo[K Key, V any](g *sorted.Gather[V]) func(K, V) {
 	if reflect.TypeFor[K]().Kind() == reflect.String {
 		return func(key K, value V) { g.Add(*(*string)(unsafe.Pointer(&key)), value) }

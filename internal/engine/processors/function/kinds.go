@@ -21,15 +21,16 @@ import (
 // kind converts values of one Go type to a column, and back.
 type kind struct {
 	arrow arrow.DataType
-	// append adds the value at p to a builder, whose type must be the kind's arrow field.
+	// append adds the value at p to a builder. The builder must have this kind's Arrow type.
 	append func(to array.Builder, p unsafe.Pointer) error
-	// setter returns a setter for a column. The column may have any type whose values fit.
+	// setter returns a setter that reads the given column. The column may have any Arrow type, as long as its
+	// values fit the Go type.
 	setter func(from arrow.Array) setter
 	// nullable says that NULL becomes the zero value.
 	nullable bool
 }
 
-// setter stores the value in a column's row at p, which must point to a zero value.
+// setter reads one row of a column, and stores the value at p. p must point to a zero value.
 type setter func(row int, p unsafe.Pointer) error
 
 var errNull = errors.New("is null; make the field a pointer to allow that")
@@ -82,7 +83,7 @@ var (
 	unmarshaler = reflect.TypeFor[encoding.TextUnmarshaler]()
 )
 
-// kindOf returns the kind of a type. A type without a column type of its own is written as JSON.
+// kindOf returns the kind for a Go type. If no column type corresponds to the Go type, values are written as JSON.
 func kindOf(t reflect.Type) kind {
 	switch k, isNumber := numbers[t.Kind()]; {
 	case t == timeType:
@@ -172,7 +173,7 @@ func appendTime(to array.Builder, p unsafe.Pointer) error {
 	return nil
 }
 
-// textsOf reads the rows of any column as text.
+// textsOf returns a function that reads a row of the column as text. The column may have any type.
 func textsOf(from arrow.Array) func(row int) string {
 	switch c := from.(type) {
 	case array.StringLike:

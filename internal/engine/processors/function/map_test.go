@@ -90,8 +90,8 @@ func TestCSVRecordsAsText(t *testing.T) {
 	}
 }
 
-// An unclosed quote spoils only its own line. If the search for its end restarted with each read, this test would
-// take hours.
+// An unclosed quote makes only its own line a bad record. If the search for the closing quote restarted with each
+// read, this test would take hours.
 func TestAQuoteThatIsNeverClosed(t *testing.T) {
 	text := "1,\"a\nb\"\n2,\"open" + strings.Repeat("\nx,\"\"", 1<<18)
 	in := inFile(t, "a.csv", "")
@@ -133,7 +133,7 @@ func TestRecordsOverTheBound(t *testing.T) {
 type order struct {
 	ID     int32     `json:"id"`
 	Amount float64   `csv:"amount"`
-	Note   *string   // a column without a value is nil
+	Note   *string   // a NULL in the input becomes nil
 	Paid   bool      `json:"paid,omitempty"`
 	At     time.Time `json:"at,omitempty"`
 	hidden int
@@ -210,7 +210,7 @@ func TestBadJSON(t *testing.T) {
 	}
 }
 
-// orders returns Arrow records whose types differ slightly from the struct's.
+// orders returns Arrow records whose column types differ slightly from the field types of the struct `order`.
 func orders() processor.Input {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "id", Type: arrow.PrimitiveTypes.Int64, Nullable: true},

@@ -23,7 +23,7 @@ func (m *moment) UnmarshalJSON(data []byte) error {
 }
 
 // timed returns a type with the same memory layout as t, but with moment in place of time.Time. It returns t
-// unchanged if t decodes itself or can't be rebuilt.
+// unchanged if t has its own unmarshal method, or if package reflect can't rebuild it.
 func timed(t reflect.Type) reflect.Type {
 	switch {
 	case t == timeType:

@@ -24,26 +24,28 @@ const (
 	// stays in memory.
 	chunkBytes = 256 << 10
 	minChunk   = 4 << 10
-	// firstChunk is the size of the first reads. Clearing a larger buffer takes longer than a small batch.
+	// firstChunk is the buffer size for the first reads. It is small because zeroing a larger buffer would take
+	// longer than processing a small batch.
 	firstChunk = 16 << 10
 	// pulse is how often a slow function's progress is counted and its context is checked.
 	pulse = 100 * time.Millisecond
 )
 
-// reader calls each for every record of a batch, in order.
+// reader calls the function `each` for every record of a batch, in order.
 type reader[R any] func(ctx context.Context, e *env, each func(R) error) error
 
 // BadRecord says that a record can't be used. The record is set aside if the job allows that, and
 // fails the job otherwise.
 type BadRecord struct {
-	// Reason is what is wrong with it.
+	// Reason says what is wrong with the record.
 	Reason string
 }
 
 // Error returns the reason.
 func (b *BadRecord) Error() string { return b.Reason }
 
-// recordsOf returns the reader for records of type R, and their columns: nil for text.
+// recordsOf returns the reader for records of type R, and the columns of these records. The columns are nil if the
+// records are text.
 func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
@@ -63,9 +65,10 @@ func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
 type progress struct {
 	env            *env
 	ctx            context.Context
-	records, bytes int64 // not yet reported
+	records, bytes int64 // counts that have not been reported yet
 	timer          *time.Timer
-	// due is set when a pulse has passed. A channel would cost more than processing a small record.
+	// due is set when it is time to report progress, once per pulse. It is an atomic flag because checking a
+	// channel would cost more than processing a small record.
 	due atomic.Bool
 }
 
@@ -75,7 +78,7 @@ func newProgress(ctx context.Context, e *env) *progress {
 	return p
 }
 
-// done counts the current record, for which the function has returned err.
+// done counts the current record as finished. err is the error that the function returned for it.
 func (p *progress) done(err error) error {
 	if err == processor.ErrStopped {
 		return cmp.Or(p.report(), err)
@@ -96,7 +99,7 @@ func (p *progress) done(err error) error {
 	return p.report()
 }
 
-// report reports what was read, and fails if the attempt has ended.
+// report reports the records and bytes that were read. It returns an error if the attempt has ended.
 func (p *progress) report() error {
 	if p.due.Swap(false) {
 		p.timer.Reset(pulse)
@@ -161,7 +164,7 @@ func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) er
 	return nil
 }
 
-// lines reads the records of a text.
+// lines splits a text input into records, and passes them to the function.
 type lines struct {
 	*progress
 	dialect *text.Dialect

@@ -15,8 +15,9 @@ type Registry struct {
 	functions map[string]Function
 }
 
-// NewRegistry validates functions and returns a registry of them. The error lists every problem: a name that is
-// empty, too long or duplicated, and a type that can't be a record, a key, a value or an output.
+// NewRegistry validates functions and returns a registry of them. The error lists all problems. A name is invalid
+// if it is empty, too long or duplicated. A type is invalid if it can't serve in its role as record, key, value or
+// output.
 func NewRegistry(functions ...Function) (*Registry, error) {
 	r := &Registry{functions: map[string]Function{}}
 	var faults []error

@@ -16,11 +16,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// grace is how long a function may run on after its context has ended.
+// grace is how long a function may keep running after its context has ended.
 const grace = 5 * time.Second
 
-// New makes the step that runs one phase of a function. A function that doesn't return within the grace
-// period after its context has ended is abandoned, because a goroutine can't be killed.
+// New returns the step that runs one phase of a function. When the context ends, the function has a grace period
+// in which to return. After that the step abandons it, because a goroutine can't be killed.
 func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 	var logged atomic.Bool
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -60,7 +60,7 @@ func growStack(i int) byte {
 	return room[i]
 }
 
-// env is the state of one attempt at a batch, which is passed to the phases.
+// env is the state of one attempt at a batch. Each phase of a function receives it.
 type env struct {
 	*processor.Attempt
 	name string
@@ -68,16 +68,18 @@ type env struct {
 	out  gate
 	// logged means that the step has already logged a failed call. Logging later failures would flood the log.
 	logged *atomic.Bool
-	// each means that the function is working on the current record, so a failure names that record.
+	// each is true while the function is being called for one record. A failure then names that record.
 	each bool
-	// careful says that the current call may be costly: see carefulCalls.
+	// careful is true if the current call is timed, and its output can be undone. See carefulCalls.
 	careful bool
-	// isLast says that the records after the current one are released.
+	// isLast is true if the batch must stop after the current record, because the later records were released to
+	// other batches.
 	isLast bool
 	// index is the number of finished records, and sincePulse is the number of calls since the last pulse.
 	index, sincePulse int64
 
-	// The current record is a row in the field rows. If rows is empty, it is a line at an offset in a file.
+	// These fields locate the current record. If rows is set, the record is the row at index `row`. Otherwise it
+	// is `line`, which starts at `offset` in `file`.
 	rows   format.Rows
 	row    int
 	line   []byte

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// structReader reads records into structs, by the names of their columns.
+// structReader returns a reader that decodes records into structs. It matches columns to struct fields by name.
 func structReader[R any](t reflect.Type) (reader[R], []*workpb.Column, error) {
 	columns, err := columnsOf(t)
 	return func(ctx context.Context, e *env, each func(R) error) error {
@@ -28,8 +28,9 @@ func structReader[R any](t reflect.Type) (reader[R], []*workpb.Column, error) {
 	}, describe(columns), err
 }
 
-// readJSON reads JSON lines as encoding/json does, and also times as DuckDB writes them. It refuses
-// null, which would leave a record empty, and invalid UTF-8, which would be replaced.
+// readJSON decodes JSON lines as encoding/json does, but also accepts times in DuckDB's format. It treats two more
+// kinds of line as bad records: null, which would give an empty record, and invalid UTF-8, which encoding/json
+// would silently replace.
 func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
 	shape := timed(reflect.TypeFor[R]())
 	return e.readText(ctx, false, func(line []byte) error {

@@ -21,8 +21,8 @@ func weigherOf[V any](t reflect.Type) func(V) int {
 	return func(v V) int { return weigh(reflect.ValueOf(&v).Elem()) }
 }
 
-// weigherFor returns a function that measures the memory that a value references directly. Deeper levels are
-// guessed.
+// weigherFor returns a function that measures the memory that a value references directly. Memory behind further
+// references is only estimated.
 func weigherFor(t reflect.Type) func(reflect.Value) int {
 	switch t.Kind() {
 	case reflect.String:

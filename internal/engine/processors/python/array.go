@@ -16,7 +16,7 @@ import (
 type dtype uint8
 
 type dtypeInfo struct {
-	code  string // numpy's kind, the width in bytes, and the unit of a time
+	code  string // numpy's type letter, then the width in bytes, then the unit for a time
 	kind  kind
 	arrow arrow.DataType
 }
@@ -98,7 +98,7 @@ func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 // length returns the size of an array's first dimension.
 func (v *value) length() int { return v.array.sizes[0] }
 
-// element returns a row of an array, or a number if the array has one dimension.
+// element returns row i of an array. If the array has only one dimension, that row is a single number.
 func (v *value) element(i int) value {
 	a := v.array
 	if len(a.sizes) == 1 {

@@ -19,10 +19,12 @@ import (
 // block holds consecutive input records, and the state of their calls.
 type block struct {
 	records
-	unfit     []unfit // in the order of the input
-	partBytes int64   // input bytes to count as read after the block
+	unfit     []unfit // the block's bad records, in input order
+	partBytes int64   // input bytes that count as read once the block is finished
 	next      int     // the first record that is not finished
-	repeats   int     // unfinished records before this index are called more than once
+	// repeats is an index into the records. Calls for unfinished records before this index count as repeated
+	// calls.
+	repeats int
 }
 
 // brief describes a record whose call is slow. It omits arrays, because formatting them may take longer than the
@@ -44,8 +46,8 @@ func (b *block) brief(i int) *processor.BadRecord {
 	return format.NewBadRecord(file, offset, format.RowText(rest, 0), "")
 }
 
-// masked names the columns of a batch call that reach the function as masked numpy arrays. These are integer and
-// boolean columns with NULLs, which hold 0 under the mask.
+// masked returns the names of the columns that a batch function receives as masked numpy arrays. These are the
+// integer and boolean columns that contain NULLs. The array holds a masked 0 for each NULL.
 func (b *block) masked(end int) (names []string) {
 	s, ok := b.records.(*spans)
 	if !ok || s.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
@@ -69,44 +71,45 @@ type unfit struct {
 	before int // the index of the next good record
 }
 
-// records is a list of records, any range [from, end) of which can be sent any number of times. A retry therefore
-// gets the original record, even if the failed call modified its argument.
+// records is a list of records for the Python process. Any range [from, end) of the list can be sent any number of
+// times. A retry therefore gets the original record, even if the failed call modified its argument.
 type records interface {
 	len() int
-	// write writes the request for a range.
+	// write writes the request that calls the function for the records [from, end).
 	write(to io.Writer, request uint32, from, end int) error
-	// bytes returns the size of a range in the input; 0 if it is unknown.
+	// bytes returns how many input bytes the records [from, end) take up, or 0 if that is unknown.
 	bytes(from, end int) int64
 	place(i int) (file string, offset int64)
 	bad(i int, reason string) *processor.BadRecord
 	// argument returns a record in the form that pb.PythonCall stores.
 	argument(ctx context.Context, i int) []byte
-	// unread returns the files in a range whose content the call may ask for. It returns either all of the range's
-	// files or none.
+	// unread returns the files among the records [from, end) whose content is read only if the call asks for it.
+	// It returns either all files of the range or none.
 	unread(from, end int) []*processor.Unread
-	// fields returns the schema; nil for lines.
+	// fields returns the records' schema, or nil if the records are lines.
 	fields() *arrow.Schema
-	// slice returns a range as Arrow. The caller releases the batches.
+	// slice returns the records [from, end) as Arrow record batches. The caller releases the batches.
 	slice(from, end int) []arrow.RecordBatch
 	release()
 }
 
-// pickled holds the pickled records for a function that takes one record at a time. They are lines, or consecutive
-// rows.
+// pickled holds the pickled records for a function that takes one record at a time. The records are either lines
+// of text, or consecutive rows of a record batch.
 type pickled struct {
-	data     pickle      // the start of a list, and then the records
-	starts   []int       // the offset of each record in data, plus the end of the last
+	data     pickle      // the opcodes that open a list, followed by the records
+	starts   []int       // the offset of each record in data, and the end of the last record
 	rows     format.Rows // for lines, only File is set
 	firstRow int
 	lines    []line
 }
 
-// line is the place and length of a line in its file, in bytes.
+// line is the offset and length of a line in its file, in bytes.
 type line struct{ offset, length int64 }
 
 var sparePickled = sync.Pool{New: func() any { return new(pickled) }}
 
-// newPickled starts a list, whose records may use the values that the prelude memoizes.
+// newPickled returns an empty list of records. The prelude comes first in the pickle, so the records can refer to
+// the values that it memoizes.
 func newPickled(prelude pickle, rows format.Rows, firstRow int) *pickled {
 	p := sparePickled.Get().(*pickled)
 	p.data = append(append(append(p.data[:0], newPickle()...), prelude...), ']', '(')
@@ -127,7 +130,8 @@ func (p *pickled) fields() *arrow.Schema {
 	return p.rows.Schema()
 }
 
-// groupRecords is how many records Python unpickles at once. Their objects fit into the CPU's cache.
+// groupRecords is how many records Python unpickles at once. It is small enough for the resulting objects to fit
+// into the CPU's cache.
 const groupRecords = 128
 
 func (p *pickled) write(to io.Writer, request uint32, from, end int) error {
@@ -275,7 +279,7 @@ func (s *spans) writeStream(to io.Writer, from, end int) error {
 	return stream.Close()
 }
 
-// slice returns a range as at least one record batch. The caller releases them.
+// slice returns the records [from, end) as one or more record batches. The caller releases the batches.
 func (s *spans) slice(from, end int) (batches []arrow.RecordBatch) {
 	if from == end {
 		return []arrow.RecordBatch{processor.None(s.schema)}

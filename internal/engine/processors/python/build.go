@@ -13,20 +13,24 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// fit says which values a field accepts. Each level also accepts the values of the previous level.
+// fit says how closely a Python value must match an Arrow field to be stored in it. Each level also accepts the
+// values of the previous level.
 type fit uint8
 
 const (
-	// fitSame accepts only values that a per-record function would get back unchanged from the field.
+	// fitSame accepts a value only if it survives a round trip: a per-record function that reads it from the field
+	// must get the same value.
 	fitSame fit = iota
-	// fitBatch also accepts the forms that these values have in batches, such as an array for a list, or a UTC
-	// time without a zone.
+	// fitBatch also accepts the forms in which a batch function receives the field's values, such as an array
+	// instead of a list, or a UTC time without a zone.
 	fitBatch
-	// fitEqual also accepts equal values of other types, such as 1 for 1.0. It rounds floats to a FLOAT.
+	// fitEqual also accepts equal values of other types, such as 1 for 1.0. It also rounds a Python float to fit a
+	// FLOAT field.
 	fitEqual
 )
 
-// maxPadding limits how many numbers a record batch may use as padding for NULLs in columns of fixed-size arrays.
+// maxPadding limits the padding in one record batch, counted in numbers. Padding arises because a NULL in a column
+// of fixed-size arrays takes as much room as a full array.
 const maxPadding = 4 << 20
 
 // paddingOf returns how many numbers a NULL of the given type takes up.
@@ -55,7 +59,7 @@ func isMostlyPadding(values []*value, t arrow.DataType) bool {
 // validity counts the rows of an array, and notes which are NULL.
 type validity struct {
 	rows, nulls int
-	missing     []byte // a bit for each row, up to the last NULL
+	missing     []byte // a bit for each row up to the last NULL; 1 means NULL
 }
 
 func (v *validity) addNulls(n int) {
@@ -64,7 +68,8 @@ func (v *validity) addNulls(n int) {
 	v.rows, v.nulls = v.rows+n, v.nulls+n
 }
 
-// data completes an array. It returns nil if a child is nil.
+// data builds the Arrow array from the recorded NULLs and the given children and buffers. It returns nil if any
+// child is nil.
 func (v *validity) data(t arrow.DataType, children []arrow.ArrayData, contents ...[]byte) arrow.ArrayData {
 	if slices.Contains(children, nil) {
 		return nil
@@ -138,10 +143,12 @@ func eachRow(values []*value) (all []*value) {
 	return all
 }
 
-// build makes an array of values. It returns nil if one of them doesn't fit the field.
+// build converts values to an Arrow array of the field's type. It returns nil if any value doesn't fit the field.
 func (how fit) build(values []*value, f arrow.Field) arrow.ArrayData {
 	if how != fitEqual && slices.ContainsFunc(values, func(v *value) bool { return v.standIn > standsForArray }) {
-		return nil // stand-ins for other values must be reported with a note
+		// results.py replaced a value, such as a path by its text. That is not an exact fit, and the user must get
+		// a note about it.
+		return nil
 	}
 	switch t := f.Type.(type) {
 	case arrow.ExtensionType:
@@ -170,8 +177,8 @@ func (how fit) build(values []*value, f arrow.Field) arrow.ArrayData {
 	return nil
 }
 
-// child is like build, for a nested field. Even if the field is not nullable, it may have up to `hidden` NULLs,
-// which lie below NULLs of the parent.
+// child is like build, for a nested field. Even a field that is not nullable may have up to `hidden` NULLs,
+// because it has no values in the rows where its parent is NULL.
 func (how fit) child(values []*value, f arrow.Field, hidden int) arrow.ArrayData {
 	if d := how.build(values, f); d != nil && (f.Nullable || d.NullN() <= hidden) {
 		return d
@@ -210,8 +217,8 @@ func (how fit) structs(values []*value, f arrow.Field, t *arrow.StructType) arro
 	return valid.data(t, children)
 }
 
-// byField splits dicts or tuples into one list of values per named field. It returns false if they have any other
-// fields.
+// byField splits dicts or tuples into one list of values per name. It returns false if any dict or tuple has a
+// field that is not in names.
 func (how fit) byField(values []*value, names []string) (columns [][]*value, ok bool) {
 	for range names {
 		columns = append(columns, slices.Repeat([]*value{noneValue}, len(values)))
@@ -241,7 +248,8 @@ func (how fit) byField(values []*value, names []string) (columns [][]*value, ok 
 	return columns, true
 }
 
-// byVariant is like byField, for the mixed struct that infer created for these values.
+// byVariant is like byField, for values of mixed types. It returns one list for each variant, matching the fields
+// of the struct that infer created for these values (see markMixed).
 func byVariant(values []*value, names []string) (columns [][]*value, ok bool) {
 	yes := &value{kind: kindBool, n: 1}
 	for _, v := range variantsOf(values) {
@@ -326,8 +334,8 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 	return valid.withOffsets(f.Type, ends, children)
 }
 
-// takesAsList reports whether a list field accepts a value. The `own` argument is the kind in which a function
-// receives that field's values.
+// takesAsList reports whether a list field accepts a value. The `own` argument is the Python type that a function
+// gets when it reads this field.
 func (how fit) takesAsList(v *value, own kind) bool {
 	switch {
 	case v.kind == kindRows:
@@ -341,7 +349,7 @@ func (how fit) takesAsList(v *value, own kind) bool {
 	return v.kind == own || hasNullRow || how == fitBatch && v.kind|own == kindArray|kindList
 }
 
-// kindOf returns the kind in which a function receives the values of a list or struct field.
+// kindOf returns the Python type that a function gets when it reads a list or struct field.
 func kindOf(f arrow.Field) kind {
 	for _, k := range []kind{kindTuple, kindSet, kindFrozenset, kindArray} {
 		if formerType(f) == kindNames[k] && (k == kindTuple || f.Type.ID() != arrow.STRUCT) {

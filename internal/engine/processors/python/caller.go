@@ -17,18 +17,20 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// Conversion converts records for the Python package into the values that a function would get. It runs on the
-// caller's machine, so its pickles can be trusted even if the records come from an untrusted worker.
+// Conversion converts Arrow records to pickles for the Python package. The values are the same as a Python
+// function in a job would receive. The conversion runs on the caller's machine, so the pickles can be trusted even
+// if the records come from an untrusted worker.
 type Conversion struct {
 	// Format is a value of --python-batches, or "records" for lists of dicts.
 	Format string
 	// Size is the number of records in each batch but the last. With 0, there is exactly one batch.
 	Size int
-	// DropLast leaves out a last batch that is short.
+	// DropLast omits the last batch if it has fewer than Size records.
 	DropLast bool
 }
 
-// Run converts an Arrow IPC stream to messages. Each is a pair of a value and the texts of new notes.
+// Run converts an Arrow IPC stream to a sequence of messages. Each message is a pair: a converted value, and the
+// texts of any new notes.
 func (c Conversion) Run(from io.Reader, to io.Writer) error {
 	w := &callerWriter{Conversion: c, to: bufio.NewWriterSize(to, blockBytes), noted: map[string]bool{}}
 	size, count := int64(cmp.Or(c.Size, math.MaxInt)), int64(0)
@@ -44,7 +46,7 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 		for at := int64(0); err == nil && at < batch.NumRows(); {
 			n := min(batch.NumRows()-at, size-count)
 			waiting, count, at = append(waiting, batch.NewSlice(at, at+n)), count+n, at+n
-			// Send records right away, so that they don't wait for a slow job to fill a batch.
+			// In the format "records", send rows right away instead of waiting for a slow job to fill a batch.
 			if count == size || c.Format == "records" {
 				waiting, count, err = nil, 0, w.write(waiting)
 			}
@@ -80,7 +82,7 @@ func FromPickles(ctx context.Context, pickles []byte, to io.Writer, report func(
 	return errors.Join(all.each(listed(results.all...), stream.Write), stream.Close())
 }
 
-// tableList is an output of records in memory.
+// tableList is an output that keeps record batches in memory.
 type tableList struct {
 	io.Writer
 	all []arrow.RecordBatch

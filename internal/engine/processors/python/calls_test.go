@@ -28,7 +28,7 @@ class BadRecord(Exception): pass
 say("loaded")
 `
 
-// batch is one run of a step under rules for its calls.
+// batch is one run of a step, with the given processor.CallRules.
 type batch struct {
 	*call
 	a     *processor.Attempt
@@ -36,7 +36,8 @@ type batch struct {
 	onLog func(text string)
 }
 
-// under prepares a batch with the given rules. Its retries don't pause until one of them has succeeded.
+// under prepares a batch with the given rules. The batch doesn't pause before retries until some retry has
+// succeeded.
 func (c *call) under(rules processor.CallRules) *batch {
 	b := &batch{call: &call{Step: c.Step, t: c.t, path: c.path, most: c.most}, onLog: func(string) {}}
 	rules.Futile = new(atomic.Int64)
@@ -55,7 +56,7 @@ func (c *call) under(rules processor.CallRules) *batch {
 // words returns an input with a line for each word.
 func words(text string) processor.Input { return lines(strings.ReplaceAll(text, " ", "\n")) }
 
-// yields runs the batch, and compares its lines with the words of want.
+// yields runs the batch, and checks that its output lines are the space-separated words in want.
 func (b *batch) yields(in processor.Input, want string) *batch {
 	b.t.Helper()
 	err := b.Run(b.t.Context(), b.a, in, b)
@@ -84,7 +85,8 @@ func (b *batch) repeated(want int64) *batch {
 	return b
 }
 
-// stopped checks where the batch ended, and that it counted only the records before.
+// stopped checks the position at which the batch stopped, and that only the records before that position were
+// counted as read.
 func (b *batch) stopped(index, offset int64, failure string) *batch {
 	b.t.Helper()
 	r, want := b.a.Calls.Report(), processor.Mark{Index: index, File: "a.txt", Offset: offset}
@@ -334,7 +336,7 @@ func TestAModuleImportsItsPackage(t *testing.T) {
 	f.under(processor.CallRules{}).yields(words("a"), "k")
 }
 
-// joining is a function of batches that returns one line for each call.
+// joining is a module with a batch function that returns one line for each call.
 const joining = prologue + `
 def parse(t):
     import pyarrow as pa
@@ -361,7 +363,9 @@ func TestBatchesHaveTheirSizeAndAreHalved(t *testing.T) {
 	f.under(rules).yields(words("a \xff b F \xff d"), "ab").stopped(3, 106, "OSError").logged("call F\n", 3).logged("loaded", 0)
 	f.under(processor.CallRules{MayStop: true, For: 1}).yields(words("a b c d e"), "abcd").stopped(4, 108, "")
 
-	f.Step.(*function).options.Size = 0 // the user has fixed the bounds of the batches
+	// With Size 0 and Divisible false, the function gets each batch whole, as when the user fixes the batch
+	// boundaries.
+	f.Step.(*function).options.Size = 0
 	b = f.under(processor.CallRules{Retries: 2})
 	b.a.Divisible = false
 	b.yields(words("a b F d"), "ab d").logged("call abFd", 3)

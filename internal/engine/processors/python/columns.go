@@ -25,13 +25,13 @@ const helpers = "_millrace_arguments"
 type columns struct {
 	report  func(*pb.Note) // gets a note for each column whose values change; may be nil
 	name    string         // the column whose appender is being built
-	prelude pickle         // memoizes the keys and types that the rows use
-	memos   map[string]int // the memo number of each such value, by its pickle
-	err     error          // set if a column has a type that Python lacks
+	prelude pickle         // memoizes the dict keys and Python types that the rows refer to
+	memos   map[string]int // maps the pickle of each value in the prelude to its memo number
+	err     error          // set if a column's type has no Python equivalent
 	fault   string         // set if the last row has a value that Python can't represent
 }
 
-// memoize adds a pickled value to the prelude, and returns its number.
+// memoize adds a pickled value to the prelude, and returns the memo number by which rows can refer to it.
 func (c *columns) memoize(value pickle) int {
 	if c.memos == nil {
 		c.memos = map[string]int{}
@@ -116,14 +116,14 @@ func orNone(values arrow.Array, value appender) appender {
 	}
 }
 
-// call makes an appender that calls a type or a function with up to three arguments.
+// call returns an appender that pickles a call of a Python type or function. The call has up to three arguments.
 func (c *columns) call(module, name string, count byte, arguments appender) appender {
 	function := c.global(module, name)
 	return func(p pickle, row int) pickle { return arguments(p.memo(function), row).call(count) }
 }
 
-// formerType returns the Python type that a field's values had when a function returned them. It returns "" if the
-// Arrow type already implies that type.
+// formerType returns the name of the Python type in which an earlier function returned a field's values. It
+// returns "" if the Arrow type already implies the Python type.
 func formerType(f arrow.Field) string {
 	name, _ := f.Metadata.GetValue(format.PythonKey)
 	return name
@@ -203,7 +203,7 @@ func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 	return c.times(values)
 }
 
-// parsed makes the appender of JSON.
+// parsed returns the appender for a JSON column. Python parses each value with json.loads.
 func (c *columns) parsed(v textArray) appender {
 	confused := c.noter("has JSON's null, which is the same as NULL")
 	return c.call("json", "loads", 1, func(p pickle, i int) pickle {
@@ -214,7 +214,7 @@ func (c *columns) parsed(v textArray) appender {
 	})
 }
 
-// decimalDigits makes the appender of a decimal's exact text.
+// decimalDigits returns an appender that pickles each decimal as its exact text.
 func decimalDigits(values arrow.Array, scale int32) appender {
 	exponent := ""
 	if scale != 0 {
@@ -245,7 +245,7 @@ func in64Bits(v *array.Decimal128, row int) (n int64, fits bool) {
 	return n, v.Value(row).HighBits() == n>>63
 }
 
-// member makes the appender of a union.
+// member returns the appender for a union column. It pickles the value of each row's active member.
 func (c *columns) member(v array.Union) appender {
 	c.noter("has a union, whose values lose the names of their members")()
 	members := make([]appender, v.NumFields())
@@ -258,7 +258,8 @@ func (c *columns) member(v array.Union) appender {
 	return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, i) }
 }
 
-// mixed returns the appender for results that have several types.
+// mixed returns the appender for a column in which an earlier function returned values of several types (see
+// markMixed).
 func (c *columns) mixed(v *array.Struct) appender {
 	variants := make([]appender, v.NumField())
 	for k, f := range v.DataType().(*arrow.StructType).Fields() {
@@ -276,8 +277,8 @@ func (c *columns) mixed(v *array.Struct) appender {
 	}
 }
 
-// absences returns an array that is NULL in the rows whose result dict had the column's key. It returns nil if all
-// results had the key.
+// absences finds the rows in which a function's result dict lacked the column's key. In the returned array,
+// exactly these rows are not NULL. It returns nil if all results had the key.
 func absences(f arrow.Field, values arrow.Array) arrow.Array {
 	if t, ok := f.Type.(*arrow.StructType); ok && formerType(f) == markMixed {
 		if k, ok := t.FieldIdx(kindNames[kindAbsent]); ok {
@@ -322,7 +323,7 @@ func isHashable(f arrow.Field) bool {
 	})
 }
 
-// mapping makes the appender of a map.
+// mapping returns the appender for a map column.
 func (c *columns) mapping(v *array.Map) appender {
 	t := v.DataType().(*arrow.MapType)
 	key, item := c.item(t.KeyField(), v.Keys()), c.item(t.ItemField(), v.Items())
@@ -330,7 +331,7 @@ func (c *columns) mapping(v *array.Map) appender {
 		c.noter("has maps with keys that a dict can't have, which become lists of pairs")()
 		return collection(v, ']', 'e', func(p pickle, i int) pickle { return append(item(key(p, i), i), 0x86) })
 	}
-	var keys [][]byte // of the current row, pickled
+	var keys [][]byte // the pickled keys of the current row
 	repeated := c.noter("has maps with a repeated key, which keeps only its last value")
 	pairs := collection(v, '}', 'u', func(p pickle, i int) pickle {
 		keyed := key(p, i)

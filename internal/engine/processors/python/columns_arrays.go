@@ -11,14 +11,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// numberCodes are the type letters for numbers, which numpy and Python's struct module share.
+// numberCodes maps Arrow's number types to the type letters that both numpy and Python's struct module use.
 var numberCodes = map[arrow.Type]string{
 	arrow.BOOL: "?", arrow.FLOAT16: "e", arrow.FLOAT32: "f", arrow.FLOAT64: "d",
 	arrow.INT8: "b", arrow.INT16: "h", arrow.INT32: "i", arrow.INT64: "l",
 	arrow.UINT8: "B", arrow.UINT16: "H", arrow.UINT32: "I", arrow.UINT64: "L",
 }
 
-// numpyType returns the dtype of an Arrow type; "" if numpy holds its values as objects.
+// numpyType returns the numpy dtype for an Arrow type, or "" if numpy must hold the values as objects.
 func numpyType(t arrow.DataType) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
@@ -31,8 +31,8 @@ func numpyType(t arrow.DataType) string {
 	return numberCodes[t.ID()]
 }
 
-// elementOf returns the element type of a list type whose lists are stored contiguously. It returns nil for other
-// types.
+// elementOf returns the element type of a list type, provided that Arrow stores the elements contiguously. It
+// returns nil for all other types.
 func elementOf(t arrow.DataType) arrow.DataType {
 	switch t.ID() {
 	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST:
@@ -41,7 +41,7 @@ func elementOf(t arrow.DataType) arrow.DataType {
 	return nil
 }
 
-// hasFixedNumbers reports whether a type is a number, or nested lists of numbers with fixed sizes.
+// hasFixedNumbers reports whether a type is a number, or a fixed-size list of numbers at any depth.
 func hasFixedNumbers(t arrow.DataType) bool {
 	for t.ID() == arrow.FIXED_SIZE_LIST {
 		t = elementOf(t)
@@ -55,7 +55,7 @@ func hasTensors(t arrow.DataType) bool {
 	return ok && format.AnyField(list.ElemField(), format.IsTensor)
 }
 
-// becomesArray reports whether a field's lists become numpy arrays of a dtype.
+// becomesArray reports whether a field's lists are passed to Python as typed numpy arrays.
 func becomesArray(f arrow.Field) bool {
 	if formerType(f) != "ndarray" {
 		return formerType(f) == "" && hasFixedNumbers(f.Type) && !hasTensors(f.Type)
@@ -76,7 +76,7 @@ type extent struct {
 // dense is the content of a numpy array.
 type dense struct {
 	shape []int
-	items []extent // at least one
+	items []extent // the array's elements, in one or more pieces
 }
 
 // denseOf flattens nested lists. The first dimension is the number of rows. It returns false if a list is NULL, or
@@ -124,7 +124,7 @@ func (e extent) bytes() (data []byte) {
 	return data
 }
 
-// flags returns a byte for each row.
+// flags returns one byte for each row: 1 if isSet is true for the row, and 0 otherwise.
 func (e extent) flags(isSet func(row int) bool) []byte {
 	flags := make([]byte, e.end-e.from)
 	for i := range flags {
@@ -137,8 +137,8 @@ func (e extent) flags(isSet func(row int) bool) []byte {
 
 func (e extent) hasNull() bool { return e.NullN() > 0 && slices.Contains(e.flags(e.IsNull), 1) }
 
-// pickle appends the arguments and the call of the function `array` in arguments.py. The pickle p must already end
-// with that function. The put argument appends a bytearray.
+// pickle appends a call that builds the numpy array. The callee is the function `array` in arguments.py, and p
+// must already end with a reference to it. The put function is used to append each bytearray.
 func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 	p = append(append(p, '(').text(numpyType(d.items[0].DataType())), '(')
 	for _, size := range d.shape {
@@ -157,8 +157,8 @@ func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 	return append(put(p, nulls...), 't', 'R')
 }
 
-// tensor returns the appender for lists that become numpy arrays. It passes irregular lists to the `irregular`
-// appender.
+// tensor returns the appender for lists that become numpy arrays. If a list doesn't have a regular shape, the
+// appender `irregular` handles it instead.
 func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) appender {
 	function, shape := c.global(helpers, "array"), c.tensorShape(f)
 	return func(p pickle, row int) pickle {

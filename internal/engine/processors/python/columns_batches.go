@@ -22,8 +22,8 @@ import (
 // message encodes many records as one Python value. The function `receive` in arguments.py reads it.
 type message struct {
 	columns
-	// stacks means that lists of numbers become an additional dimension if they all happen to have the same
-	// length.
+	// stacks means that a column of number lists becomes one array with an additional dimension, provided that all
+	// the lists have the same length.
 	stacks  bool
 	buffers [][][]byte // the parts of each bytearray that is sent outside the pickle
 }
@@ -68,7 +68,8 @@ func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 	return m.stream("arrow_table", batches)
 }
 
-// eachColumn calls f for each column. The field passed to f is named after the column's dict key.
+// eachColumn calls f for each column. It renames the field that it passes to f, so that the name is the column's
+// key in the Python dict.
 func (m *message) eachColumn(batches []arrow.RecordBatch, f func(arrow.Field, []arrow.Array)) {
 	fields := batches[0].Schema().Fields()
 	m.eachKey(fields, func(k int, key string) {
@@ -129,7 +130,8 @@ func (m *message) reader64(f arrow.Field, chunk arrow.Array) (arrow.DataType, fu
 	return nil, nil
 }
 
-// isVector reports whether a column's lists become arrays in a batch, though they are lists in a record.
+// isVector reports whether a column holds lists of numbers that a batch function receives as arrays, although a
+// per-record function receives them as lists.
 func isVector(f arrow.Field) bool {
 	hasNumbers := elementOf(f.Type) != nil && hasFixedNumbers(elementOf(f.Type))
 	return hasNumbers && formerType(f) == "" && !hasTensors(f.Type)
@@ -191,14 +193,15 @@ func (m *message) pandasColumn(p pickle, f arrow.Field, chunks []arrow.Array) pi
 		if _, ok := chunks[0].(*array.Dictionary).Dictionary().(textArray); ok && !isParsed {
 			return m.categories(p, chunks).boolean(t.Ordered).call(3)
 		}
-	// These become objects: pandas has no date type, and its columns have only one dimension.
+	// These types are passed as Python objects, because pandas has no date type and its columns have only one
+	// dimension.
 	case *arrow.Date32Type, arrow.ListLikeType:
 		return m.objects(p, f, chunks)
 	}
 	return m.numpyColumn(p, f, chunks)
 }
 
-// textArray is an array of any of Arrow's strings.
+// textArray is an Arrow array of any string type.
 type textArray interface {
 	arrow.Array
 	Value(row int) string
@@ -228,8 +231,8 @@ func (m *message) texts(p pickle, chunks []arrow.Array) pickle {
 	return m.buffer(m.buffer(p, data...), valid).call(3)
 }
 
-// categories pickles the helper function `categories`, followed by the codes and the category names. Each chunk
-// may have different names.
+// categories pickles a dictionary column: first the helper function `categories`, then the codes and the category
+// names. It merges the chunks' dictionaries, which may differ.
 func (m *message) categories(p pickle, chunks []arrow.Array) pickle {
 	codes, names, known := array.NewInt32Builder(memory.DefaultAllocator), pickle{']', '('}, map[string]int32{}
 	for _, chunk := range chunks {
@@ -283,7 +286,7 @@ func (m *message) forPolars(batches []arrow.RecordBatch) (converted []arrow.Reco
 	return converted
 }
 
-// stream pickles the call of a function that reads an Arrow IPC stream.
+// stream pickles a call of the named Python function, with the batches as an Arrow IPC stream.
 func (m *message) stream(function string, batches []arrow.RecordBatch) pickle {
 	var stream bytes.Buffer
 	writer := ipc.NewWriter(&stream, ipc.WithSchema(batches[0].Schema()))

@@ -13,8 +13,8 @@ import (
 
 const cutNanoseconds = "has nanoseconds, which are cut to microseconds"
 
-// times returns the appender for dates, times and intervals. Python restores a date, a time or a datetime from its
-// pickle state, which is a few bytes.
+// times returns the appender for dates, times and intervals. A date, a time or a datetime is written as its pickle
+// state: the few bytes from which Python restores the object.
 func (c *columns) times(values arrow.Array) appender {
 	switch t := values.DataType().(type) {
 	case *arrow.Date32Type, *arrow.Date64Type:
@@ -69,7 +69,7 @@ func (c *columns) finite(values arrow.Array) func(row int) time.Time {
 	}
 }
 
-// zone memoizes a time zone.
+// zone adds a time zone to the pickle's prelude, and returns its memo number.
 func (c *columns) zone(name string) int {
 	if name == "UTC" || name == "Etc/UTC" {
 		return c.global("datetime", "timezone.utc")
@@ -106,14 +106,15 @@ func (c *columns) inZone(zone int, at func(int) time.Time, state appender) appen
 	}
 	move := c.global("datetime", "datetime.astimezone")
 	return func(p pickle, i int) pickle {
-		if year := at(i).Year(); year == 1 || year == 9999 { // the local time may be out of range
+		if year := at(i).Year(); year == 1 || year == 9999 { // stay in UTC: local time may exceed Python's range
 			return inUTC(p, i)
 		}
 		return inUTC(p.memo(move), i).memo(zone).call(2)
 	}
 }
 
-// lengths returns a function that reads durations or intervals; nil for other types.
+// lengths returns a function that reads the length of a duration or an interval. It returns nil for columns of
+// other types.
 func (c *columns) lengths(values arrow.Array) func(row int) (seconds, micros int64) {
 	cut, counted := c.noter(cutNanoseconds), c.noter("has intervals of months, which become 30 days each")
 	merged := c.noter("has intervals that keep days and hours apart, which become one length")

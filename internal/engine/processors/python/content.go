@@ -16,8 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 )
 
-// A function gets a file's record without the content, and requests the content on first access. The engine reads
-// the file, because the function's process may lack permission to read it, and has no client for buckets.
+// When the records are whole files, a function gets each record without the file's content, and requests the
+// content on first access. The engine then reads the file, because the Python process may lack permission to read
+// it, and has no client for buckets.
 
 const (
 	// ContentAlias is Ray Data's name for a file's content.
@@ -33,7 +34,7 @@ func isFile(schema *arrow.Schema) bool {
 	return len(content) == 1 && format.TypeName(content[0].Type) == "BLOB" && !schema.HasField(ContentAlias)
 }
 
-// record makes the appender of a record batch's rows.
+// record returns the appender that pickles each row of a record batch as a dict.
 func (c *columns) record(batch arrow.RecordBatch) appender {
 	row := c.dict(batch.Schema().Fields(), batch.Column)
 	if isFile(batch.Schema()) {
@@ -42,7 +43,8 @@ func (c *columns) record(batch arrow.RecordBatch) appender {
 	return row
 }
 
-// leftUnread returns an input whose files are processor.Unread.
+// leftUnread returns a copy of the input that yields each file as a processor.Unread, a record without the file's
+// content.
 func leftUnread(in processor.Input) processor.Input {
 	in.Parts = slices.Clone(in.Parts)
 	for i, part := range in.Parts {
@@ -53,8 +55,8 @@ func leftUnread(in processor.Input) processor.Input {
 	return in
 }
 
-// needsContentAtOnce reports whether the function needs a file's content up front, because it doesn't get a dict
-// that can request the content later.
+// needsContentAtOnce reports whether a file's content must be read before the call. That is the case if the
+// function's argument is not a dict that can request the content later.
 func (f *function) needsContentAtOnce() bool {
 	if inputs := f.options.GetInputs(); len(inputs) > 0 {
 		return slices.Contains(inputs, source.Content) || slices.Contains(inputs, ContentAlias)
@@ -62,13 +64,14 @@ func (f *function) needsContentAtOnce() bool {
 	return f.options.GetBatches() && f.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY
 }
 
-// contentReader is an output that reads the content of any unread files among the records written to it.
+// contentReader is an output that completes processor.Unread records: it reads each file's content before passing
+// the record on.
 type contentReader struct {
 	processor.Output
 	ctx context.Context
 }
 
-// takingUnread returns an output that takes unread files.
+// takingUnread wraps an output so that it accepts processor.Unread records, which lack their file's content.
 func takingUnread(ctx context.Context, out processor.Output) processor.Output {
 	if _, ok := out.(processor.UnreadOutput); ok {
 		return out
@@ -92,7 +95,8 @@ func (c *cutter) prepare(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	case c.needsContentAtOnce():
 		return source.WithContent(c.ctx, batch)
 	case c.askedLast.Load() && file.Bytes <= aheadBytes:
-		_, _ = file.Content(c.ctx) // the error matters only if the call asks
+		// Ignore the error here. It is reported if the call asks for the content.
+		_, _ = file.Content(c.ctx)
 	}
 	return batch, nil
 }
@@ -102,7 +106,8 @@ func asUnread(dict pickle, request uint32) pickle {
 	return append(pickle{}.global(helpers, "unread"), dict...).global(helpers, "fetch").integer(int64(request)).call(3)
 }
 
-// smallFile returns a file's record for a pb.PythonCall; nil if it is too large for that, or can't be read.
+// smallFile returns a file's record, including its content, for use in a pb.PythonCall. It returns nil if the file
+// is too large for that message, or can't be read.
 func smallFile(ctx context.Context, file *processor.Unread) (whole arrow.RecordBatch) {
 	if file.Bytes <= protocol.MaxArgumentBytes {
 		whole, _ = source.WithContent(ctx, file)
@@ -110,7 +115,8 @@ func smallFile(ctx context.Context, file *processor.Unread) (whole arrow.RecordB
 	return whole
 }
 
-// badRow describes a row as a bad record. It omits the NULL that stands for unread content.
+// badRow describes a row as a bad record. For a file whose content wasn't read, it omits the content column, which
+// is only a NULL.
 func badRow(rows format.Rows, row int, reason string) *processor.BadRecord {
 	if _, isUnread := rows.RecordBatch.(*processor.Unread); isUnread {
 		at := format.FieldIndex(rows.Schema(), source.Content)
@@ -121,8 +127,9 @@ func badRow(rows format.Rows, row int, reason string) *processor.BadRecord {
 	return rows.Bad(row, reason)
 }
 
-// offerContent lets a request ask for the content of its files. The returned function ends the offer, and returns
-// any error from reading the files. Such an error fails the attempt, even if the Python function caught it.
+// offerContent lets the calls of a request ask for the content of the given files. The returned function ends the
+// offer, and returns any error from reading the files. Such an error fails the attempt, even if the Python
+// function caught it.
 func (t *talk) offerContent(a *answer, files []*processor.Unread) (end func() error) {
 	if len(files) == 0 {
 		return func() error { return nil }
@@ -134,7 +141,7 @@ func (t *talk) offerContent(a *answer, files []*processor.Unread) (end func() er
 			parts = [][]byte{pickle{}.text(format.Excerpt([]byte(err.Error()), trustedBytes))}
 		}
 		if failure, ok := errors.AsType[*processor.Failure](err); ok && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
-			err = nil // the call raises BadRecord
+			err = nil // don't fail the attempt, because the call raises BadRecord instead
 		}
 		outcome <- err
 		return parts
@@ -148,7 +155,8 @@ func (t *talk) offerContent(a *answer, files []*processor.Unread) (end func() er
 	}
 }
 
-// pickleContents returns the parts of a list of bytes.
+// pickleContents pickles the files' contents as a list of bytes objects. It returns the pickle in pieces, to avoid
+// copying.
 func pickleContents(ctx context.Context, files []*processor.Unread) ([][]byte, error) {
 	parts := [][]byte{{']', '('}}
 	for _, file := range files {
@@ -162,12 +170,12 @@ func pickleContents(ctx context.Context, files []*processor.Unread) ([][]byte, e
 	return append(parts, []byte{'e'}), nil
 }
 
-// mostQuestions limits how many F frames of one process may be waiting for an answer. It exceeds the number of
-// calls that can share a process.
+// mostQuestions limits how many requests for file content (F frames) from one process may be waiting for an
+// answer. The limit is higher than the number of calls that can share a process.
 const mostQuestions = 1 << 14
 
-// sendContent answers an F frame in the background. The answer is None if the request has ended, or has already
-// asked for the content.
+// sendContent answers a request for file content (an F frame) in the background. It sends None if the call's
+// request has ended, or if the content was already sent.
 func (p *process) sendContent(request uint32, a *answer) (isValid bool) {
 	var read *func() [][]byte
 	if a != nil {
@@ -180,7 +188,8 @@ func (p *process) sendContent(request uint32, a *answer) (isValid bool) {
 			parts = (*read)()
 		}
 		parts = slices.Concat([][]byte{newPickle()}, parts, [][]byte{{'.'}})
-		_ = p.write(func(to io.Writer) error { return writeFrame(to, 'F', request, parts...) }) // only the pipe can fail
+		// Ignore the error: only a broken pipe can cause it, and listen reports the end of the process.
+		_ = p.write(func(to io.Writer) error { return writeFrame(to, 'F', request, parts...) })
 	}()
 	return p.questions.Add(1) <= mostQuestions
 }

@@ -22,7 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// readAs says how JSON lines become records with the given columns.
+// readAs returns the reader settings that parse JSON lines into the given columns.
 func readAs(columns []*workpb.Column, zone string) (format.Request, processor.Input) {
 	return format.Request{Columns: columns, TimeZone: zone, Fallback: fallback},
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
@@ -36,8 +36,8 @@ func Converts(columns []*workpb.Column) bool {
 	return err == nil && decoder.Exact()
 }
 
-// fallback converts the Python values that the JSON reader refuses: bytes, a timedelta, a bool
-// as a number, and a float with noise in its last digits as a DECIMAL (0.1 + 0.2 is 0.3).
+// fallback converts Python values that the JSON reader refuses. It handles bytes, a timedelta, a bool in a number
+// column, and a float with rounding noise in a DECIMAL column. For example, the result of 0.1 + 0.2 becomes 0.3.
 func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
 	switch {
 	case typ == "BLOB":
@@ -63,8 +63,8 @@ func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
 // declared has the columns that a stage declares.
 type declared struct {
 	schema *arrow.Schema
-	// parsers convert values of a different type, such as a date in a str, by the same rules as for files. Each
-	// parser handles one column.
+	// parsers has one parser for each column. A parser converts a value whose Python type differs from the
+	// declared type, such as a date in a str. It applies the same rules as for text files.
 	parsers []*reader.Decoder
 }
 
@@ -109,7 +109,7 @@ func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
 	return array.Concatenate(pieces, memory.DefaultAllocator)
 }
 
-// findUndeclared adds to keys the dict keys in v for which the type t has no field.
+// findUndeclared finds the dict keys in v that have no field in the type t, and adds them to the set `keys`.
 func findUndeclared(v *value, t arrow.DataType, keys map[string]bool) {
 	for i := range v.items {
 		switch t := t.(type) {
@@ -135,7 +135,8 @@ func (t *talk) noteUndeclared(key string) {
 	t.notes.once(t.attempt, note.UndeclaredKey, "function", t.name, "key", key)
 }
 
-// declaredTable converts the columns of a result to the declared ones. A missing or unused column is NULL.
+// declaredTable converts a result's columns to the declared columns. A declared column is filled with NULLs if no
+// later stage uses it. A column that the result lacks is NULL too, or an error if complete is set.
 func (t *talk) declaredTable(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
 	schema := t.declared.schema
 	matches := make([]resultColumn, schema.NumFields())
@@ -165,8 +166,8 @@ func (t *talk) declaredTable(result []resultColumn, rows int, complete bool) (_ 
 	return array.NewRecordBatch(schema, columns, int64(rows)), nil
 }
 
-// merge merges into c another column whose name differs at most in case. It reports whether all of the other
-// column's values could be stored.
+// merge adds the values of `other` to c. The names of the two columns differ at most in case. It reports whether c
+// could take all of the values.
 func (c *resultColumn) merge(other resultColumn) bool {
 	if c.values == nil && c.array == nil {
 		*c = other

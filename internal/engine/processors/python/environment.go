@@ -27,7 +27,8 @@ const (
 	inspection    = `import sys; print("%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable), *sys.path, sep="\n")`
 )
 
-// Inspect runs an interpreter, or the one in an environment's folder, and describes its environment.
+// Inspect runs a Python interpreter and describes its environment. The path names either the interpreter or the
+// folder of a virtual environment.
 func Inspect(path string) (Environment, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {

@@ -11,10 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// These marks exist only between Python steps. Unite gives the marked fields ordinary types.
+// These marks in a field's metadata occur only in records that pass between Python steps. Unite converts the
+// marked fields to ordinary types.
 const (
-	// markMixed marks a struct that has one field for each variant of the values. In each row, one of these fields
-	// is not NULL.
+	// markMixed marks a struct that holds values of different Python types. The struct has one field for each
+	// variant. In each row, the field for that row's variant is not NULL.
 	markMixed = "mixed"
 	// markUnknown marks a field whose type is unknown because it has no values.
 	markUnknown = "unknown"
@@ -40,7 +41,8 @@ func mapOf(key, item arrow.Field) arrow.DataType {
 	return arrow.MapOfFields(key, item)
 }
 
-// variant holds the properties that values must share in order to be stored unchanged in one Arrow type.
+// variant is a value's Python type together with the details that affect its Arrow type. Values can be stored
+// unchanged in one Arrow type only if they have the same variant.
 type variant struct {
 	kind       kind
 	dtype      dtype
@@ -62,7 +64,7 @@ func (v *value) variant() variant {
 	return variant{kind: v.kind, dtype: v.dtype}
 }
 
-// String returns the name of the variant's field in a mixed struct.
+// String returns the variant's field name in a struct that has the mark markMixed.
 func (v variant) String() string {
 	if v == (variant{kind: v.kind}) {
 		return kindNames[v.kind]
@@ -75,7 +77,7 @@ func (v *value) isSurelyLike(other *value) bool {
 	return v.kind == other.kind && v.dtype == other.dtype && v.kind&(kindArray|kindAware|kindList) == 0
 }
 
-// variantsOf lists the variants of the values other than None. It stops after maxFields.
+// variantsOf lists the distinct variants of the values, ignoring None. It stops after maxFields variants.
 func variantsOf(values []*value) (all []variant) {
 	last := noneValue
 	for _, v := range values {
@@ -89,7 +91,7 @@ func variantsOf(values []*value) (all []variant) {
 	return all
 }
 
-// only returns the values, with None replacing every value of another variant.
+// only returns a copy of the values in which every value of another variant is replaced by None.
 func (v variant) only(values []*value) []*value {
 	values = slices.Clone(values)
 	for i := range values {
@@ -100,14 +102,16 @@ func (v variant) only(values []*value) []*value {
 	return values
 }
 
-// exact finds a field that holds the values of one column of one record batch unchanged.
+// exact chooses an Arrow field that can store a result column's values unchanged. It handles one column of one
+// record batch.
 type exact struct {
 	fit   fit // how closely values must fit the input's fields
 	tell  func(change string)
 	level int
 }
 
-// keep builds values in the field that they had in the input. It returns no data if they don't fit it.
+// keep tries to store the values in `given`, the field that the column had in the input. The returned data is nil
+// if the values don't fit that field.
 func (e exact) keep(values []*value, given arrow.Field) (arrow.Field, arrow.ArrayData) {
 	if given.Type == nil || !isSettled(given) {
 		return given, nil
@@ -117,7 +121,7 @@ func (e exact) keep(values []*value, given arrow.Field) (arrow.Field, arrow.Arra
 	if data == nil {
 		return given, nil
 	}
-	// No note is needed if the field has a mark, which restores an ENUM.
+	// Tell the user that the type changes, unless the field has a type mark, from which an ENUM is restored later.
 	if !arrow.TypeEqual(plain.Type, given.Type) && reader.MarkOf(given) == "" {
 		e.tell(fmt.Sprintf("keeps its values, but changes from the type %s to %s", given.Type, plain.Type))
 	}
@@ -125,8 +129,8 @@ func (e exact) keep(values []*value, given arrow.Field) (arrow.Field, arrow.Arra
 	return plain, data
 }
 
-// inner returns the field for values that are nested in other values. The `given` argument is their field in the
-// input, and has no type if there is none.
+// inner returns the field for values that are nested in other values. The `given` argument is the matching field
+// of the input. Its type is nil if the input has no such field.
 func (e exact) inner(name string, values []*value, given arrow.Field) arrow.Field {
 	e.level++
 	f, data := e.keep(values, given)
@@ -234,7 +238,8 @@ func (e exact) dicts(values []*value, given arrow.Field) (f arrow.Field) {
 	return f
 }
 
-// structOf returns the type of dicts or tuples that all have these fields; otherwise nil.
+// structOf returns a struct type for dicts or tuples that all have the named fields. It returns nil if the values
+// don't fit such a struct.
 func (e exact) structOf(names []string, values []*value, given arrow.Field) arrow.DataType {
 	if !areFieldNames(names) {
 		return nil
@@ -250,12 +255,12 @@ func (e exact) structOf(names []string, values []*value, given arrow.Field) arro
 	return arrow.StructOf(fields...)
 }
 
-// firstOf returns the first value other than None. There must be one.
+// firstOf returns the first value other than None. The list must contain such a value.
 func firstOf(values []*value) *value {
 	return values[slices.IndexFunc(values, func(v *value) bool { return v.kind != kindNone })]
 }
 
-// itemsOf returns every step-th item of each value, starting at index first.
+// itemsOf collects the items at the indexes first, first+step, first+2*step and so on, from each of the values.
 func itemsOf(values []*value, first, step int) []*value {
 	count := 0
 	for _, v := range values {
@@ -270,8 +275,8 @@ func itemsOf(values []*value, first, step int) []*value {
 	return items
 }
 
-// childOf returns a field of a struct, the "key" or "value" of a map, or the "item" of a list. Its type is nil if
-// there is none.
+// childOf returns the named child field of f. A map has the children "key" and "value", and a list has the child
+// "item". If there is no such child, the result's type is nil.
 func childOf(f arrow.Field, name string) (child arrow.Field) {
 	switch t := f.Type.(type) {
 	case *arrow.StructType:
@@ -286,7 +291,8 @@ func childOf(f arrow.Field, name string) (child arrow.Field) {
 	return child
 }
 
-// plainLayout replaces the Arrow layouts that build can't write with the ordinary layout for the same values.
+// plainLayout returns the field with an ordinary Arrow layout for the same values, if build can't write the
+// field's own layout.
 func plainLayout(f arrow.Field) arrow.Field {
 	switch t := f.Type.(type) {
 	case *arrow.DictionaryType:

@@ -40,10 +40,11 @@ func (t *talk) acquire() error {
 	return t.failure(t.explain(new(*loaded.fault)), nil)
 }
 
-// join makes the batch a user of the shared process, or of a process from the pool.
+// join finds a process for the batch, and registers the batch as its user. That is either the process that the
+// step's batches share, or a process from the pool.
 func (t *talk) join() error {
 	shares := t.sharesProcess && !t.alone
-	if shares { // only one batch starts the shared process
+	if shares { // take the lock, so that only one batch starts the shared process
 		select {
 		case t.joining <- struct{}{}:
 			defer func() { <-t.joining }()
@@ -99,7 +100,7 @@ func (t *talk) borrow() (*process, error) {
 	return p, err
 }
 
-// release gives up the batch's process. The last user returns it to the pool, or ends it.
+// release gives up the batch's process. If no other batch uses the process, it is returned to the pool or ended.
 func (t *talk) release() {
 	if p := t.process; p != nil && t.leave() {
 		p.Discard()
@@ -152,7 +153,7 @@ func (t *talk) sendTables(to io.Writer) error {
 	return nil
 }
 
-// settings returns the content of the frame M.
+// settings returns the content of the M frame, which tells a process to load the function.
 func (t *talk) settings(p *process) pickle {
 	s := append(newPickle(), '}', '(').text("path").text(t.path).text("function").text(t.name).text("text").text(t.options.GetModule())
 	s = s.text("search").text(t.search()).text("generated").boolean(jobspec.IsGenerated(t.path + ":" + t.name))
@@ -169,8 +170,9 @@ func (t *talk) settings(p *process) pickle {
 // newPickle returns the start of a pickle.
 func newPickle() pickle { return pickle{0x80, 4} }
 
-// search returns where the module's folder goes in the import path: "first", "last" or "never". A file that
-// another job wrote to that folder must not shadow an installed module.
+// search returns where the module's folder goes in Python's import path: "first", "last" or "never". On a shared
+// worker the folder can't always come first, because another job could write a file there that shadows an
+// installed module.
 func (t *talk) search() string {
 	switch {
 	case !t.shared:
@@ -182,5 +184,5 @@ func (t *talk) search() string {
 			return "first"
 		}
 	}
-	return "never" // the module's folder would be the worker's working folder
+	return "never" // don't import from the module's folder: it is the worker's working folder
 }

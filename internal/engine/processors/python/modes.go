@@ -16,8 +16,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// With the options `filter` and `column`, the records stay in the worker's process. modes.py turns the function's
-// results into one column, and a merger combines that column with the records.
+// With the options `filter` and `column`, the function's results don't replace the input records. The worker keeps
+// the records, modes.py returns the results as one column, and a merger combines that column with the records.
 
 // verdict is the column with the results of a filter.
 var verdict = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
@@ -92,7 +92,8 @@ func (p *pickled) slice(from, end int) []arrow.RecordBatch {
 	return []arrow.RecordBatch{lines.NewRecordBatch()}
 }
 
-// merger is an output that receives one value for each record whose call succeeded, and writes these records.
+// merger is an output that combines a function's results with its input records. It receives one result for each
+// successful call, and writes the record of that call.
 type merger struct {
 	processor.Output
 	options *pb.PythonOptions
@@ -100,7 +101,7 @@ type merger struct {
 	waiting []arrow.RecordBatch // records still waiting for their value; no batch is empty
 }
 
-// expect adds the records of successful calls, and releases the batches.
+// expect queues the input records of successful calls until their results arrive. It releases the batches.
 func (m *merger) expect(batches []arrow.RecordBatch) {
 	defer releaseBatches(batches)
 	var names []string
@@ -114,7 +115,7 @@ func (m *merger) expect(batches []arrow.RecordBatch) {
 
 var errUnmatched = processor.Fatal("a Python function didn't return one value for each record")
 
-// WriteRecords writes the records that the next values belong to.
+// WriteRecords takes the next results, combines each with its queued input record, and writes these records.
 func (m *merger) WriteRecords(results arrow.RecordBatch) error {
 	for done := int64(0); done < results.NumRows(); {
 		if len(m.waiting) == 0 || results.NumCols() != 1 {
@@ -132,7 +133,8 @@ func (m *merger) WriteRecords(results arrow.RecordBatch) error {
 	return nil
 }
 
-// drop removes the next record, whose value can't be written, and returns its text.
+// drop removes the next queued record, and returns the record's text. It is for a record whose result can't be
+// written.
 func (m *merger) drop() []byte {
 	if len(m.waiting) == 0 {
 		return nil
@@ -179,7 +181,7 @@ func withColumn(records arrow.RecordBatch, field arrow.Field, values arrow.Array
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, records.NumRows())
 }
 
-// filtered returns the records whose verdict is true.
+// filtered returns the records for which the filter function returned true.
 func filtered(records arrow.RecordBatch, verdicts arrow.Array) (_ arrow.RecordBatch, err error) {
 	keeps, ok := verdicts.(*array.Boolean)
 	if !ok {

@@ -78,10 +78,11 @@ func (p pickle) float(v float64) pickle {
 // already be in the pickle.
 func (p pickle) call(arguments byte) pickle { return append(p, 0x84+arguments, 'R') }
 
-// memoize moves the last value to the memo, under the next number.
+// memoize appends the opcodes that move the last value from the stack to the pickle's memo, under the next free
+// number.
 func (p pickle) memoize() pickle { return append(p, 0x94, '0') }
 
-// memo appends a memoized value.
+// memo appends a reference to the memoized value with the given number.
 func (p pickle) memo(number int) pickle {
 	if number < 256 {
 		return append(p, 'h', byte(number))
@@ -89,5 +90,5 @@ func (p pickle) memo(number int) pickle {
 	return binary.LittleEndian.AppendUint32(append(p, 'j'), uint32(number))
 }
 
-// global appends a type or a function of a module.
+// global appends a reference to a type or function in a module.
 func (p pickle) global(module, name string) pickle { return append(p.text(module).text(name), 0x93) }

@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// probeWithin limits the import of a module during planning.
+// probeWithin is the timeout for importing a module during planning.
 const probeWithin = time.Minute
 
 // IsAsync asks the step's interpreter whether the function is async, without calling the function. It imports the

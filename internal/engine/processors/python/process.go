@@ -20,21 +20,21 @@ const (
 	// headerBytes is the size of a frame's header: a letter, a request number and a length. calls.py lists the
 	// frames.
 	headerBytes = 13
-	// doneBytes is the size of the two counts at the start of a D frame.
+	// doneBytes is the size of the two counts at the start of a D frame, which ends the answer to a request.
 	doneBytes = 12
-	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
+	// trustedBytes is the largest frame for which memory is allocated up front, from the length in its header.
 	trustedBytes = 16 << 20
 )
 
-// process is a Python process. Its answers are always read immediately, so a batch with a slow output doesn't
-// delay other batches.
+// process is a Python process. A goroutine always reads its answers immediately. So when batches share the
+// process, a batch whose output is slow doesn't delay the others.
 type process struct {
 	*command.Warm
 	loaded  *answer        // the answer to the M request, which loads the function
-	users   map[*talk]bool // guarded by function.mu
+	users   map[*talk]bool // the batches that use the process; guarded by function.mu
 	retired atomic.Bool    // the process gets no new requests, and ends when its last user leaves
 
-	questions atomic.Int32 // frames F that wait for their answer
+	questions atomic.Int32 // the number of unanswered requests for file content (F frames)
 
 	writing sync.Mutex
 	to      *bufio.Writer
@@ -48,15 +48,15 @@ type process struct {
 // answer is the answer to one request. Its fields are valid when done is closed.
 type answer struct {
 	request uint32
-	// second means that the request was made while another request was open, or after another request had ruined
-	// the process.
+	// second is true if the request didn't have the process to itself from the start: another request was still
+	// open, or an earlier request had caused the process to be retired.
 	second    bool
 	done      chan struct{}
 	forgotten chan struct{}
-	content   atomic.Pointer[func() [][]byte] // see offerContent
+	content   atomic.Pointer[func() [][]byte] // reads the content of the request's files; see offerContent
 	results   spool
 	calls     int    // the number of calls that succeeded
-	fault     *fault // the fault of the next call, if it failed
+	fault     *fault // set if the call after the successful ones failed
 }
 
 func newProcess(pool command.Pool, warm *command.Warm) *process {
@@ -65,7 +65,7 @@ func newProcess(pool command.Pool, warm *command.Warm) *process {
 	return p
 }
 
-// expect numbers a new request, and returns its future answer.
+// expect assigns a number to a new request, and returns the answer that will be filled in for it.
 func (p *process) expect(attempt *processor.Attempt) *answer {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -84,7 +84,7 @@ func (p *process) overlaps(a *answer) bool {
 	return a.second || p.requests != a.request
 }
 
-// failOpen answers the open requests if the process has ended. The caller holds mu.
+// failOpen fails all unanswered requests if the process has ended. The caller holds mu.
 func (p *process) failOpen() {
 	if p.crash == nil {
 		return
@@ -126,7 +126,7 @@ func (p *process) write(frames func(io.Writer) error) error {
 	return err
 }
 
-// send writes a request to a process that has no other user.
+// send writes a request to a process that no other batch uses.
 func (p *process) send(ctx context.Context, _ *answer, frames func(io.Writer) error) error {
 	stop := context.AfterFunc(ctx, p.Discard)
 	err := p.write(frames)
@@ -136,14 +136,16 @@ func (p *process) send(ctx context.Context, _ *answer, frames func(io.Writer) er
 	return err
 }
 
-// post writes a request in the background, and cancels the request if its answer is forgotten. This lets a batch
-// end while the process is too busy to read, without leaving a partial frame in the pipe.
+// post writes a request in the background. If the batch later calls forget, post tells the process to cancel the
+// request. This lets a batch end while the process is too busy to read, without leaving a partial frame in the
+// pipe.
 func (p *process) post(_ context.Context, a *answer, frames func(io.Writer) error) error {
 	var request bytes.Buffer
 	if err := frames(&request); err != nil {
 		return err
 	}
-	go func() { // only the pipe can fail
+	// Ignore write errors: only a broken pipe can cause them, and listen reports the end of the process.
+	go func() {
 		_ = p.write(func(to io.Writer) error { _, err := request.WriteTo(to); return err })
 		select {
 		case <-a.done:
@@ -166,7 +168,8 @@ func (p *process) listen(pool command.Pool) {
 	p.failOpen()
 }
 
-// readFrame adds the next frame to its answer. It returns false if there is no valid frame.
+// readFrame reads the next frame, and adds it to the answer of its request. It returns false if there is no valid
+// frame.
 func (p *process) readFrame() bool {
 	var header [headerBytes]byte
 	if _, err := io.ReadFull(p.Stdout(), header[:]); err != nil {
@@ -189,7 +192,7 @@ func (p *process) readFrame() bool {
 	switch a := p.open[request]; {
 	case letter == 'F':
 		return p.sendContent(request, a)
-	case a == nil: // the answer was forgotten
+	case a == nil: // no batch waits for this answer any more
 	case letter == 'R':
 		a.results.add(content)
 	default:
@@ -203,5 +206,5 @@ func (p *process) readFrame() bool {
 	return true
 }
 
-// cursor returns the index of the current record in a request of n records.
+// cursor returns the index of the record that the process is working on, within a request of n records.
 func (p *process) cursor(n int) int { return max(0, min(int(p.Cursor()), n-1)) }

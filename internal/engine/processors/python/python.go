@@ -1,9 +1,10 @@
 // Package python calls a Python function for each record or for each batch. It converts records
-// to Python values and back, and exceptions to failures or bad records. Package command keeps the
-// processes; they get the module as text, and need nothing of Millrace installed.
+// to Python values and back, and exceptions to failures or bad records. Package command manages the
+// Python processes. They receive the module as text, so Millrace need not be installed in Python.
 //
-// Results arrive as pickles, which have Python's types. They become record batches at once, each with
-// the types that hold its values exactly. Where one schema is needed, the step Unite finds it.
+// Results arrive as pickles, which preserve Python's types. They are converted to record batches immediately,
+// and each record batch gets the types that hold its own values exactly. If a later step needs a single schema,
+// the step Unite finds one.
 //
 // # Hooks of the Python package
 //
@@ -15,7 +16,7 @@
 //     str or bytes; it may be skipped for an int, a float, a bool and None. join(results) returns one record for the
 //     encoded results of consecutive calls. An exception whose class is named Unwritable fails the job at once.
 //   - __millrace_read__(function, record, columns) makes the call for a split.
-//   - The comment "# millrace-version: TEXT" gives the text that a retry compares in place of the module's.
+//   - The comment "# millrace-version: TEXT" makes a retry compare TEXT instead of the module's source.
 //   - The comment "# millrace-attach: PATH" sends a file to a cluster or to ssh hosts, into a folder of sys.path.
 package python
 
@@ -38,7 +39,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The parts of the program that calls a function.
+// These are the source files of the Python program that calls the user's function.
 var (
 	//go:embed runner.py
 	startCode string
@@ -60,8 +61,8 @@ var (
 	sharedCode string
 )
 
-// definitions returns the Python program for a step, without the code that starts it. It includes only the parts
-// that the step needs, because each process compiles it.
+// definitions returns the Python program for a step, without the code that starts the program. It includes only
+// the parts that the step needs, because every new process has to compile the program.
 func definitions(step *workpb.PythonStep) string {
 	code := startCode + resultsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
@@ -82,7 +83,7 @@ func definitions(step *workpb.PythonStep) string {
 	return code
 }
 
-// Command returns the program that a step runs, for the check of --allow-command.
+// Command returns the program that a step runs, so that it can be checked against --allow-command.
 func Command(step *workpb.PythonStep) *workpb.CommandStep {
 	interpreter, start := jobspec.PythonInterpreter(step.GetOptions()), "main(Serial)"
 	if jobspec.SharesProcess(step) {
@@ -91,7 +92,7 @@ func Command(step *workpb.PythonStep) *workpb.CommandStep {
 	return &workpb.CommandStep{Argv: []string{interpreter, "-c", definitions(step) + start}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
 }
 
-// New makes the step that calls a function, in processes that the box confines.
+// New returns the step that calls a Python function. The step's processes run in the given box.
 func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	return newFunction(step, Command(step), in)
 }
@@ -100,8 +101,8 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 	// Set PYTHONSAFEPATH, because newer versions of Python import modules before the runner can clean the import
 	// path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
-	// Raise glibc's thresholds. By default it would return the memory of each large array to the kernel, and fault
-	// it in again for the next call.
+	// Raise glibc's malloc thresholds. By default, glibc would return the memory of each large array to the
+	// kernel, and the next call would pay for the page faults again.
 	program.Options.Env["MALLOC_MMAP_THRESHOLD_"], program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "33554432", "67108864"
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
@@ -145,18 +146,18 @@ type function struct {
 	options      *pb.PythonOptions
 	columns      []*workpb.Column // the columns of the results, if the stage declares them
 	asJSON       bool             // undeclared results are written as JSON lines
-	afterProgram bool             // as in workpb.PythonStep
-	unused       []string         // as in workpb.PythonStep
+	afterProgram bool             // see workpb.PythonStep.AfterProgram
+	unused       []string         // the declared columns that no later stage uses
 
 	pool       command.Pool
 	grace      time.Duration // timeoutGrace, except in tests
 	blockBytes int           // the size at which a block of pickled records ends
 	pace       atomic.Int64  // how many records go into a request
 	askedLast  atomic.Bool   // the latest call asked for the content of its files
-	logged     atomic.Bool   // a failed call is in the log
+	logged     atomic.Bool   // a failed call has already been logged
 
 	sharesProcess bool
-	joining       chan struct{} // full while a batch finds or starts the shared process
+	joining       chan struct{} // a lock, held while a batch finds or starts the shared process
 	aloneSlots    chan struct{} // semaphore with one item for each call in requestAlone
 	mu            sync.Mutex
 	common        *process // the shared process; nil while no batch uses it

@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 type call struct {
 	processor.Step
 	t     *testing.T
-	path  string // of the module
+	path  string // the path of the module
 	stage string
 	mu    sync.Mutex
 	bad   []*processor.BadRecord
@@ -91,10 +91,10 @@ func (c *call) attempt() *processor.Attempt {
 	}
 }
 
-// Write takes JSON lines.
+// Write collects output that is already JSON lines.
 func (c *call) Write(p []byte) (int, error) { return c.out.Write(p) }
 
-// WriteRecords takes records as JSON lines, too.
+// WriteRecords converts records to JSON lines, and collects them.
 func (c *call) WriteRecords(batch arrow.RecordBatch) error {
 	c.rows += batch.NumRows()
 	e, err := format.NewEncoder(pb.Format_FORMAT_JSON, &c.out, batch.Schema(), format.EncoderOptions{})

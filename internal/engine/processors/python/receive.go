@@ -58,15 +58,15 @@ func spoolFile(tempDir func() (string, error)) (*os.File, error) {
 	return os.CreateTemp(folder, "results")
 }
 
-// spool holds the results of one request until the answer says how much of them is valid. Pieces
-// beyond spoolBytes go to a file.
+// spool buffers the results of one request until the end of the answer says how many bytes are valid. Anything
+// beyond spoolBytes goes to a file.
 type spool struct {
 	tempDir func() (string, error)
 	given   *arrow.Schema // the schema of the request's records; nil for lines
-	masked  []string      // see block.masked
+	masked  []string      // the input columns passed as masked numpy arrays
 	memory  [][]byte
 	file    *os.File
-	sizes   []int // of the pieces in the file
+	sizes   []int // the size of each piece in the file
 	bytes   int64
 	valid   int64 // bytes that come from calls that succeeded
 	err     error
@@ -86,7 +86,7 @@ func (s *spool) add(piece []byte) {
 	}
 }
 
-// each calls f with the valid part of each piece.
+// each calls f with each buffered piece of the results. It omits the bytes that don't come from successful calls.
 func (s *spool) each(f func(piece []byte) error) error {
 	left, err := s.valid, s.err
 	take := func(piece []byte) {

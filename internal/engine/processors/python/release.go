@@ -6,13 +6,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// lateRequest releases the records that are waiting behind a slow call in an open request.
+// lateRequest watches an open request. If records are waiting behind a slow call, it releases them to other
+// batches.
 //
-// The process advances its cursor before it checks whether its window is over. So once the window is over, this
-// request calls no record beyond the cursor, no matter how the process was delayed.
+// A request starts new calls only for a limited time, its window. Before each call, the process first advances
+// its cursor and then checks the window. So once the window is over, the request calls no record beyond the
+// cursor, no matter how the process was delayed.
 type lateRequest struct {
-	due        <-chan time.Time // fires when look must run next; nil if it need not
-	windowOver bool             // the window will be over when due fires
+	due        <-chan time.Time // fires when look should run again; nil if no check is pending
+	windowOver bool             // the request will have stopped starting calls when due fires
 }
 
 func newLateRequest(calls *processor.Calls) (l lateRequest) {
@@ -22,17 +24,19 @@ func newLateRequest(calls *processor.Calls) (l lateRequest) {
 	return l
 }
 
-// look checks on the open request, which covers the block's records before end. It either releases the records
-// that this request won't reach, or schedules another look.
+// look checks the progress of the open request, which covers the block's records up to index `end`. It either
+// releases the records that the request won't reach, or schedules another check.
 func (l *lateRequest) look(t *talk, b *block, end int) {
 	last := end - 1
 	switch n := end - b.next; {
 	case n == 0:
 		return
-	// Keep the whole block: if the call fails, its halves are called up to the block's end.
+	// For a batch function, release none of this block's records. If the call fails, it is retried in halves,
+	// which cover the whole block.
 	case t.options.GetBatches():
 		last = b.len() - 1
-	// Release nothing: the calls that were lost in a crash must be repeated beyond this request.
+	// Release nothing. A crash lost the results of records beyond this request, and this batch must repeat their
+	// calls.
 	case b.repeats > b.next+1:
 		return
 	case n > 1:

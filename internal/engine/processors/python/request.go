@@ -19,7 +19,8 @@ const (
 	window = 25 * time.Millisecond
 	// timeoutGrace is how long a call may take to end after its timeout has interrupted it.
 	timeoutGrace = 2 * time.Second
-	// mostAlone is how many calls of a shared function may have their own process at once.
+	// mostAlone limits how many calls may be isolated in their own processes at once, for a function whose calls
+	// normally share one process. See requestAlone.
 	mostAlone = 4
 	// slowRecordBytes is how much of a slow call's record is shown.
 	slowRecordBytes = 100
@@ -46,8 +47,8 @@ type fault struct {
 	printed           string      // the end of the process's standard error
 	exit              *pb.Failure // set after a crash
 	took              time.Duration
-	lost              int  // earlier successful calls whose results were lost with the process
-	shared            bool // a shared process has ended or hangs, and another call may be the cause
+	lost              int  // the number of earlier successful calls whose results a crash has lost
+	shared            bool // a shared process crashed or hangs, so another call may be to blame
 }
 
 func newFault(kind faultKind, reason, traceback string) *fault {
@@ -98,8 +99,8 @@ func (t *talk) timedOut() *pb.Note {
 	return note.CallTimedOut.New("timeout", t.attempt.Calls.Rules().Timeout.String())
 }
 
-// request sends the block's records before end to the function, and finishes those whose calls
-// succeed. It returns a fault if a call failed, or an error if the batch can't continue.
+// request calls the function for the block's records from b.next up to `end`. It marks a record as finished if its
+// call succeeds. It returns a fault if a call failed, or an error if the batch can't continue.
 func (t *talk) request(b *block, end int) (*fault, error) {
 	if err := t.awaitTurn(); err != nil {
 		return nil, err
@@ -137,7 +138,8 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	}
 	f = t.explain(a.fault)
 	t.callFailed(f, lastCall(took, finished+1))
-	// The result can't be written, so any further call would be wasted.
+	// After a fatal fault, such as a result that can't be written, further calls would be wasted. Fail the batch
+	// now.
 	if f.kind == faultFatal {
 		var bad *processor.BadRecord
 		if !t.options.GetBatches() {
@@ -148,8 +150,8 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	return f, nil
 }
 
-// lastCall estimates the duration of a request's last call. Calls are not timed individually, but all other calls
-// ended within the window.
+// lastCall estimates the duration of a request's last call. Calls are not timed individually. But a request starts
+// calls only during its window, so all earlier calls together took less than that.
 func lastCall(request time.Duration, calls int) time.Duration {
 	return max(request/time.Duration(calls), request-window)
 }
@@ -179,7 +181,8 @@ func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
 	}
 }
 
-// setPace sets how many records later requests carry. Records that a request doesn't finish must be sent again.
+// setPace adjusts how many records later requests carry, given how many the last request sent and finished.
+// Oversized requests are wasteful, because their unfinished records must be sent again.
 func (t *talk) setPace(sent, finished int) {
 	switch pace := t.pace.Load(); {
 	case finished < sent:
@@ -207,7 +210,7 @@ func (t *talk) requestAlone(b *block, end int) (*fault, error) {
 	return t.request(b, end)
 }
 
-// awaitTurn waits for a loaded process, and then for the job's rate.
+// awaitTurn waits until a process has loaded the function, and then until the job's rate limit allows a call.
 func (t *talk) awaitTurn() error {
 	for t.ctx.Err() == nil {
 		if err := t.acquire(); err != nil || t.attempt.Permit == nil {
@@ -223,7 +226,7 @@ func (t *talk) awaitTurn() error {
 	return context.Cause(t.ctx)
 }
 
-// exchange sends a request and waits for its answer. Without an answer, it returns a fault or an error.
+// exchange sends a request and waits for its answer. If no answer arrives, it returns a fault or an error.
 func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 	p, calls := t.process, t.attempt.Calls
 	send := p.send
@@ -268,7 +271,7 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 	}
 }
 
-// describe names the record of the running call.
+// describe returns a short description of the record that the function is working on.
 func (t *talk) describe(b *block, end int) string {
 	n := end - b.next
 	switch {
@@ -281,7 +284,8 @@ func (t *talk) describe(b *block, end int) string {
 	return format.Excerpt(record.Record, slowRecordBytes) + format.Where(record.File, record.Offset)
 }
 
-// explain completes a fault of the batch's process, and retires the process if the call still runs.
+// explain adds details to a fault, such as the text that the process printed. If the failed call is still running,
+// explain also retires the process.
 func (t *talk) explain(f *fault) *fault {
 	switch f.kind {
 	case faultBad:
@@ -294,14 +298,16 @@ func (t *talk) explain(f *fault) *fault {
 	case faultCrash:
 		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)
 	}
-	// Attach the printed text only in these cases. Otherwise most of it comes from other calls.
+	// Attach the process's printed text, unless the process is shared and still running. In that case most of the
+	// text comes from other calls.
 	if !t.sharesProcess || f.kind == faultCrash {
 		f.printed = t.process.Printed()
 	}
 	return f
 }
 
-// abandon gives up on a request. In a shared process it cancels the call. Any other process is stopped.
+// abandon gives up on a request. If the process is shared, abandon only cancels the call. Otherwise it stops the
+// process.
 func (t *talk) abandon(a *answer) {
 	t.process.forget(a)
 	if !t.sharesProcess {

@@ -119,7 +119,8 @@ func strValue(text string) value {
 	return value{kind: kindStr, text: unsafe.Slice(unsafe.StringData(text), len(text))}
 }
 
-// arrayGetter reads nested lists of numbers as arrays. It calls ragged for a row that isn't a regular array.
+// arrayGetter returns a getter that reads nested lists of numbers as numpy arrays. For a row without a regular
+// shape, the getter falls back to `ragged`.
 func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 	return func(row int) value {
 		d, ok := denseOf(extent{column, row, row + 1})
@@ -134,7 +135,8 @@ func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 	}
 }
 
-// numbers returns the extent's rows, which must have a dtype, as an array without a shape.
+// numbers returns the extent's rows as a numpy array whose shape is not set yet. The rows' Arrow type must have a
+// numpy dtype.
 func (e extent) numbers() value {
 	v := value{kind: kindArray, dtype: dtypeFor(e.DataType()), array: &ndarray{data: e.bytes()}}
 	if e.NullN() > 0 {
@@ -183,7 +185,8 @@ func scalarGetter(f arrow.Field, column arrow.Array) getter {
 	}
 }
 
-// scalarKinds maps the DuckDB types that have no dtype to kinds. Values of other types are read as text.
+// scalarKinds gives the Python type for DuckDB types that have no numpy dtype. Values of unlisted types are read
+// as text.
 var scalarKinds = map[string]kind{"JSON": kindJSON, "UUID": kindUUID, "DATE": kindDate, "TIME": kindTime, "TIME_NS": kindTime, "BLOB": kindBytes}
 
 func scalarKind(f arrow.Field) kind {

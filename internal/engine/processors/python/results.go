@@ -24,7 +24,7 @@ const (
 	// batchRows is the maximum number of per-record results in one record batch. That many values fit into the
 	// CPU's cache.
 	batchRows = 2048
-	// maxNotes is how many notes a step makes about its results.
+	// maxNotes is the maximum number of notes that a step reports about its results.
 	maxNotes = 40
 )
 
@@ -61,7 +61,7 @@ type resultColumn struct {
 
 var errHalfPair = errors.New("a text has half of a surrogate pair, which is no character")
 
-// skipResult reports a result that can't be written as a bad record.
+// skipResult reports a bad record for a result that can't be written.
 func (t *talk) skipResult(row *value, why error) error {
 	record := row.appendText(nil, true)
 	if t.merger != nil {
@@ -70,7 +70,7 @@ func (t *talk) skipResult(row *value, why error) error {
 	return t.attempt.Skip(format.NewBadRecord("", -1, record, fmt.Sprintf("in a result of %s: %v", t.called, why)))
 }
 
-// scratch is the memory for the values of a frame.
+// scratch is reusable memory for decoding one frame of results.
 type scratch struct {
 	decoder
 	rows []value
@@ -78,7 +78,8 @@ type scratch struct {
 
 var spareScratch = sync.Pool{New: func() any { return new(scratch) }}
 
-// writeResults converts a frame of pickled results, and writes them. A str is a record with the column line.
+// writeResults converts a frame of pickled results, and writes them. A result of type str becomes a record with
+// the single column `line`.
 func (t *talk) writeResults(pickles []byte) error {
 	s := spareScratch.Get().(*scratch)
 	defer spareScratch.Put(s)
@@ -107,7 +108,8 @@ func (t *talk) writeResults(pickles []byte) error {
 			*v = value{kind: kindDict, items: s.arena[len(s.arena)-2:]}
 		}
 		if s.halfPair {
-			err := t.writeRows(s.rows) // a merger needs the results in order
+			// Write the earlier rows first, because a merger needs the results in order.
+			err := t.writeRows(s.rows)
 			s.rows = s.rows[:0]
 			return errors.Join(err, t.skipResult(v, errHalfPair))
 		}
@@ -208,7 +210,8 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 	return columns, nil
 }
 
-// writeTable writes a result of a function of batches: an Arrow table, or pairs of a name and a column.
+// writeTable writes one result of a batch function. The result is either an Arrow table or a list of (name,
+// column) pairs.
 func (t *talk) writeTable(v *value) error {
 	columns, err := tableColumns(v)
 	if err != nil {
@@ -233,8 +236,8 @@ func (t *talk) writeTable(v *value) error {
 	return t.out.WriteRecords(table)
 }
 
-// noteNumpyLosses emits a note for result arrays that may have lost the mask or the time zone of the input column
-// that they were computed from.
+// noteNumpyLosses emits a note if a result array may have lost information from an input column: the mask that
+// marks its NULLs, or its time zone.
 func (t *talk) noteNumpyLosses(result []resultColumn) {
 	if t.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || t.given == nil {
 		return
@@ -346,8 +349,8 @@ func countValues(data arrow.ArrayData) (n int) {
 	return max(n, data.Len())
 }
 
-// table converts the columns of a result. If complete is set, the result must have every declared column that is
-// used.
+// table converts a result's columns to a record batch. If complete is set, the result must contain every declared
+// column that a later stage uses.
 func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.RecordBatch, err error) {
 	if t.declared != nil {
 		return t.declaredTable(result, rows, complete)
@@ -361,8 +364,8 @@ func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.Re
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, int64(rows)), nil
 }
 
-// column converts an undeclared column. If the input has a column of the same name and the values fit its field,
-// that field is kept.
+// column converts a result column whose type is not declared. If the input has a column of the same name, and the
+// values fit that column's type, the result keeps the type.
 func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 	e := exact{tell: func(change string) { t.notes.changed(t.attempt, c.Name, change) }}
 	if t.options.GetBatches() {
@@ -387,8 +390,8 @@ func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 	return field, array.MakeFromData(data), nil
 }
 
-// arrowColumn is like column, for an Arrow array. It restores the input's type only for pandas and Polars, which
-// change types on their own.
+// arrowColumn is like the method `column`, for a result that is an Arrow array. It converts the array back to the
+// input column's type only for pandas and Polars, because these libraries change types unasked.
 func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Field, arrow.Array, error) {
 	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS || t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
 	if isFrame && given.Type != nil && !sameField(given, c.Field) {
@@ -399,7 +402,8 @@ func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Fi
 	if !format.AnyField(c.Field, isCategory) {
 		return c.Field, c.array, nil
 	}
-	e.tell("has categories, which become their values") // each call may return different categories
+	// Replace the categories by their values, because each call may return different categories.
+	e.tell("has categories, which become their values")
 	field := format.MapField(c.Field, withoutCategories)
 	column, err := format.Cast(t.ctx, c.array, field.Type)
 	return field, column, err
@@ -412,5 +416,5 @@ func withoutCategories(f arrow.Field) arrow.Field {
 	return f
 }
 
-// isCategory reports whether a field has a dictionary, and is no ENUM.
+// isCategory reports whether a field is dictionary-encoded but is not an ENUM.
 func isCategory(f arrow.Field) bool { return f.Type.ID() == arrow.DICTIONARY && reader.MarkOf(f) == "" }

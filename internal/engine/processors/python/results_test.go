@@ -47,7 +47,7 @@ func (c *collected) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// values are the rows, without the name of the column v.
+// values returns the rows as text, without the column name v.
 func (c *collected) values() string {
 	rows := strings.Split(strings.TrimSuffix(c.String(), "} "), `} {"v":`)
 	return strings.TrimPrefix(strings.Join(rows, "; "), `{"v":`)
@@ -101,7 +101,7 @@ func undeclaredEvaluator(t *testing.T) *call {
 	return moduleStep(t, evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 }
 
-// The type and the values are the same wherever batches end.
+// A column's type and values don't depend on how the input is split into batches.
 func TestUndeclaredColumnsAreUnited(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	for _, c := range []struct{ python, typ, want string }{
@@ -166,7 +166,8 @@ func TestLimitsOfUndeclaredColumns(t *testing.T) {
 	f.fails(lines("row "+keys(0, maxColumns+1)), fatal, "more than 4096 different keys")
 }
 
-// Results beyond the spool's memory keep their order, and the last one still decides the type.
+// Results that spill from memory to a file keep their order. Even the very last result can still change the
+// column's type.
 func TestLargeUndeclaredResults(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	const rows = spoolBytes>>20 + 3

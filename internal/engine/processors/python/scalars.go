@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// encoder appends a value's bytes in an Arrow type, and reports whether the value fits.
+// encoder appends a value in the binary form of one Arrow type, and reports whether the value fits that type.
 type encoder func(to []byte, v *value) ([]byte, bool)
 
 // texts is like build, for text and bytes.
@@ -51,7 +51,7 @@ func pattern(text string) func() *regexp.Regexp {
 
 var uuidText = pattern(`^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$`)
 
-// markedTexts match the texts of DuckDB's types that Arrow lacks.
+// markedTexts has a pattern for the valid texts of each DuckDB type that Arrow lacks and stores as a string.
 var markedTexts = map[string]func() *regexp.Regexp{
 	"UUID": uuidText, "UHUGEINT": pattern(`^\d{1,39}$`), "BIGNUM": pattern(`^-?\d+$`), "BIT": pattern(`^[01]+$`),
 	"TIME WITH TIME ZONE": pattern(`^\d\d:\d\d:[\d.]+[-+][\d:]+$`),
@@ -87,7 +87,8 @@ func isTextOf(mark string, text []byte) bool {
 }
 
 func (how fit) encodeJSON(to []byte, v *value) ([]byte, bool) {
-	// The value is JSON text whose JSON mark Polars dropped.
+	// The value is already JSON text, so don't encode it again. Polars dropped the metadata that marked its field
+	// as JSON.
 	if how != fitEqual && v.from != nil {
 		return append(to, v.text...), json.Valid(v.text)
 	}
@@ -119,7 +120,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 		rows += v.rows()
 	}
 	data, ok := []byte(nil), true
-	// Don't preallocate for a single large array, because append then avoids clearing the memory.
+	// Preallocate only for several values. A single value may be a large array, which append can copy without
+	// zeroing the memory first.
 	if len(values) > 1 {
 		data = make([]byte, 0, rows*width+8)
 	}
@@ -144,7 +146,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 			return nil
 		case v.dtype == own && !slices.Contains(v.array.mask, 1):
 			number = value{kind: v.numberKind(), dtype: own, items: v.items}
-			_, ok = encode(data, &number) // only checks that the time zone fits
+			// The encoded bytes are discarded. This call only checks that the time zone fits.
+			_, ok = encode(data, &number)
 			data, valid.rows = append(data, v.array.data...), valid.rows+v.length()
 		default:
 			for i := 0; i < v.length() && ok; i++ {
@@ -165,8 +168,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	return valid.data(f.Type, nil, data)
 }
 
-// isSecondsInPolars reports whether the values are in milliseconds while the field is in seconds. Polars has no
-// unit of seconds.
+// isSecondsInPolars reports whether the values are in milliseconds while the field is in seconds. This happens
+// with Polars, which has no time type in seconds.
 func isSecondsInPolars(values, field dtype) bool {
 	return dtypes[values].code == strings.Replace(dtypes[field].code, "[s]", "[ms]", 1)
 }
@@ -175,7 +178,8 @@ func appendInt(to []byte, n int64, width int) []byte {
 	return binary.LittleEndian.AppendUint64(to, uint64(n))[:len(to)+width]
 }
 
-// numberEncoder returns nil for a type that no Python value has.
+// numberEncoder returns the encoder for a fixed-width field. It returns nil if no Python value can have the
+// field's type.
 func (how fit) numberEncoder(f arrow.Field, width int) encoder {
 	switch id, unused := f.Type.ID(), 64-8*width; {
 	case id == arrow.BOOL, id == arrow.INT8 && reader.MarkOf(f) == "BOOLEAN":

@@ -16,13 +16,13 @@ import (
 )
 
 const (
-	// A block for a function of records ends at blockRecords or blockBytes.
+	// For a per-record function, a block ends when it has blockRecords records or blockBytes bytes.
 	blockRecords, blockBytes = 16384, 256 << 10
 	// sharedBlockBytes replaces blockBytes if hundreds of batches may run at once.
 	sharedBlockBytes = 4 << 10
 )
 
-// eachBlock calls f for each block of the input, while it prepares the next one.
+// eachBlock calls f for each block of the input. While f runs, the next block is prepared in the background.
 func (t *talk) eachBlock(f func(*block) error) error {
 	ctx, cancel := context.WithCancel(t.ctx)
 	blocks := make(chan *block)
@@ -69,11 +69,11 @@ type cutter struct {
 	attempt *processor.Attempt
 	in      processor.Input
 	emit    func(*block) error
-	inputs  []string // the columns that records have in Python; nil for all
+	inputs  []string // the columns to pass to the function; nil for all
 	// unwrapsLines means that a record whose only column is `line` is passed as a str.
 	unwrapsLines bool
 
-	next     block                  // the notes for the next block
+	next     block                  // collects the bad records and byte counts for the next block
 	badLines []*processor.BadRecord // lines that the reader rejected, not yet assigned to a block
 }
 
@@ -110,7 +110,8 @@ func (c *cutter) rows() iter.Seq2[format.Rows, error] {
 	}
 }
 
-// cutRecords pickles lines as str, and other records as dict.
+// cutRecords cuts the input into blocks for a per-record function. It pickles lines as str, and other records as
+// dict.
 func (c *cutter) cutRecords() error {
 	if c.in.Format == pb.Format_FORMAT_LINES {
 		for _, part := range c.in.Parts {
@@ -144,7 +145,8 @@ func (c *cutter) cutLines(part processor.Part) error {
 	}
 	size := int64(c.blockBytes / 4)
 	if part.Bytes > 0 && !part.Compressed {
-		size = min(size, part.Bytes+512) // the last line may reach beyond the part
+		// Allow some extra room, because the last line may extend beyond the part.
+		size = min(size, part.Bytes+512)
 	}
 	buffer, file := make([]byte, size), format.Rows{File: part.Name}
 	p := newPickled(nil, file, 0)
@@ -195,7 +197,7 @@ func (c *cutter) cutRows(rows format.Rows) error {
 	return nil
 }
 
-// cutBatches makes a block for each call of a function of batches.
+// cutBatches cuts the input into blocks for a batch function, one block for each call.
 func (c *cutter) cutBatches() error {
 	size := cmp.Or(int(jobspec.CallRecords(c.options)), math.MaxInt)
 	s := &spans{function: c.function, attempt: c.attempt, in: c.in}
@@ -236,8 +238,8 @@ func (c *cutter) flushSpans(s *spans) error {
 	return c.flush(s)
 }
 
-// placeBadLines adds to the next block the bad lines that precede the span's last row. The `first` argument is the
-// index at which the span starts in that block.
+// placeBadLines assigns bad lines to the next block. It takes those bad lines that come before the last row of
+// `part` in the input. The `first` argument is the index in the block at which `part` starts.
 func (c *cutter) placeBadLines(part span, first int) {
 	for ; len(c.badLines) > 0; c.badLines = c.badLines[1:] {
 		bad := c.badLines[0]

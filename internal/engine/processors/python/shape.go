@@ -39,8 +39,8 @@ func (a *agreed[T]) add(value T) {
 	a.value, a.known, a.differs = value, true, a.differs || a.known && a.value != value
 }
 
-// shape summarizes the values of a column, or of a nested place in a column. It has the information needed to
-// choose one ordinary type for all of them, and doesn't depend on their order.
+// shape summarizes the values of a column, or the values at one nested position in a column, such as a list's
+// items. The summary is enough to choose one ordinary type for all the values. It doesn't depend on their order.
 type shape struct {
 	kinds  kind
 	dtypes uint32 // a bit for the dtype of each value
@@ -49,9 +49,9 @@ type shape struct {
 	whole, scale int  // the most digits that ints and Decimals have before and after the point
 	huge         bool // an int exceeds BIGINT
 	long         bool // a number is not exact as a DOUBLE
-	nan          bool // a value is NaN, which has no kind
+	nan          bool // a value is NaN; NaN is not recorded in kinds
 	nanos        bool // a time has a fraction of a microsecond
-	far          bool // a time is beyond the range of nanoseconds
+	far          bool // a time is out of range for a timestamp in nanoseconds
 	zone         agreed[string]
 
 	size      agreed[int] // the length of the collections
@@ -64,15 +64,15 @@ type shape struct {
 // place says where in a column a value is.
 type place struct {
 	level int
-	// pooled counts the enclosing dicts and tuples whose items are observed together, as for a map or a list. Each
-	// item is also observed separately under its key, so without the limit maxPooled the work would double with
-	// each level.
+	// pooled counts the enclosing dicts and tuples whose items are summarized in one shape, as a map or a list
+	// would need. Each item is also summarized separately under its key, as a struct would need. The work thus
+	// doubles with each level, so maxPooled limits this count.
 	pooled int
 }
 
 const maxPooled = 3
 
-// observe adds a value.
+// observe adds a value to the summary.
 func (s *shape) observe(v *value, at place) {
 	if v.kind == kindNone || v.kind == kindAbsent {
 		return
@@ -113,7 +113,8 @@ func (s *shape) observe(v *value, at place) {
 
 func areSame(a, b *arrow.Field) bool { return a != nil && b != nil && sameField(*a, *b) }
 
-// observeArray adds an array's numbers, and its remaining dimensions, which are given by sizes.
+// observeArray adds a numpy array to the summary. The sizes argument lists the array's dimensions from this
+// nesting level down.
 func (s *shape) observeArray(v *value, sizes []int) {
 	for _, size := range sizes {
 		s.kinds |= kindArray
@@ -124,8 +125,8 @@ func (s *shape) observeArray(v *value, sizes []int) {
 	s.kinds, s.dtypes = s.kinds|v.numberKind(), s.dtypes|1<<v.dtype
 	s.zone.add(v.zone())
 	if v.from == nil || v.dtype.width() < 8 || v.numberKind() == kindFloat {
-		// Skip the numbers. Their values matter only for 64-bit integers or times that Unite mixes with other
-		// values.
+		// Don't look at the individual numbers. They affect the type only if they are 64-bit integers or times,
+		// and Unite must combine them with other values.
 		return
 	}
 	var number value
@@ -146,7 +147,7 @@ func (s *shape) observeItems(v *value, at place) {
 		var name string
 		if v.kind == kindDict {
 			if key.observe(&v.items[i], at); v.items[i].kind == kindNone || v.items[i].isNaN() {
-				s.kinds |= kindJSON // such a key can't be the key of a map
+				s.kinds |= kindJSON // a map can't have None or NaN as a key, so fall back to JSON
 			}
 			name, s.unnamed = asString(v.items[i].text), s.unnamed || v.items[i].kind != kindStr
 			i++
@@ -171,7 +172,7 @@ func ensure(s **shape) *shape {
 	return *s
 }
 
-// named finds or adds a field.
+// named returns the shape of the field with the given name, and adds the field if it is new.
 func (s *shape) named(name string) *shape {
 	f := s.fields[name]
 	if f == nil {
@@ -184,13 +185,14 @@ func (s *shape) named(name string) *shape {
 	return f
 }
 
-// choice is a field for the values of a shape.
+// choice is the Arrow field that was chosen to hold the values of a shape.
 type choice struct {
 	arrow.Field
-	change string // describes how values change in the field; "" if they don't
+	change string // describes how storing the values changes them; "" if it doesn't
 }
 
-// scalarTypes maps a set of kinds to a DuckDB type, for the sets in which the actual values don't affect the type.
+// scalarTypes maps a set of Python types to the DuckDB type that holds them all. It omits the sets for which the
+// choice depends on the actual values.
 var scalarTypes = map[kind]string{
 	kindBool: "BOOLEAN", kindFloat: "DOUBLE", kindDate: "DATE", kindDelta: "INTERVAL", kindUUID: "UUID",
 	kindBytes: "BLOB", kindBytearray: "BLOB", kindBinary: "BLOB",
@@ -246,7 +248,8 @@ func (s *shape) chooseForScalars() (c choice) {
 	return c
 }
 
-// typeName returns DuckDB's type for scalars, without a zone.
+// typeName returns the name of the DuckDB type for the shape's scalar values. The name doesn't include a specific
+// time zone.
 func (s *shape) typeName() string {
 	only := func(kinds kind) bool { return s.kinds&^kinds == 0 }
 	name, known := scalarTypes[s.kinds]
@@ -313,7 +316,7 @@ func (s *shape) chooseForDicts() choice {
 
 func (s *shape) hasFields() bool { return !s.unnamed && areFieldNames(s.names) }
 
-// areFieldNames reports whether DuckDB can use keys as the names of a STRUCT.
+// areFieldNames reports whether DuckDB accepts the keys as the field names of a STRUCT.
 func areFieldNames(keys []string) bool {
 	folded := map[string]bool{}
 	for _, key := range keys {

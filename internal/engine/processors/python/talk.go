@@ -14,8 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// talk makes the calls of one batch, by the rules of processor.Calls. It has one request open at a
-// time. Meanwhile it passes on the results of the previous request, and prepares the next block.
+// talk is one batch's conversation with a Python process. It makes the batch's calls by the rules of
+// processor.Calls, with one request open at a time. While it waits for an answer, it writes the results of the
+// previous request and prepares the next block.
 type talk struct {
 	*function
 	ctx     context.Context
@@ -28,12 +29,12 @@ type talk struct {
 	declared *declared // nil unless the stage declares its columns
 	// given is the schema of the records whose results are being written. It is nil for lines.
 	given    *arrow.Schema
-	masked   []string // see block.masked
+	masked   []string // the input columns passed as masked numpy arrays
 	notes    noter
 	held     *spool          // results of finished calls that are not passed on yet
-	merger   *merger         // the output, if the function keeps its records
-	finished int64           // records of the input, including bad ones
-	retried  *processor.Item // the record that settle handles, or nil
+	merger   *merger         // the output for the options `filter` and `column`; otherwise nil
+	finished int64           // the number of finished input records, including bad ones
+	retried  *processor.Item // the record whose failed call is being retried, or nil
 }
 
 // Run calls the function for the records of one batch.
@@ -69,7 +70,7 @@ func (t *talk) run() error {
 	return t.finishResults()
 }
 
-// callBlock finishes the records of a block, or returns the error that prevents this.
+// callBlock calls the function for all records of a block. It returns an error if the batch can't continue.
 func (t *talk) callBlock(b *block) error {
 	t.attempt.Calls.Begin()
 	err := t.finish(b, 0)
@@ -97,10 +98,10 @@ func (t *talk) callBlock(b *block) error {
 	return err
 }
 
-// callEmpty calls a batch function with no records, because its result may still have columns or a total. But a
-// batch that is sized by time is empty only by chance, and many models refuse an empty table. So among such
-// batches only the first makes this call, in case all batches are empty, and a failure of the call is ignored. In
-// a stream, a failure is ignored too.
+// callEmpty calls a batch function with no records, because the result may still have columns or a total. There
+// are two exceptions, since many models refuse an empty table. If batches are sized by time, a batch is empty only
+// by chance. Then only the stage's first batch makes the call, in case all batches are empty, and it ignores a
+// failure. In a stream, every empty batch makes the call, and ignores a failure too.
 func (t *talk) callEmpty(b *block) (err error) {
 	switch rules := t.attempt.Calls.Rules(); {
 	case rules.For == 0 && !rules.Endless:
@@ -111,13 +112,14 @@ func (t *talk) callEmpty(b *block) (err error) {
 	return err
 }
 
-// mark locates the block's next record.
+// mark returns the position of the block's next record in the input.
 func (t *talk) mark(b *block) processor.Mark {
 	file, offset := b.place(b.next)
 	return processor.Mark{Index: t.finished, File: file, Offset: offset}
 }
 
-// finish counts the block's next n records as read, and skips the bad records among them and right after them.
+// finish counts the block's next n records as read. It also skips any bad records that lie among these records or
+// directly after them.
 func (t *talk) finish(b *block, n int) error {
 	t.attempt.Calls.Repeated(int64(max(0, min(b.repeats-b.next, n))))
 	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
@@ -134,12 +136,13 @@ func (t *talk) finish(b *block, n int) error {
 	return nil
 }
 
-// mayRepeat reports whether a good record may be called again, to get past a bad one.
+// mayRepeat reports whether the function may be called again for a good record. That can be necessary to isolate a
+// bad record.
 func (t *talk) mayRepeat() bool {
 	return t.attempt.Calls != nil && (t.attempt.Calls.Rules().Retries > 0 || t.attempt.MaySkip)
 }
 
-// resume makes the postponed retry of the batch's only record.
+// resume runs a retry that an earlier batch postponed. The record to retry is this batch's only record.
 func (t *talk) resume(b *block) error {
 	b.repeats = b.next + 1
 	f, err := t.request(b, b.next+1)
@@ -150,7 +153,8 @@ func (t *talk) resume(b *block) error {
 	return err
 }
 
-// callEach calls a per-record function for one or more of the block's records before end.
+// callEach calls a per-record function for the block's next record, and possibly for further records up to index
+// `end`.
 func (t *talk) callEach(b *block, end int) error {
 	f, err := t.request(b, end)
 	if f == nil {
@@ -169,8 +173,8 @@ func (t *talk) callEach(b *block, end int) error {
 	return t.settle(b, f)
 }
 
-// callBatch calls a batch function with the block's records before end. If the call fails, it splits the records
-// in half and calls the function for each half.
+// callBatch calls a batch function with the block's records from b.next up to `end`. If the call fails, it splits
+// the records in half and calls the function for each half.
 func (t *talk) callBatch(b *block, end int) error {
 	f, err := t.request(b, end)
 	if f == nil {
@@ -199,9 +203,11 @@ func (t *talk) callBatch(b *block, end int) error {
 	return t.callBatch(b, end)
 }
 
-// settle handles the failed call of the block's next record: it retries, skips or gives up.
+// settle handles a failed call for the block's next record. It retries the call. If the call keeps failing, it
+// skips the record or gives up.
 func (t *talk) settle(b *block, f *fault) error {
-	// The process failed between two calls, and the next record already belongs to another batch.
+	// The process failed between two calls, and the next record was already released to another batch. Stop
+	// without blaming that record.
 	if t.attempt.Calls.Released(t.finished) {
 		return processor.ErrStopped
 	}
@@ -225,8 +231,9 @@ func (t *talk) settle(b *block, f *fault) error {
 	return err
 }
 
-// retry repeats a failed call. It returns the last fault, or nil if a call succeeded. It never ends with a fault
-// that another call may have caused.
+// retry repeats a failed call. It returns nil if a retry succeeded, and otherwise the last fault. If another call
+// in a shared process may have caused a fault, retry tries again in a separate process rather than return that
+// fault.
 func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 	calls := t.attempt.Calls
 	made, retries := calls.Rules().FirstRetry, calls.Rules().Retries
@@ -248,7 +255,8 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 			f, err = t.request(b, end)
 		}
 		if again = f != nil && (n < retries || f.shared); !again {
-			calls.Retried(0, f == nil) // finish counts the records
+			// Pass 0 as the number of records, because the method finish counts them.
+			calls.Retried(0, f == nil)
 		}
 	}
 	return f, err
@@ -257,8 +265,9 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 // endsAlone reports whether the last retry after a fault needs its own process.
 func (t *talk) endsAlone(f *fault) bool { return f.shared || f.kind == faultCrash && t.sharesProcess }
 
-// mayPostpone reports whether another batch could make the next retry. That batch would not know about the fault,
-// or that later records were already called.
+// mayPostpone reports whether the next retry can be left to a later batch. A later batch starts without this
+// batch's state. So the retry must stay here if it needs its own process, or if the function was already called
+// for later records.
 func (t *talk) mayPostpone(b *block, f *fault) bool {
 	return t.retried != nil && !t.endsAlone(f) && b.repeats <= b.next+1
 }
@@ -276,8 +285,9 @@ func (t *talk) pause(length time.Duration) error {
 	}
 }
 
-// logFirst logs the step's first failed call, which was for the records [from, end). A stream runs for months, so
-// it logs every failed call, except for probes.
+// logFirst logs a failed call for the records [from, end), if it is the step's first failed call. A stream runs
+// for months, so there every failed call is logged. Nothing is logged while failures are expected, as during an
+// outage.
 func (t *talk) logFirst(f *fault, b *block, from, end int) {
 	if t.attempt.Log == nil || f.kind == faultBad || t.attempt.Calls.Rules().Probes {
 		return

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// table is an input of one record batch, of rows in JSON.
+// table returns an input with one record batch, whose rows are given as JSON.
 func table(t *testing.T, rows string, fields ...arrow.Field) processor.Input {
 	t.Helper()
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader(rows))

@@ -26,7 +26,9 @@ func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out pr
 		return nil
 	}
 	uncounted := &processor.Attempt{Read: func(int64, int64) {}}
-	if !in.Parts[0].Whole { // only stored outputs can be read again
+	// Unite reads its input more than once, which is possible only for stored outputs. Make a copy of any other
+	// input.
+	if !in.Parts[0].Whole {
 		held := &heldTables{attempt: a}
 		defer held.close()
 		if err := eachTable(format.InputRecords(ctx, uncounted, in), held.hold); err != nil {
@@ -41,7 +43,7 @@ func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out pr
 	return writeUnited(ctx, a, all, in, out)
 }
 
-// NewUniteStep returns Unite, or one of its two halves.
+// NewUniteStep returns Unite, or a step that does half of Unite's work: either finding the schema or applying it.
 func NewUniteStep(step *workpb.UniteStep) processor.StepFunc {
 	switch {
 	case step.GetOnlySchema():
@@ -52,7 +54,8 @@ func NewUniteStep(step *workpb.UniteStep) processor.StepFunc {
 	return Unite
 }
 
-// findSchema writes the united columns, with the names that they have in the input.
+// findSchema is the first half of Unite. It finds the common schema of all record batches and writes it. The
+// columns keep the names that they have in the input.
 func findSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	all, err := newUnion(a, format.InputRecords(ctx, a, in))
 	if err != nil {
@@ -65,7 +68,7 @@ func findSchema(ctx context.Context, a *processor.Attempt, in processor.Input, o
 	return out.WriteRecords(processor.None(arrow.NewSchema(fields, nil)))
 }
 
-// applySchema converts records to the columns that findSchema has written.
+// applySchema is the second half of Unite. It converts records to the schema that findSchema has written.
 func applySchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	all, err := newUnion(a, format.InputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.Reads[len(a.Reads)-1].Parts}))
 	if err != nil {
@@ -81,7 +84,8 @@ func writeUnited(ctx context.Context, a *processor.Attempt, all *union, in proce
 	return all.each(format.InputRecords(ctx, a, in), out.WriteRecords)
 }
 
-// each converts tables in pieces, because the NULLs of missing columns take up memory.
+// each converts the tables to the common schema, and passes the results to `use`. It converts a large table in
+// pieces, because the NULLs that fill its missing columns take up memory.
 func (u *union) each(tables processor.Records, use func(arrow.RecordBatch) error) error {
 	padding := paddingOf(arrow.StructOf(u.schema.Fields()...))
 	return eachTable(tables, func(table arrow.RecordBatch) error {
@@ -117,8 +121,8 @@ func eachTable(tables processor.Records, use func(arrow.RecordBatch) error) erro
 	return nil
 }
 
-// unite gives the records for one call a single schema. Their schemas may differ if an earlier function returned
-// them.
+// unite converts the input records of one call to a single schema. Their schemas may differ if they are the
+// results of an earlier function.
 func (s *spans) unite() error {
 	differs := func(part span) bool { return !format.SameSchema(part.Schema(), s.schema) }
 	if len(s.all) == 0 || !slices.ContainsFunc(s.all, differs) && isSettled(arrow.Field{Type: arrow.StructOf(s.schema.Fields()...)}) {
@@ -148,7 +152,7 @@ func (s *spans) unite() error {
 	return nil
 }
 
-// Settle is Unite for one record batch. The caller releases the result.
+// Settle gives the columns of one record batch ordinary types, as Unite does. The caller releases the result.
 func Settle(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	all, err := newUnion(a, listed(table))
 	if err != nil {
@@ -157,10 +161,10 @@ func Settle(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, e
 	return all.convert(table)
 }
 
-// union has the columns that hold the rows of several tables.
+// union is a set of columns that can hold the rows of several tables.
 type union struct {
 	columns []*unitedColumn
-	index   map[string][]int // of columns, by name; a table may repeat a name
+	index   map[string][]int // indexes into columns, by name; a table may repeat a name
 	rows    int64
 	schema  *arrow.Schema
 }
@@ -169,7 +173,7 @@ type unitedColumn struct {
 	arrow.Field
 	proven bool   // the field's type comes from a real value, not only from NULLs
 	rows   int64  // the number of rows that have the column
-	shape  *shape // nil as long as all values have the same settled field
+	shape  *shape // nil as long as the column has the same ordinary type in all tables
 }
 
 // newUnion finds a common schema for tables, and emits notes if that schema changes any values. Tables without
@@ -190,7 +194,7 @@ func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
 	}
 	if u.rows == 0 {
 		u = empty
-	} else if len(u.columns) == 0 { // all results are empty dicts, and a table needs a column
+	} else if len(u.columns) == 0 { // all results are empty dicts; add a column, since a table needs one
 		u.columns = []*unitedColumn{{Field: arrow.Field{Name: "json"}, rows: u.rows, shape: &shape{}}}
 	}
 	var notes noter
@@ -218,7 +222,8 @@ func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
 	return u, nil
 }
 
-// match returns the index of the united column for a table's column i, and adds one if necessary.
+// match returns the index in u.columns that corresponds to column i of a table. It adds a column to the union if
+// none corresponds.
 func (u *union) match(table arrow.RecordBatch, i int) int {
 	field := table.Schema().Field(i)
 	nth := slices.Index(table.Schema().FieldIndices(field.Name), i)
@@ -251,8 +256,9 @@ func (u *union) add(table arrow.RecordBatch) error {
 	return nil
 }
 
-// present returns column i of a table, and the number of rows that have its key. If the column is mixed only
-// because some rows lack the key, present unwraps it, and these rows become NULL.
+// present returns column i of a table, and the number of rows whose result dict had the column's key. A column is
+// stored as a struct of variants (see markMixed) if some dicts lacked the key. If that is the only reason, present
+// returns a plain column instead, with NULL in those rows.
 func present(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
 	field, column := table.Schema().Field(i), table.Column(i)
 	absent := absences(field, column)
@@ -268,7 +274,7 @@ func present(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows
 
 func hasValue(column arrow.Array) bool { return column.NullN() < column.Len() }
 
-// observe adds a table's values to the columns that have a shape.
+// observe adds a table's values to the shapes of the union's columns. It skips columns that have no shape.
 func (u *union) observe(table arrow.RecordBatch) error {
 	if table.NumRows() == 0 {
 		return nil
@@ -314,7 +320,7 @@ func (u *union) convert(table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	return array.NewRecordBatch(u.schema, columns, table.NumRows()), nil
 }
 
-// heldTables holds a batch's tables back until their types are known.
+// heldTables buffers a batch's record batches until their common schema is known.
 type heldTables struct {
 	attempt *processor.Attempt
 	parts   []processor.Part // one for each table

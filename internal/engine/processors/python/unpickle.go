@@ -14,7 +14,8 @@ import (
 // maxDepth is how deep values may be nested; Python's own limit is about the same.
 const maxDepth = 1000
 
-// maxKeyDepth is how deeply a dict key may be nested. In JSON, each dict inside a key doubles the key's escapes.
+// maxKeyDepth is how deeply a dict key may be nested. The limit is low because a key becomes a JSON string, and
+// each nested dict in the key doubles the number of escapes.
 const maxKeyDepth = 6
 
 // decoder reads the pickles of plain values, in protocol 5.
@@ -24,14 +25,14 @@ type decoder struct {
 	marks []int   // the height of the stack at each mark
 	arena []value // holds the items of the collections
 	named int     // the number of STACK_GLOBAL names that REDUCE hasn't used yet
-	empty int     // the number of rows in arrays that have no numbers
-	// halfPair means that a text of the current pickle has half of a surrogate pair.
+	empty int     // the total number of rows in empty arrays, such as shape (n, 0)
+	// halfPair is true if a string in the current pickle contains an unpaired surrogate.
 	halfPair bool
 	err      error
 }
 
-// each calls use with the value of each pickle. A copy of the value stays valid until `each` or reuse is called
-// again.
+// each decodes the pickles, and calls `use` with each value. A shallow copy of the value stays valid until the
+// next call of `each` or `reuse`.
 func (d *decoder) each(pickles []byte, use func(*value) error) error {
 	*d = decoder{rest: pickles, stack: d.stack[:0], marks: d.marks[:0], arena: d.arena[:0]}
 	for len(d.rest) > 0 && d.err == nil {
@@ -52,7 +53,7 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 	return d.err
 }
 
-// reuse frees the memory of the values so far.
+// reuse makes the memory of all decoded values available again, which invalidates these values.
 func (d *decoder) reuse() { d.arena = d.arena[:0] }
 
 // unwritable is the error for a result that can't be represented outside Python.
@@ -76,7 +77,7 @@ func (d *decoder) take(n uint64) []byte {
 	return taken
 }
 
-// size consumes an unsigned number that is the given number of bytes long.
+// size reads an unsigned integer of the given width in bytes.
 func (d *decoder) size(bytes uint64) uint64 {
 	var n [8]byte
 	copy(n[:], d.take(bytes))
@@ -85,7 +86,7 @@ func (d *decoder) size(bytes uint64) uint64 {
 
 func (d *decoder) push(v value) { d.stack = append(d.stack, v) }
 
-// step runs one operation. The comments give the names in Python's pickletools.
+// step executes one pickle opcode. The comments on the cases give the opcodes' names in Python's pickletools.
 func (d *decoder) step(op byte) {
 	switch op {
 	case 0x80: // PROTO
@@ -135,7 +136,7 @@ func (d *decoder) number(op byte) bool {
 	return true
 }
 
-// long pushes an int in two's complement, least significant byte first.
+// long pushes an int that is given in little-endian two's complement.
 func (d *decoder) long(little []byte) {
 	if len(little) <= 8 {
 		var n [8]byte
@@ -183,7 +184,7 @@ func (d *decoder) str(text []byte) {
 	d.push(value{kind: kindStr, text: text})
 }
 
-// collect runs the operations that make collections and reductions.
+// collect executes the opcodes that build collections, and the opcodes STACK_GLOBAL and REDUCE.
 func (d *decoder) collect(op byte) bool {
 	switch op {
 	case 'a': // APPEND
@@ -212,7 +213,7 @@ func (d *decoder) collect(op byte) bool {
 	return true
 }
 
-// mark removes the last mark and returns its place on the stack, or -1.
+// mark removes the most recent MARK, and returns its index in the stack. It returns -1 if there is no MARK.
 func (d *decoder) mark() int {
 	if len(d.marks) == 0 {
 		return -1
@@ -253,11 +254,12 @@ func (d *decoder) fill(first int, k kind) {
 	d.stack = d.stack[:first]
 }
 
-// tagPrefix begins the first item of a tuple that stands for another value; see results.py.
+// tagPrefix begins the first item of a tagged tuple. results.py sends such a tuple in place of a value such as a
+// date or an array.
 const tagPrefix = "\xff:millrace:"
 
-// tuple replaces the stack's values, starting at index first, with a tuple of them. A tagged tuple becomes the
-// value that it stands for.
+// tuple pops the values from index `first` to the top of the stack, and pushes a tuple of them. If the first item
+// is a tag (see tagPrefix), it pushes the value that the tuple encodes instead.
 func (d *decoder) tuple(first int) {
 	if first < 0 || first+2 > len(d.stack) || !bytes.HasPrefix(d.stack[first].text, []byte(tagPrefix)) {
 		d.wrap(first, kindTuple)
@@ -271,7 +273,8 @@ func (d *decoder) tuple(first int) {
 	d.stack = append(d.stack[:first], v)
 }
 
-// tagged builds a value from its tag and one or more parts.
+// tagged decodes the value that a tagged tuple encodes (see tagPrefix). The parts are the tuple's items after the
+// tag.
 func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
 	text, last := parts[0].text, parts[len(parts)-1]
 	switch tag {
@@ -302,22 +305,24 @@ func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
 	return v, ok
 }
 
-// timeOf parses the text of a date or time. It adds the prefix `before` and the suffix `after`, so that the text
-// has a date, a time and an offset.
+// timeOf parses the text of a date or time. It first puts the text between `before` and `after`, which supply any
+// missing date, time of day or offset.
 func timeOf(k kind, before string, text []byte, after string) (_ value, ok bool) {
 	var buffer [64]byte
 	whole := append(append(append(buffer[:0], before...), text...), after...)
 	buffer[len(time.DateOnly)] = 'T'
 	t, err := time.Parse(time.RFC3339, asString(whole))
 	if err != nil {
-		t, err = time.Parse(time.RFC3339+":00", asString(whole)) // historical offsets have seconds
+		// Try again with seconds in the UTC offset, which some historical time zones have.
+		t, err = time.Parse(time.RFC3339+":00", asString(whole))
 	}
 	v := value{kind: k, text: text}
 	v.setTime(t)
 	return v, err == nil
 }
 
-// wrap replaces the stack's values, starting at index first, with a collection of them.
+// wrap pops the values from index `first` to the top of the stack, and pushes a collection of kind k that holds
+// them.
 func (d *decoder) wrap(first int, k kind) {
 	if first < 0 || first > len(d.stack) {
 		d.fail("a pickle makes a tuple of too few values")
@@ -327,7 +332,8 @@ func (d *decoder) wrap(first int, k kind) {
 	d.fill(first+1, k)
 }
 
-// sortSet sorts a complete set once, because its order differs between processes.
+// sortSet sorts the items of a finished set, unless they are sorted already. Python's own order differs between
+// processes.
 func (v *value) sortSet() {
 	if v.n != 0 {
 		return
@@ -340,8 +346,8 @@ func (v *value) sortSet() {
 	v.n = 1
 }
 
-// reduce handles REDUCE: it replaces a module, a name and their argument tuple with the single argument, which is
-// already a plain value.
+// reduce executes REDUCE without calling anything. The stack has a module, a name and a tuple with one argument.
+// reduce replaces all three with that argument, which is already a plain value.
 func (d *decoder) reduce() {
 	n := len(d.stack)
 	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {

@@ -8,7 +8,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A function can write any bytes in place of its results.
+// The decoder must survive arbitrary input, because a user's function can write any bytes in place of its pickled
+// results.
 func FuzzUnpickle(f *testing.F) {
 	f.Add("\x80\x04}(\x8c\x01aK\x01\x8c\x01b]\x8f(K\x02K\x01\x90au.")
 	f.Add("\x8c\x01m\x8c\x01n\x93C\x01x\x85R.\x8a\x09123456789.L12\n.")

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
-// kind is the Python type of a value, as one bit, so that kinds can form a set.
+// kind is the Python type of a value. Each type is one bit, so a kind can also be a set of types.
 type kind uint32
 
 const (
@@ -37,7 +37,7 @@ const (
 	kindFrozenset
 	kindDict
 	kindArray  // a numpy array
-	kindRows   // an array that stands for all of its rows, so that they are converted together
+	kindRows   // an array whose rows are separate values, to be converted in one go
 	kindAbsent // the value of a key that a record lacks
 	kindJSON   // a value that is known only as JSON text
 	kindArrow  // an Arrow IPC stream
@@ -46,12 +46,12 @@ const (
 // Sets of kinds.
 const (
 	kindTimes  = kindDate | kindTime | kindNaive | kindAware | kindDelta
-	kindText   = kindStr | kindUUID | kindTimes // JSON writes their text in quotes
+	kindText   = kindStr | kindUUID | kindTimes // these kinds are written to JSON as strings
 	kindBinary = kindBytes | kindBytearray
 	kindItems  = kindList | kindTuple | kindSet | kindFrozenset
 )
 
-// kindNames name the kinds in notes, and in the marks of fields.
+// kindNames gives the name of each kind, for use in notes and in field metadata.
 var kindNames = map[kind]string{
 	kindBool: "bool", kindInt: "int", kindFloat: "float", kindDecimal: "decimal", kindStr: "str", kindUUID: "UUID",
 	kindBytes: "bytes", kindBytearray: "bytearray", kindDate: "date", kindTime: "time", kindNaive: "datetime",
@@ -68,8 +68,8 @@ func (k kind) String() string {
 	return strings.Join(names, ", ")
 }
 
-// standIns describes the values that results.py replaces with other values. It is indexed by the numbers that
-// results.py uses.
+// standIns has the note text for each substitution that results.py makes, such as text for a path. The indexes are
+// the numbers by which results.py identifies the substitutions.
 var standIns = []string{
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",
@@ -78,22 +78,24 @@ var standIns = []string{
 	6: "has named tuples, which become dicts",
 }
 
-// standsForArray is the standIn of a list that replaces an array of objects, or any array if the worker lacks
-// numpy.
+// standsForArray is the value of value.standIn for a list that was sent in place of a numpy array. That happens
+// for arrays of objects, and for all arrays if the worker lacks numpy.
 const standsForArray = 1
 
 // value is a Python value that a function returned.
 type value struct {
 	kind    kind
-	nanos   int32   // a time's fraction of a second
-	depth   uint16  // the nesting depth
-	dtype   dtype   // the dtype of an array, or of a number taken from an array
-	standIn uint8   // an index in standIns, or 0
-	n       int64   // a bool, an int that fits, the bits of a float, the seconds of a time since 1970, or 1 for a sorted set
-	text    []byte  // any other scalar; nil for an int that fits n
-	items   []value // a collection's items; a dict's alternating keys and values; or a time's zone
-	array   *ndarray
-	from    *arrow.Field // the settled field from which the value was read, or nil
+	nanos   int32  // a time's fraction of a second
+	depth   uint16 // the nesting depth
+	dtype   dtype  // the dtype of an array, or of a number taken from an array
+	standIn uint8  // if the value replaces another, the index in standIns; otherwise 0
+	// n holds a bool, an int that fits in 64 bits, the bits of a float, or a time's seconds since 1970. For a set,
+	// it is 1 once the items are sorted.
+	n     int64
+	text  []byte  // the text of any scalar that n doesn't hold, including a very large int
+	items []value // a collection's items; a dict's alternating keys and values; or a time's zone
+	array *ndarray
+	from  *arrow.Field // the field from which the value was read, if it has an ordinary type
 }
 
 // Shared values, which never change.
@@ -138,7 +140,7 @@ func (v *value) asText() []byte {
 	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", v.n/daySeconds, v.n%daySeconds, float64(v.nanos)/1000)
 }
 
-// isInt64 reports whether the value is an int that n holds.
+// isInt64 reports whether the value is an int that fits in 64 bits, and is therefore stored in v.n.
 func (v *value) isInt64() bool { return v.kind == kindInt && v.text == nil }
 
 func (v *value) float() float64 { return math.Float64frombits(uint64(v.n)) }
@@ -212,7 +214,8 @@ func (v *value) appendArray(b []byte, nonFinite bool) []byte {
 	return append(b, ']')
 }
 
-// plainText returns the value as a key: JSON, but without quotes around a text.
+// plainText returns the value as text for use as a key. That is the value's JSON, except that a string has no
+// quotes.
 func (v *value) plainText() []byte {
 	if v.kind&kindText != 0 {
 		return v.asText()
@@ -231,7 +234,8 @@ func (v *value) digits() (whole, scale int) {
 	return len(digits) - scale, scale
 }
 
-// unscaled returns the digits of an int or a Decimal without its sign and leading zeros, and how many follow the point.
+// unscaled returns the digits of an int or a Decimal, without the sign and leading zeros. The scale is the number
+// of digits after the decimal point.
 func (v *value) unscaled() (digits string, scale int) {
 	mantissa, exponent, _ := strings.Cut(strings.ToUpper(asString(v.appendJSON(nil))), "E")
 	shift, _ := strconv.ParseInt(exponent, 10, 32)

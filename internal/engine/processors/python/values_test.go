@@ -15,7 +15,7 @@ import (
 
 const withNumpy = "import numpy as np\nfrom numpy import array as A, inf, nan\n"
 
-// typed lists the type and the values of the last column of some records.
+// typed is an output that records the type and the values of the last column.
 type typed struct {
 	keeper
 	typ    string
@@ -32,7 +32,7 @@ func (c *typed) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// result returns the list, or else the error.
+// result returns the recorded type and values as text, or the error's message if err is not nil.
 func (c *typed) result(err error) string {
 	if err != nil {
 		return err.Error()

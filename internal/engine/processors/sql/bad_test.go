@@ -20,8 +20,8 @@ import (
 // badCase is a test case with a text that contains bad records.
 type badCase struct {
 	name  string
-	lines []string // a line that begins with "!" is bad; the mark is removed
-	want  []string // reasons, in order, or parts of them
+	lines []string // a leading "!" marks a bad line, and is not part of the text
+	want  []string // a substring of each bad record's reason, in order
 }
 
 func (c badCase) text() (text string, offsets []int64) {
@@ -155,7 +155,7 @@ func TestBadLine(t *testing.T) {
 	}
 }
 
-// A bad record far into a file is reported with its place, and the other records keep their order with several
+// A bad record far into a file is reported with its offset. The other records keep their order, even with several
 // threads.
 func TestBadFarIn(t *testing.T) {
 	var text strings.Builder
@@ -294,7 +294,8 @@ func TestBadJSONRandom(t *testing.T) {
 	}
 }
 
-// Types that DuckDB parses are as strict as the reader's own.
+// Columns that DuckDB casts from text are checked as strictly as columns that the reader parses: a value that
+// would be rounded is refused.
 func TestCastsOfTextDontRound(t *testing.T) {
 	for _, c := range [][3]string{
 		{"INTEGER[]", "[1, NULL]", "[1.5]"}, {"STRUCT(\"DATE,\" DATE)", "{'DATE,': 2026-01-02}", "{'DATE,': '2026-01-02 03:04:05'}"},

@@ -23,7 +23,7 @@ import (
 type Engine struct {
 	opts     Options
 	excerpts excerpt.Disk
-	// The copies of broadcast tables have these budgets.
+	// sharedMemory and sharedDisk limit the total size of the worker's copies of broadcast tables.
 	sharedMemory, sharedDisk budget
 
 	lock     sync.Mutex
@@ -38,7 +38,7 @@ type Engine struct {
 // maxPlanners is how many idle planners are kept.
 const maxPlanners = 2
 
-// NewEngine makes an engine without an instance.
+// NewEngine returns an engine. It doesn't start a DuckDB instance yet.
 func NewEngine(o Options) *Engine {
 	return &Engine{
 		opts: o, excerpts: excerpt.Disk{Parent: o.TempDir, MaxBytes: o.MaxTempBytes},
@@ -58,7 +58,7 @@ func (e *Engine) Warm() {
 // Planner returns an idle planner, or a new one.
 func (e *Engine) Planner() (*Planner, error) {
 	if !e.opts.SingleUser {
-		defer e.Warm() // the batches need another instance
+		defer e.Warm() // meanwhile, start a second instance for the job's batches
 	}
 	if p := e.takePlanner(); p != nil {
 		return p, nil
@@ -66,8 +66,8 @@ func (e *Engine) Planner() (*Planner, error) {
 	return newPlanner(e.opts, e)
 }
 
-// Step returns the step for a query over the table `batch`. The step's Run may be called from several goroutines.
-// The uploaded function returns the job's uploads, and may be nil.
+// Step returns the step that runs a query over the table `batch`. The step's Run may be called from several
+// goroutines. The `uploaded` argument is a function that returns the job's uploads. It may be nil.
 func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -80,8 +80,8 @@ func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uplo
 	return &query{step: step, sql: text, uploads: uploaded, engine: e, shared: shared, excerpts: e.excerpts.Folder()}
 }
 
-// Close frees the engine's resources. All planners and steps must be closed first. Close waits only for the
-// instances that have files, because the process usually exits right afterwards.
+// Close frees the engine's resources. All planners and steps must be closed first. Close waits for an instance to
+// shut down only if the instance has files on disk, because the process usually exits right afterwards.
 func (e *Engine) Close() (err error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -102,7 +102,7 @@ func (e *Engine) Close() (err error) {
 	return err
 }
 
-// takePlanner returns the latest idle planner; nil if there is none.
+// takePlanner takes the most recently used idle planner. It returns nil if no planner is idle.
 func (e *Engine) takePlanner() (p *Planner) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -124,7 +124,7 @@ func (e *Engine) keepPlanner(p *Planner) error {
 	return nil
 }
 
-// use calls f with an instance. An instance that fails is closed, so that the next batch starts clean.
+// use calls f with an instance. If f fails, the instance is closed, so that the next batch starts clean.
 func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*instance) error) error {
 	i, err := e.get(ctx, k, a)
 	if err != nil {
@@ -141,7 +141,8 @@ func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*
 	return err
 }
 
-// get returns an idle instance that serves the kind and the attempt, or a new one.
+// get returns an idle instance that meets the needs of k and of the attempt. If there is none, it opens a new
+// instance.
 func (e *Engine) get(ctx context.Context, k kind, a *processor.Attempt) (i *instance, err error) {
 	if i, err = e.take(k, a); i == nil && err == nil {
 		i, err = e.open(ctx, k, a)
@@ -164,7 +165,8 @@ func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
 		}
 	}
 	if found < 0 || len(e.idle) < e.opts.Idle && !e.idle[found].ready(k) {
-		// Close the idle instances, because the attempt may use all of the worker's memory.
+		// A new instance is needed. An attempt with several threads may use all of the worker's memory, so close
+		// the idle instances first.
 		if a.Threads > 1 {
 			return nil, e.closeIdle()
 		}
@@ -190,8 +192,9 @@ func (e *Engine) put(i *instance) {
 	}
 }
 
-// closeStep records that a step is closed, and frees its tables. After the last step, instances that have spilled
-// are closed immediately. The other instances are kept for restAfter, in case another job arrives.
+// closeStep records that a step is closed, and frees the step's tables. When the last step closes, it also closes
+// the instances that have spilled to disk. The other instances are kept for the duration restAfter, in case
+// another job arrives.
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()

@@ -13,9 +13,10 @@ import (
 const (
 	// Expansion is how many times larger compressed text or Parquet becomes when it is read.
 	Expansion = 4
-	// fieldBytes is the size of a value in text. JSON doubles it with the field's name.
+	// fieldBytes is the typical size of one value in a text file. For JSON, the estimate is doubled to include the
+	// field's name.
 	fieldBytes = 8
-	// lineBytes is the size of a line.
+	// lineBytes is the typical size of a line of text.
 	lineBytes = 100
 )
 
@@ -48,9 +49,9 @@ func estimatedRows(in processor.Input) (rows int64) {
 	return (expandedBytes(in) + rowBytes - 1) / rowBytes
 }
 
-// batchRows returns the number of rows that DuckDB should expect in `batch`, or 0 if it doesn't matter. A batch
-// that only looks up values in small files is reported as large, so that its rows pass through the joins in source
-// order.
+// batchRows returns the number of rows that DuckDB should expect in `batch`, or 0 if the number doesn't matter. If
+// the batch is joined only with small lookup files, the number is deliberately high. DuckDB then builds its hash
+// tables from the files, and the batch's rows pass through the joins in source order.
 func (r *run) batchRows() int64 {
 	tables := r.q.step.GetTables()
 	switch rows := estimatedRows(r.in); {

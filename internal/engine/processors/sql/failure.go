@@ -63,13 +63,14 @@ var (
 	derivedSource = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
 )
 
-// uncastText matches the text in DuckDB's message about a failed cast to a number, a truth value or a time.
+// uncastText extracts the offending text from DuckDB's message about a failed cast to a number, a boolean or a
+// time.
 var uncastText = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?:Could not convert string|field format:|out of range:|Could not parse string) ['"](.{1,60}?)['"](?: to | according |, expected|$)`)
 })
 
-// withAdvice extends the message about a failed cast with the CSV flags that would have parsed the text. It also
-// applies to records from an earlier stage, which may come from CSV too.
+// withAdvice extends the message about a failed cast: it suggests the CSV flags with which the text could have
+// been parsed. It does so even for records from an earlier stage, because these may have come from CSV too.
 func (r *run) withAdvice(message string) string {
 	fromCSV := r.in.Format == pb.Format_FORMAT_CSV || r.in.Format == pb.Format_FORMAT_ARROW || len(r.q.step.GetTables()) > 0
 	first, _, _ := strings.Cut(message, "\n")

@@ -22,13 +22,15 @@ func tablesOf(step *workpb.SqlStep) []*workpb.Table {
 	return append([]*workpb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...)
 }
 
-// ReadsForms reports whether a column of a query's tables has a form.
+// ReadsForms reports whether any column of a query's tables has a workpb.Form: details of an Arrow field that
+// DuckDB's types can't express.
 func ReadsForms(step *workpb.SqlStep) bool {
 	return slices.ContainsFunc(tablesOf(step), func(t *workpb.Table) bool { return format.HasForms(t.GetColumns()) })
 }
 
-// WithForms returns a step's result columns, adding the form of each column that the query only passes on. If
-// DuckDB's plan doesn't reveal the forms, it returns the columns unchanged, and false.
+// WithForms returns a step's result columns. If the query passes an input column through unchanged, the result
+// column gets that column's workpb.Form. If DuckDB's plan doesn't show which columns pass through, WithForms
+// returns the columns as they are, and false.
 func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, bool) {
 	plan, err := p.bind(ctx, step, func() {})
 	if err != nil {
@@ -46,7 +48,8 @@ func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workp
 	return result, true
 }
 
-// bind returns the bound plan of a step's query. It calls the function `meanwhile` while the query's tables exist.
+// bind returns the bound plan of a step's query. It creates the query's tables temporarily, and calls the function
+// `meanwhile` before it drops them.
 func (p *Planner) bind(ctx context.Context, step *workpb.SqlStep, meanwhile func()) (*bound.Plan, error) {
 	setup := []string{"BEGIN"}
 	for n, t := range tablesOf(step) {
@@ -79,7 +82,8 @@ func (r *run) planner() (*Planner, error) {
 	return newPlanner(r.q.engine.opts, r.q.engine)
 }
 
-// typedColumns returns the columns of records whose schema was unknown to the planner.
+// typedColumns returns the columns for an Arrow schema, with their SQL types. It is for records whose schema the
+// planner didn't know.
 func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	columns := columnsOf(schema)
 	for i, c := range columns {
@@ -88,15 +92,16 @@ func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	return columns
 }
 
-// described caches the description of a query for one set of input columns. The first batch with these columns
-// fills it in.
+// described caches a query's result columns for one set of input columns. The first batch with these input columns
+// fills the cache.
 type described struct {
 	input  []*workpb.Column
 	query  string
 	result []*workpb.Column
 }
 
-// describe finds the columns of the answer, and returns the query that exports them.
+// describe finds the query's result columns. It also returns the SQL to run, which casts these columns to types
+// that Arrow can hold.
 func (r *run) describe(ctx context.Context, i *instance) (query string, result []*workpb.Column, err error) {
 	step := &workpb.SqlStep{Query: r.q.sql, Columns: r.columns, Tables: r.q.step.GetTables()}
 	if len(r.columns) == 0 {
@@ -115,14 +120,16 @@ func (r *run) describe(ctx context.Context, i *instance) (query string, result [
 	if query, result = exported(step.Query, step.Result), step.Result; ReadsForms(step) {
 		result, err = r.withForms(ctx, step)
 	}
-	// Cache only for a row-by-row query. The columns of other queries may depend on the input's values.
+	// Cache the description only for a row-by-row query. The result columns of other queries may depend on the
+	// input's values.
 	if err == nil && r.q.step.GetRowByRow() {
 		r.q.described.Store(&described{step.Columns, query, result})
 	}
 	return query, result, err
 }
 
-// passesPlaceholder reports whether an answer begins with the placeholder column, and has other columns too.
+// passesPlaceholder reports whether the query's result has several columns, of which the first is the placeholder:
+// the dummy column of an input without columns.
 func (r *run) passesPlaceholder(result []*workpb.Column) bool {
 	hasOwn := slices.ContainsFunc(r.q.step.GetTables(), func(t *workpb.Table) bool { return format.Find(t.GetColumns(), "json") != nil })
 	begins := len(result) > 1 && proto.Equal(result[0], placeholder)

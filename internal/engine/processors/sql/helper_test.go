@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// columns reads "name TYPE" pairs.
+// columns builds a column from each "name TYPE" string.
 func columns(pairs ...string) []*workpb.Column {
 	list := make([]*workpb.Column, len(pairs))
 	for i, pair := range pairs {

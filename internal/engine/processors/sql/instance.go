@@ -22,16 +22,16 @@ import (
 type kind struct {
 	folders []string    // the folders in which DuckDB may read Parquet files
 	files   changeTimes // the Parquet files that DuckDB reads
-	stream  string      // the view over the batch's stream; empty if there is none
+	stream  string      // the SQL of the view over the batch's Arrow stream; empty without a stream
 	tracked bool        // DuckDB measures the query's progress
 }
 
 // maxFooters is the number of Parquet files whose metadata an instance may keep.
 const maxFooters = 256
 
-// racyAge is the age below which a file could change again without getting a new ctime. The coarsest timestamps,
-// those of FAT, have a resolution of 2 seconds. The rest of the margin allows for a file server whose clock is
-// behind.
+// racyAge is how old a file's ctime must be before any further change is sure to give the file a new ctime. The
+// coarsest timestamps, on FAT, have a resolution of 2 seconds. The rest of the margin allows for a file server
+// whose clock is behind.
 const racyAge = 10 * time.Second
 
 // changeTimes maps file paths to their ctime. Unlike the modification time, the ctime can't be preserved by `cp
@@ -42,10 +42,11 @@ type changeTimes map[string]int64
 func (c changeTimes) add(in processor.Input) {
 	for _, part := range in.Parts {
 		var stat unix.Stat_t
-		// A remote file's excerpts are always new files, so mark it as not cacheable.
+		// Mark a remote file as not cacheable. DuckDB reads a local copy of the needed parts, and that copy is a
+		// new file each time.
 		if part.Object != nil {
 			c[part.Name] = math.MaxInt64
-		} else if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // on error, the query fails anyway
+		} else if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // ignore errors: the query will fail too
 			c[path] = stat.Ctim.Nano()
 		}
 	}
@@ -72,12 +73,12 @@ func (e *Engine) folders(uploads string) []string {
 	return e.opts.Roots.Folders()
 }
 
-// aloneMemory is how many bytes an attempt with several threads leaves for the rest of the process, at most a
-// quarter of the attempt's memory. The reserve is needed because such an attempt may be given all of the worker's
+// aloneMemory is how many bytes a multi-threaded attempt leaves for the rest of the process. The reserve is needed
+// because such an attempt may be given all of the worker's memory. It is capped at a quarter of the attempt's
 // memory.
 const aloneMemory = 128 << 20
 
-// instanceFolder returns a new path for the files of one instance; "" without a TempDir.
+// instanceFolder returns a new folder path for one instance's files, or "" if TempDir is empty.
 func (o Options) instanceFolder() (string, error) {
 	if o.TempDir == "" {
 		return "", nil
@@ -86,29 +87,29 @@ func (o Options) instanceFolder() (string, error) {
 	return filepath.Join(parent, "duckdb-"+rand.Text()), err
 }
 
-// instance is a locked instance of DuckDB.
+// instance is a DuckDB instance whose settings are locked, so that queries can't change them.
 type instance struct {
 	db      *duckdb.DB
 	options duckdb.Options
-	memory  int64  // the memory of the attempts that the instance serves
+	memory  int64  // the memory limit of the attempts that the instance serves
 	job     string // the job that used the instance last
 	// dirty means that no other job may use the instance, because its job has run its own statements, or because
 	// the instance can read that job's uploads.
 	dirty   bool
 	tables  map[string]loadedTable // by lowercase name
 	footers changeTimes            // the files whose metadata DuckDB may have cached
-	now     int64                  // the time at which its clocks are frozen; 0 if they run
+	now     int64                  // the time at which SQL's clock functions are frozen; 0 if they aren't
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
-	view    string        // the query by which `batch` reads a stream; empty if it reads none
-	schema  *arrow.Schema // the schema of that stream
+	view    string        // the SQL of the view `batch`, if it reads an Arrow stream; otherwise empty
+	schema  *arrow.Schema // the schema of the Arrow stream that `batch` reads
 }
 
 // loadedTable describes a table that an instance keeps between batches.
 type loadedTable struct {
 	version, columns string
-	user             *query // the last step that has read it
-	reloads          bool   // the table is one of a stream's, and is loaded from files
+	user             *query // the last step that read the table
+	reloads          bool   // the table belongs to a stream job, and is reloaded when its files change
 }
 
 // freezeClocks freezes the instance's clock functions at the time `now`, which is 0 for a query that reads no
@@ -151,8 +152,8 @@ func (i *instance) serves(k kind, a *processor.Attempt) bool {
 		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
 }
 
-// mayRead reports whether the instance may read the given Parquet files. It must have no stale metadata for them,
-// and if it caches metadata, theirs must be cacheable.
+// mayRead reports whether the instance may read the given Parquet files. The instance must have no stale metadata
+// for these files. If it caches metadata, the files must also be safe to cache.
 func (i *instance) mayRead(files changeTimes) bool {
 	count := len(i.footers)
 	for path, now := range files {
@@ -169,10 +170,10 @@ func includes(all, some []string) bool {
 	return !slices.ContainsFunc(some, func(s string) bool { return !slices.Contains(all, s) })
 }
 
-// ready reports whether the table `batch` already reads the batch's stream.
+// ready reports whether the view `batch` is already defined as k.stream requires.
 func (i *instance) ready(k kind) bool { return k.stream != "" && i.view == k.stream }
 
-// define makes the table `batch` the view of a query.
+// define creates `batch` as a view with the given query.
 func (i *instance) define(ctx context.Context, query string) error {
 	err := i.create(ctx, "VIEW", "AS "+query)
 	// No record was read yet, so the error is about a file. Don't report it as bad data.
@@ -203,7 +204,8 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 // open returns a new instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	s := duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, Progress: k.tracked}
-	// A stream's instance caches no footers, because it must stay usable when the stream's tables change.
+	// Don't cache Parquet footers for a stream job, because its instance must stay usable when the files of its
+	// tables change.
 	s.KeepFooters = k.files.cacheable() && e.opts.Idle == 0
 	if a.Threads > 1 {
 		s.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
@@ -216,7 +218,7 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 	return i, e.start(ctx, i)
 }
 
-// start gives an instance its database and its folder.
+// start opens an instance's database, and assigns a folder for its temporary files.
 func (e *Engine) start(ctx context.Context, i *instance) (err error) {
 	if e.opts.SingleUser && len(i.options.AllowedFolders) == 0 {
 		if p := e.takePlanner(); p != nil {

@@ -17,7 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// resolve returns an input in which the files of a Delta or Iceberg table have their mappings and deleted rows.
+// resolve loads the column mapping and the deleted rows for each file of a Delta or Iceberg table. It returns a
+// copy of the input with this information.
 func (r *run) resolve(ctx context.Context, in processor.Input) (processor.Input, error) {
 	reads, ctx := errgroup.WithContext(ctx)
 	if reads.SetLimit(max(r.a.Threads, 1)); isRemote(in) {
@@ -49,7 +50,7 @@ func readsTogether(last, next processor.Part, bits int64) bool {
 	return last.Lake == nil || last.Lake.Mapping == next.Lake.Mapping && bits+bitsOf(next) <= maxBits
 }
 
-// bitsOf returns the maximum number of bits that notDeleted needs for a part.
+// bitsOf returns the maximum number of bits that a part adds to the bit string of deleted rows in notDeleted.
 func bitsOf(p processor.Part) int64 {
 	if p.Lake == nil || p.Lake.Deleted.IsEmpty() {
 		return 0
@@ -57,14 +58,15 @@ func bitsOf(p processor.Part) int64 {
 	return p.ToRow - p.FromRow
 }
 
-// ofFile returns an expression that picks one of the values by the number of the row's file.
+// ofFile returns a SQL expression that picks one of the values, depending on which file a row comes from. The
+// `file` argument is an expression for the number of that file.
 func ofFile(values []string, file string) string {
 	return fmt.Sprintf("([%s])[%s]", strings.Join(values, ", "), file)
 }
 
-// notDeleted returns a condition that is true for the rows of the parts that are not deleted, or "" if no row is
-// deleted. The condition tests one bit string, which has a range for each part, from the part's first deleted row
-// to its last.
+// notDeleted returns a SQL condition that filters out the deleted rows of the parts, or "" if no row is deleted.
+// The condition looks each row up in a single bit string. For each part, the string covers the rows from the first
+// deleted row to the last.
 func notDeleted(parts []processor.Part, file string) string {
 	var bits []byte
 	var firsts, lasts, shifts []string
@@ -93,8 +95,8 @@ func notDeleted(parts []processor.Part, file string) string {
 		rowNumber, ofFile(firsts, file), ofFile(lasts, file), base64.StdEncoding.EncodeToString(bits), ofFile(shifts, file))
 }
 
-// lakeValue returns an expression for a table's column in files that share one mapping. The caller must cast it to
-// the column's type.
+// lakeValue returns a SQL expression that reads one column of a Delta or Iceberg table from the given parts. All
+// parts must have the same column mapping. The caller must cast the expression to the column's type.
 func lakeValue(parts []processor.Part, column, file string) string {
 	m := parts[0].Lake.Mapping.Column(column)
 	if _, inLog := parts[0].Lake.Values[m.Name]; !inLog {
@@ -109,14 +111,16 @@ func lakeValue(parts []processor.Part, column, file string) string {
 	return ofFile(values, file)
 }
 
-// fromEpoch has an expression for each timestamp type that converts any other timestamp to it. Unlike a cast, it
-// ignores the job's time zone, because Spark often stores instants without a zone.
+// fromEpoch maps each timestamp type to a SQL expression that converts any other timestamp to that type. Unlike a
+// cast, the expression ignores the job's time zone. That matters because Spark often stores UTC instants without a
+// zone.
 var fromEpoch = map[string]string{
 	reader.TimestampTZ: "make_timestamptz(epoch_us(%s))", "TIMESTAMP": "make_timestamp(epoch_us(%s))", "TIMESTAMP_NS": "make_timestamp_ns(epoch_ns(%s))",
 }
 
-// mappedValue returns an expression that renames the fields of a stored value to the table's names, at every
-// depth. DuckDB's option `schema` can't do that, because it matches field IDs only for whole columns.
+// mappedValue returns a SQL expression that renames the nested fields of a stored value, at every depth, to their
+// names in the table's schema. DuckDB's option `schema` can't do that, because it matches field IDs only for whole
+// columns.
 func mappedValue(m processor.Match, value string) string {
 	member := func(of, name string) string {
 		return fmt.Sprintf("struct_extract(%s, %s)", of, duckdb.QuoteString(name))
@@ -139,10 +143,11 @@ func mappedValue(m processor.Match, value string) string {
 			members = append(members, duckdb.QuoteName(child.Name)+" := "+mappedValue(child, member(value, child.StoredName)))
 		}
 		return fmt.Sprintf("CASE WHEN %s IS NOT NULL THEN struct_pack(%s) END", value, strings.Join(members, ", "))
-	// DuckDB folds the constant typeof test. If the types match, it can then skip row groups by this column.
+	// DuckDB evaluates the typeof test while planning. If the file already has the right type, only the plain
+	// column remains, so DuckDB can still use its statistics to skip row groups.
 	case fromEpoch[m.Type] != "":
 		return fmt.Sprintf("CASE WHEN typeof(%s) = '%s' THEN CAST(%[1]s AS %[2]s) ELSE %s END", value, m.Type, fmt.Sprintf(fromEpoch[m.Type], value))
-	case m.StoredType == "BLOB" && m.Type == "VARCHAR": // a cast would escape bytes
+	case m.StoredType == "BLOB" && m.Type == "VARCHAR": // use decode, because a cast would escape non-ASCII bytes
 		return "decode(" + value + ")"
 	case m.Type == "BLOB":
 		return "encode(" + value + ")"
@@ -153,7 +158,8 @@ func mappedValue(m processor.Match, value string) string {
 // isStoredAsIs reports whether a file stores a field with the same names and types as the table.
 func isStoredAsIs(m processor.Match) bool {
 	if m.Kind == "" {
-		// Timestamps never count, because Arrow and DuckDB disagree about their time zones in old files.
+		// A timestamp is never treated as matching, because Arrow and DuckDB disagree on whether timestamps in old
+		// files have a time zone.
 		return m.StoredType == m.Type && fromEpoch[m.Type] == ""
 	}
 	for i, child := range m.Children {
@@ -161,5 +167,5 @@ func isStoredAsIs(m processor.Match) bool {
 			return false
 		}
 	}
-	return true // a cast drops any extra members at the end
+	return true // extra members at the end don't matter, because a cast drops them
 }

@@ -37,15 +37,16 @@ func (r *run) locate(ctx context.Context, err error) error {
 	return s.found
 }
 
-// search runs a query over parts of its input, and discards the output.
+// search looks for the record on which a query fails. It runs the query over parts of the input, and discards the
+// output.
 type search struct {
 	*run
 	request *format.Request // how the failed run read its text; nil unless the input is text
 	found   *processor.Failure
 }
 
-// narrow bisects an input with remote Parquet files down to its first failing row. It reads the batch's excerpts,
-// whereas scan would fetch all columns.
+// narrow finds the first failing row in remote Parquet files by bisection. It reads the local copies of the needed
+// columns, which the batch has already fetched. The method scan would fetch all columns instead.
 func (s *search) narrow(ctx context.Context) {
 	parts := s.in.Parts
 	defer func() { s.in.Parts = parts }()
@@ -114,7 +115,8 @@ func (s *search) try(ctx context.Context, i *instance, batch arrow.RecordBatch, 
 	defer stream.Close()
 	v := newView(s.columns, rows.Schema())
 	for k, name := range v.names {
-		if s.request != nil && !rows.Schema().HasField(name) { // the query doesn't read it
+		// The column wasn't decoded, because the query doesn't read it. Let the view fill it with NULLs.
+		if s.request != nil && !rows.Schema().HasField(name) {
 			v.names[k] = ""
 		}
 	}
@@ -125,7 +127,7 @@ func (s *search) try(ctx context.Context, i *instance, batch arrow.RecordBatch, 
 	return nil, err
 }
 
-// batches reads the input again, without the records that the reader finds bad.
+// batches reads the input again as record batches. It skips the records that the reader rejects as bad.
 func (s *search) batches(ctx context.Context) processor.Records {
 	if s.request == nil {
 		return s.parts(ctx)

@@ -46,7 +46,7 @@ func (r *run) parquet(ctx context.Context) error {
 		}
 		return r.query(ctx, i)
 	})
-	if excerpt.LacksColumn(err) { // the batch runs again, and counts its rows then
+	if excerpt.LacksColumn(err) { // the batch will run again with all columns, so don't count its rows now
 		return err
 	}
 	for _, part := range r.in.Parts {
@@ -58,11 +58,11 @@ func (r *run) parquet(ctx context.Context) error {
 	return err
 }
 
-// trackedRows is the number of rows at which a batch gets an instance that measures its progress.
+// trackedRows is the minimum number of rows for which a batch gets an instance that measures the query's progress.
 const trackedRows = 100_000
 
-// isWorthTracking reports whether the batch needs DuckDB's progress estimate, because its rows are counted only
-// when it ends.
+// isWorthTracking reports whether the batch is large enough to need DuckDB's progress estimate. Without the
+// estimate, a Parquet batch shows no progress until it ends.
 func (r *run) isWorthTracking() bool {
 	rows := int64(0)
 	for _, part := range r.in.Parts {
@@ -71,7 +71,7 @@ func (r *run) isWorthTracking() bool {
 	return r.a.Track != nil && rows >= trackedRows
 }
 
-// needsOwnReader reports whether DuckDB can't read the batch's rows from their Parquet files.
+// needsOwnReader reports whether Millrace must read the batch's Parquet files itself, because DuckDB can't.
 func (r *run) needsOwnReader() bool {
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
 	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
@@ -86,9 +86,9 @@ func hasWideDecimals(in processor.Input, wanted []*workpb.Column) bool {
 // rowNumber is DuckDB's name for the number of a row in its file.
 const rowNumber = "file_row_number"
 
-// parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files are read as
-// one list. The rows argument is 0 unless the input is joined. If the input's files are split, it is the row count
-// that DuckDB should expect.
+// parquetQuery returns a query for the rows of all parts, in source order. Consecutive whole files are read in one
+// scan. The rows argument is 0 unless the input takes part in a join. Otherwise it is the input's estimated row
+// count, which is passed on to DuckDB for files that are read only in part.
 func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	bits := int64(0)
@@ -97,7 +97,8 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 		if err != nil {
 			return "", err
 		}
-		// DuckDB's glob patterns treat \ as /.
+		// Refuse a path that has both a backslash and a wildcard character, because DuckDB's glob patterns treat \
+		// as /.
 		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") {
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
@@ -117,20 +118,24 @@ func realPath(part processor.Part) (string, error) {
 	return part.Path()
 }
 
-// filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
+// filterSelectivity is the fraction of a file's rows that DuckDB expects to pass a range filter. DuckDB assumes
+// the same fraction for every range.
 const filterSelectivity = 0.2
 
-// maxSurveyed limits how many files of a joined table DuckDB surveys: with union_by_name, it reads their footers
-// before planning. It then knows the range of a batch's keys, and leaves other rows out of its hash tables.
+// maxSurveyed is the most files for which a joined input is read with union_by_name. That option makes DuckDB read
+// all the files' footers before planning. DuckDB then knows the range of the batch's keys, and leaves rows outside
+// that range out of its hash tables.
 const maxSurveyed = 64
 
-// selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
-// statistics, and DuckDB would skip such rows without can_have_nan.
+// selectFiles returns a query for whole files, or for one part of a file. The query sets can_have_nan, because
+// most writers leave NaN out of their statistics, and DuckDB would otherwise skip rows with NaN.
 func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema, conditions []string
 	// file is an expression for the number of a row's file.
 	options, file := "hive_partitioning = false, can_have_nan = true", "CAST(file_index AS BIGINT) + 1"
-	if format.Find(in.Columns, "file_index") != nil { // the files' column hides DuckDB's
+	// The files have their own column file_index, which hides DuckDB's column of that name. Identify the file by
+	// its path instead.
+	if format.Find(in.Columns, "file_index") != nil {
 		name := reader.Distinct(append(format.NamesOf(in.Columns), "filename"))[len(in.Columns)]
 		options += ", filename = " + duckdb.QuoteString(name)
 		file = fmt.Sprintf("list_position(%s, %s)", duckdb.QuoteStrings(paths), duckdb.QuoteName(name))
@@ -160,7 +165,9 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
-	if in.Mixed { // each file's values are cast, and missing columns are NULL
+	// The files' schemas differ, so give DuckDB the wanted schema. It casts each file's values, and fills missing
+	// columns with NULL.
+	if in.Mixed {
 		options += ", schema = MAP {" + strings.Join(schema, ", ") + "}"
 	} else if rows > 0 && len(paths) > 1 && len(paths) <= maxSurveyed {
 		options += ", union_by_name = true"
@@ -182,9 +189,9 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 	return query
 }
 
-// unrounded returns an expression for a DOUBLE column that raises an error if a 64-bit integer may have been
-// rounded. For each file, floats lists the columns that need no check. The file argument is an expression for the
-// number of a row's file.
+// unrounded returns a SQL expression that reads a DOUBLE column, and raises an error if a value may be a rounded
+// 64-bit integer. For each file, floats lists the columns that need no check. The file argument is an expression
+// for the number of a row's file.
 func unrounded(name string, floats [][]string, file string) string {
 	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
 	for i, names := range floats {
@@ -202,7 +209,8 @@ func fromPath(in processor.Input, c *workpb.Column) bool {
 	return len(in.Columns) > 0 && format.Find(in.Columns, c.GetName()) == nil
 }
 
-// PathValue returns a part's value for `filename`, or for a column from a folder name, as a SQL literal.
+// PathValue returns, as a SQL literal, the value of a column that comes from a part's path. The column is either
+// `filename` or a column from a folder name, such as day=1.
 func PathValue(part processor.Part, column string) string {
 	if value, ok := format.PlaceValue(part, column); ok {
 		return duckdb.QuoteString(value)

@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// writeParquet writes the answer to a query, in row groups of 2048.
+// writeParquet writes a query's result to a Parquet file, in row groups of 2048 rows.
 func writeParquet(t *testing.T, path, query string) {
 	t.Helper()
 	if err := openDB(t).Exec(t.Context(), fmt.Sprintf("COPY (%s) TO %s (FORMAT parquet, ROW_GROUP_SIZE 2048)", query, duckdb.QuoteString(path))); err != nil {
@@ -31,7 +31,7 @@ func writeParquet(t *testing.T, path, query string) {
 	}
 }
 
-// parquetPart is a whole file.
+// parquetPart returns a part that covers a whole Parquet file.
 func parquetPart(t *testing.T, path string) processor.Part {
 	t.Helper()
 	part := processor.Part{Name: path, Given: filepath.Base(path), Folders: filepath.Dir(path), Whole: true}
@@ -111,7 +111,7 @@ func TestMixedParquet(t *testing.T) {
 	wantRows(t, rows, err, "1.5|(null)|[1.0, 2.0]|ä")
 }
 
-// A path is not treated as a pattern, and the column `filename` shows it as it was given.
+// A path is not treated as a glob pattern, and the column `filename` shows the path unchanged.
 func TestParquetFilename(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part
@@ -150,7 +150,8 @@ func TestParquetInFolders(t *testing.T) {
 	if got := fmt.Sprint(rows); err != nil || got != "[[x in x]]" {
 		t.Errorf("%v, %v", got, err)
 	}
-	// The plan names the file's own column only if folder names aren't columns.
+	// If the plan lists `day` among the file's own columns, the file's value is used. Otherwise the value comes
+	// from the folder name.
 	for own, want := range map[string]string{"": "01", "day VARCHAR": "own"} {
 		in := parquetInput(columns("n BIGINT", own), parts[0])
 		days, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "SELECT day FROM batch", Columns: columns("n BIGINT", "day VARCHAR")}, in)
@@ -200,7 +201,8 @@ func TestDescribeParquet(t *testing.T) {
 	}
 }
 
-// With a stale cached footer, DuckDB would skip the file's row because of the old statistics.
+// A file is rewritten but keeps its modification time. If DuckDB used the cached footer, the old statistics would
+// make it skip the new row.
 func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 	folder, e := t.TempDir(), newEngine(t)
 	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
@@ -218,7 +220,8 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 	}
 }
 
-// On a file system with coarse timestamps, a new file may change again and keep the same ctime.
+// Footers of recently changed files are not cached. On a file system with coarse timestamps, such a file may
+// change again and keep the same ctime.
 func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
 	e, a := newEngine(t), &newAttempt(t).Attempt
 	old, racy := changeTimes{"a": 1}, changeTimes{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}
@@ -262,7 +265,8 @@ func TestParquetReportsProgress(t *testing.T) {
 	}
 }
 
-// A join keeps only the rows of a table that are in the range of the batch's keys.
+// DuckDB knows the range of the batch's keys, so a join can drop the other table's rows that are outside this
+// range.
 func TestParquetJoinKnowsKeyRange(t *testing.T) {
 	dir := t.TempDir()
 	var parts []processor.Part

@@ -17,7 +17,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// When a failed batch is cut into parts, DuckDB reads each record in exactly one of them.
+// When a failed batch is cut into parts, each record is read in exactly one of the parts.
 func TestHalvesAreTheWhole(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	dir := t.TempDir()

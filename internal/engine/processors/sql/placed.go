@@ -9,10 +9,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Table is the query that returns a batch unchanged. The batches of its answer are processor.Placed.
+// Table is the query that returns a batch unchanged. The record batches that it outputs implement
+// processor.Placed, so each row can be traced to its file and offset.
 const Table = "SELECT * FROM batch"
 
-// placedBatch is a batch of the answer, with the places of its records in the input.
+// placedBatch is a record batch of the query's output that knows the input file and offset of each row.
 type placedBatch struct {
 	arrow.RecordBatch
 	spans []span
@@ -35,20 +36,20 @@ func (p placedBatch) Place(row int) (file string, offset int64) {
 	return "", -1
 }
 
-// placeQueue holds the places of records while they pass through DuckDB.
+// placeQueue remembers the file and offset of each record while the records pass through DuckDB.
 type placeQueue struct {
 	lock  sync.Mutex
 	spans []span
 }
 
-// addRows queues the places of the parts whose row ranges are known.
+// addRows queues the row range of each part, if that range is known.
 func (q *placeQueue) addRows(parts []processor.Part) {
 	for _, p := range parts {
 		q.spans = append(q.spans, span{format.Rows{File: p.Name, First: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
 	}
 }
 
-// note passes on the records of the text reader, and queues their places.
+// note passes the text reader's records through unchanged, and queues the file and offset of each record.
 func (q *placeQueue) note(records processor.Records) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for batch, err := range records {
@@ -64,7 +65,7 @@ func (q *placeQueue) note(records processor.Records) processor.Records {
 	}
 }
 
-// take removes the places of the next rows.
+// take removes the next `rows` rows from the queue, and returns where they came from.
 func (q *placeQueue) take(rows int64) (taken []span) {
 	q.lock.Lock()
 	defer q.lock.Unlock()

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// places is an output that records the place of each record that a step writes.
+// places is an output that collects the input file and offset of each record that a step writes.
 type places []string
 
 func (places) Write([]byte) (int, error) { return 0, fmt.Errorf("no bytes are written by SQL") }

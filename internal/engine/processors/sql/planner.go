@@ -21,8 +21,8 @@ import (
 type Planner struct {
 	*duckdb.DB
 	folder string   // the only folder that the planner may read; exists during DescribeParquet
-	engine *Engine  // keeps the planner for the next job; may be nil
-	drops  []string // the statements that remove its tables
+	engine *Engine  // the engine to which Close returns the planner; may be nil
+	drops  []string // the statements that drop the planner's tables
 }
 
 // OpenPlanner starts a planner that belongs to no engine.
@@ -96,8 +96,9 @@ func (p *Planner) CheckTexts(ctx context.Context, c *workpb.Column, texts []stri
 	return err
 }
 
-// DescribeParquet returns the columns of the first shape, or those of all shapes if byName is set. DuckDB reads
-// copies of the files without their rows.
+// DescribeParquet returns the columns of Parquet files. Each shape stands for a group of files with the same
+// schema. If byName is set, the columns of all shapes are merged by name. Otherwise only the first shape counts.
+// DuckDB reads copies of the files that contain no rows.
 func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, byName bool) ([]*workpb.Column, error) {
 	if err := os.Mkdir(p.folder, 0o700); err != nil {
 		return nil, err
@@ -120,7 +121,9 @@ func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, b
 			continue
 		}
 		if _, err := p.Rows(ctx, "SELECT CAST(NULL AS "+c.GetType()+")"); err != nil {
-			c.Type = "VARCHAR" // SQL can't spell the type, as for a STRUCT with an unnamed field
+			// Fall back to text, because the type can't be written in SQL. An example is a STRUCT with an unnamed
+			// field.
+			c.Type = "VARCHAR"
 		}
 	}
 	return columns, nil

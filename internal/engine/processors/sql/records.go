@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// parts streams and counts the Arrow records of all parts. The batches are processor.Placed.
+// parts yields the Arrow records of all input parts, and counts them as read. The record batches implement
+// processor.Placed.
 func (r *run) parts(ctx context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *workpb.Column) bool { return !fromPath(r.in, c) })
@@ -62,7 +63,7 @@ func sameNames(a, b arrow.Field) bool {
 	return sqlname.Equal(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
 }
 
-// structFields returns the fields of the outermost STRUCTs in a type.
+// structFields returns the fields of the outermost STRUCTs in a type, which may lie inside lists or maps.
 func structFields(t arrow.DataType) []arrow.Field {
 	switch t := t.(type) {
 	case *arrow.StructType:
@@ -92,8 +93,8 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// records runs the query over Arrow records. Their columns are cast to the step's types, since
-// Arrow lacks some that DuckDB has.
+// records runs the query over Arrow records. It casts their columns to the step's types, because some DuckDB types
+// have no Arrow equivalent.
 func (r *run) records(ctx context.Context) error {
 	records, isEmpty := r.parts(ctx), false
 	if len(r.columns) == 0 || slices.ContainsFunc(r.columns, isTensor) {
@@ -119,15 +120,16 @@ func (r *run) records(ctx context.Context) error {
 		columns = columnsOf(stream.Schema())
 	}
 	err = r.overStream(ctx, stream, newView(columns, stream.Schema()))
-	// The query didn't bind, but without rows the real columns and types are unknown. Treat the input as empty.
+	// The query failed to bind, but the input has no rows, so its columns and types may not be the real ones.
+	// Treat the batch as if it had no input at all.
 	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") {
 		return r.empty(ctx)
 	}
 	return err
 }
 
-// noteNanoseconds emits a note about the columns that lose their nanoseconds. The planner can't do that for a
-// function's results.
+// noteNanoseconds emits a note about the columns that lose their nanoseconds. The planner can't emit this note for
+// a function's results, because it doesn't know their types.
 func (r *run) noteNanoseconds(schema *arrow.Schema) {
 	for _, f := range schema.Fields() {
 		isRead := len(r.columns) == 0 || format.Find(r.columns, f.Name) != nil
@@ -170,8 +172,8 @@ func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) err
 	return err
 }
 
-// stream attaches the stream as the table `batch`, and runs the query. A stream can be read only once, so it is
-// stored first if the query reads it more than once.
+// stream attaches an Arrow stream as the table `batch`, and runs the query. An Arrow stream can be read only once.
+// So if the query scans `batch` more than once, the records are first copied into a real table.
 func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.Stream) error {
 	stream.Rows = r.batchRows()
 	if err := i.db.Attach(stream); err != nil {
@@ -183,7 +185,8 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 		}
 		i.view, i.schema = from, stream.Schema()
 	}
-	// Statements that run first may read the batch too, and a recursive query reads it repeatedly.
+	// Count the query's scans of `batch`, except in two cases that always need a copy: the Before statements may
+	// read the batch too, and a recursive query reads it repeatedly.
 	if len(r.q.step.GetBefore()) == 0 && !r.q.step.GetRecursive() {
 		switch reads, err := i.db.Reads(r.q.sql); {
 		case err != nil:
@@ -195,7 +198,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	return r.overTable(ctx, i, "AS "+v.without(r.q.step.GetUnread()).sql())
 }
 
-// exported returns a query that casts the answer to types in which Arrow preserves its values.
+// exported wraps a query so that each result column has a type that converts to Arrow without loss.
 func exported(query string, result []*workpb.Column) string {
 	inner, items, casts := make([]string, len(result)), make([]string, len(result)), false
 	for i, c := range result {
@@ -212,7 +215,8 @@ func exported(query string, result []*workpb.Column) string {
 	return fmt.Sprintf("SELECT %s FROM (%s\n) AS answer(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
 }
 
-// columnsOf returns the columns of a query's records. Only columns whose field has a mark get a type.
+// columnsOf returns the columns for an Arrow schema. It sets a column's type only if the field's metadata names a
+// DuckDB type that Arrow lacks.
 func columnsOf(schema *arrow.Schema) []*workpb.Column {
 	var columns []*workpb.Column
 	for i, name := range format.Distinct(schema) {

@@ -32,7 +32,7 @@ func queryPart(t *testing.T, query string) processor.Part {
 	return processor.Part{Name: "part", Bytes: 100, ToRow: -1, Records: func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
 			db := openDB(t)
-			columns, _ := db.Describe(ctx, query) // Query reports the error
+			columns, _ := db.Describe(ctx, query) // ignore the error, because Query below reports it too
 			result, err := db.Query(ctx, query)
 			if err != nil {
 				yield(nil, err)
@@ -96,7 +96,8 @@ func TestInstanceServesManyStreams(t *testing.T) {
 	}
 }
 
-// Columns are matched by position, so swapped names would swap their values.
+// Parts whose column names differ are refused. DuckDB matches columns by position, so it would silently swap the
+// values of reordered columns.
 func TestPartsWithOtherNames(t *testing.T) {
 	const first = "SELECT 1 AS a, 2 AS b, [{'x': 1, 'y': 2}] AS s"
 	for second, refused := range map[string]bool{

@@ -23,7 +23,8 @@ func isRemote(in processor.Input) bool {
 	return slices.ContainsFunc(in.Parts, func(p processor.Part) bool { return p.Object != nil })
 }
 
-// withExcerpts runs the batch. If its excerpts lack a column, the step fetches all columns from then on.
+// withExcerpts runs the batch. For remote Parquet files, it reads excerpts: local copies of only the columns that
+// the plan selects. If the query turns out to need another column, the step fetches all columns from then on.
 func (r *run) withExcerpts(ctx context.Context) error {
 	selects := !r.q.fetchesAll.Load()
 	if !selects {
@@ -55,7 +56,8 @@ func (r *run) selection(table string) *workpb.Selection {
 	return nil
 }
 
-// fetch returns an input of Parquet files in which all parts are local.
+// fetch downloads the requested data of any remote Parquet files, and returns an input in which all parts are
+// local.
 func (r *run) fetch(ctx context.Context, in processor.Input, request excerpt.Request) (_ processor.Input, err error) {
 	if !isRemote(in) {
 		return in, nil
@@ -80,8 +82,8 @@ func (r *run) allow(k *kind, in processor.Input) error {
 	return err
 }
 
-// unionOf returns the UNION ALL of the queries. It adds a constant first column, because DuckDB reads the first
-// column of a union even if a query needs no column.
+// unionOf returns the UNION ALL of the queries. It adds a constant first column, which is cheap to read. DuckDB
+// always reads the first column of a union, even if the outer query needs no column.
 func unionOf(selects []string, columns []*workpb.Column) string {
 	switch len(selects) {
 	case 0:
@@ -96,8 +98,8 @@ func unionOf(selects []string, columns []*workpb.Column) string {
 	return fmt.Sprintf("SELECT * EXCLUDE (%s) FROM (%s)", constant, strings.Join(selects, " UNION ALL "))
 }
 
-// dataOptimizers are the optimizers that must be disabled for planning. They would change a plan because the
-// planner's tables are empty, or add scans to it.
+// dataOptimizers are the DuckDB optimizers that must be disabled during planning. Some would simplify the plan
+// because the planner's tables are empty. Others would add scans to the plan.
 const dataOptimizers = "statistics_propagation, late_materialization, join_filter_pushdown, row_group_pruner"
 
 // Optimized returns the optimized plan of a checked query as JSON. The plan is valid for any content of its
@@ -109,7 +111,8 @@ func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan str
 	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
 	for _, way := range []struct{ without, query string }{
 		{"column_lifetime", query},
-		// The optimizer for this QUALIFY recomputes the plan's types.
+		// Wrap the query in a QUALIFY clause. The optimizer that handles this clause recomputes the plan's types,
+		// which replaces the stale ones.
 		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"},
 		{"column_lifetime, build_side_probe_side", query},
 	} {
@@ -123,7 +126,8 @@ func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan str
 func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *workpb.SqlStep) (string, error) {
 	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataOptimizers, optimizers)
 	for _, t := range tablesOf(step) {
-		// Use a view, as a batch does. DuckDB sometimes scans more columns through a view than from a table.
+		// Put a view over the table, as at run time. DuckDB sometimes scans more columns through a view than
+		// directly from a table.
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
 			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))
 	}

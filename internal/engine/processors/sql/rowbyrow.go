@@ -36,7 +36,8 @@ const spareName = "__spare"
 // rowByRow runs the query over each record batch.
 func (r *run) rowByRow(ctx context.Context) error {
 	out, records := &restorer{Output: r.out}, format.InputRecords(ctx, r.a, r.in)
-	// Join record batches only for stored input. With a pipe, the next record may take a long time to arrive.
+	// Concatenate small record batches only if the input is stored. With a pipe, that could mean a long wait for
+	// the next record.
 	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].Bytes > 0; isStored {
 		records = exchange.Joined(records)
 	}
@@ -60,7 +61,8 @@ var nullTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Mi
 // columns get the first type.
 const maxGuessed = 4
 
-// overBatch runs the query over a record batch, in which a missing column is NULL.
+// overBatch runs the query over one record batch. If the query needs a column that the record batch lacks, the
+// column is added as NULLs.
 func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *restorer) (first error) {
 	shown := withStandIns(batch, r.q.step.GetNames())
 	defer shown.Release()
@@ -75,7 +77,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	for try, tries := 0, 1; try < tries; {
 		before := guessed
 		tries, guessed = 1, nil
-		// The number `try` encodes a combination of nullTypes, with one digit for each column.
+		// The number `try` encodes a combination of nullTypes. Written in base len(nullTypes), it has one digit
+		// for each column whose type is guessed.
 		complete := r.withNulls(settled, func(name string) arrow.DataType {
 			if guessed = append(guessed, name); len(guessed) > maxGuessed {
 				return nullTypes[0]
@@ -84,8 +87,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 			tries *= len(nullTypes)
 			return nullTypes[digit]
 		})
-		// Start over if the list of guessed columns has changed: a column was missing, or another batch has
-		// revealed its type.
+		// Start over if the list of guessed columns has changed. That happens when the last try found another
+		// missing column, or when another batch has revealed a column's type.
 		if try > 0 && !slices.Equal(guessed, before) {
 			complete.Release()
 			try = 0
@@ -110,10 +113,11 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	return first
 }
 
-// maxHidden keeps the report about a wide table within the size of a note.
+// maxHidden limits how many hidden columns (see note.Sighting) a report lists, so that the report about a wide
+// table fits into a note.
 const maxHidden = 100
 
-// report tells the coordinator the types that the query has read and written.
+// report sends the coordinator a note with the types of the columns that the query has read and written.
 func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 	if r.a.Note == nil || batch.NumRows() == 0 {
 		return
@@ -132,7 +136,8 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 	var hidden []string
 	for i, column := range out.input.Columns() {
 		name := sqlname.Fold(out.input.ColumnName(i))
-		mayBeAdded := column.NullN() == column.Len() // an earlier query may have added it as NULLs
+		// A column with only NULLs may not be real, because an earlier query may have added it for a missing name.
+		mayBeAdded := column.NullN() == column.Len()
 		if !hasRows && !mayBeAdded && len(hidden) < maxHidden {
 			hidden = append(hidden, name)
 		}
@@ -143,7 +148,8 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 
 var arraySize = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`\[\d+\]`) })
 
-// sightedType returns a column's type, normalized to remove differences that can't change an answer.
+// sightedType returns a column's type for use in a report to the coordinator. It normalizes differences that can't
+// change a query's result, such as INTEGER versus BIGINT.
 func sightedType(f arrow.Field, column arrow.Array) string {
 	if !hasValues(column) {
 		return note.OnlyNulls
@@ -163,10 +169,11 @@ var missingName = sync.OnceValue(func() *regexp.Regexp {
 	return regexp.MustCompile(`(?m)Binder Error: (?:Referenced column|Column|.* does not have a column named) "(.+?)"(?: (?:was )?not found| in \w+ list not found| does not exist on left| referenced that exists|$)`)
 })
 
-// missingColumn returns the column that a query's error says is missing; "" for other errors.
+// missingColumn returns the name of the missing column if err is DuckDB's error about an unknown column. Otherwise
+// it returns "".
 func missingColumn(err error) string {
 	if match := missingName().FindStringSubmatch(fmt.Sprint(err)); match != nil {
-		// An error about EXCLUDE quotes the name a second time if it needs quotes in SQL.
+		// In an error about EXCLUDE, a name that needs quotes in SQL has a second pair of quotes. Remove them.
 		if name := match[1]; len(name) > 2 && name[0] == '"' {
 			return strings.ReplaceAll(name[1:len(name)-1], `""`, `"`)
 		}
@@ -175,8 +182,9 @@ func missingColumn(err error) string {
 	return ""
 }
 
-// withNulls adds, as NULLs, the missing columns that the query needed in earlier record batches. A column without
-// values gets the type that its values had earlier, or else the type that guess returns.
+// withNulls adds a column of NULLs for each column that the query is known to need but the record batch lacks. It
+// also picks a type for each column that has only NULLs. That is the column's type in the latest record batch
+// where it had values, or else the type that guess returns.
 func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	var missing []string
@@ -194,7 +202,8 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 	for i := 0; i < len(columns) && rows > 0; i++ {
 		switch name := sqlname.Fold(fields[i].Name); {
 		case hasValues(columns[i]):
-			// Don't remember nested types, because their NULLs take up memory.
+			// Remember the type for later record batches, unless it is nested. A column of NULLs of a nested type
+			// would take up memory.
 			if slices.Contains(r.q.step.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) {
 				r.q.latest.Store(name, fields[i])
 			}
@@ -216,7 +225,8 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// withStandIns replaces each column that is not listed in names with a stand-in, and adds the spare column.
+// withStandIns replaces each column that is not listed in names with a stand-in: a small STRUCT that holds only
+// the row number. It also adds the column spareName.
 func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	numbers := array.NewInt64Builder(memory.DefaultAllocator)
 	for row := range batch.NumRows() {
@@ -225,7 +235,7 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), numbers.NewArray()
 	for i, name := range format.Distinct(batch.Schema()) {
 		if !slices.Contains(names, sqlname.Fold(name)) {
-			// This can't fail for a single member.
+			// Ignore the error, because creating a struct with a single member can't fail.
 			columns[i], _ = array.NewStructArray([]arrow.Array{rows}, []string{fmt.Sprintf(standInName, i)})
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
@@ -234,7 +244,8 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// restorer is an output that replaces stand-ins by the values of the input.
+// restorer is an output that undoes withStandIns. It replaces each stand-in column of the query's result with the
+// original input values.
 type restorer struct {
 	processor.Output
 	input arrow.RecordBatch
@@ -242,7 +253,7 @@ type restorer struct {
 	wrote bool
 }
 
-// WriteRecords writes a part of the answer.
+// WriteRecords restores the original values in a record batch of the query's result, and writes it.
 func (r *restorer) WriteRecords(batch arrow.RecordBatch) (err error) {
 	if r.wrote && batch.NumRows() == 0 {
 		return nil

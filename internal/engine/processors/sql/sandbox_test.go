@@ -16,7 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// foreign are queries that would read more than their batch. %s is replaced by the path of an existing file.
+// foreign lists queries that try to read data outside their batch. %s is replaced by the path of an existing file.
 var foreign = []string{
 	"SELECT * FROM '%s'",
 	"SELECT * FROM read_csv('%s')",

@@ -56,7 +56,7 @@ type sharedCopy struct {
 	version string
 	users   atomic.Int64 // the running scans, plus 1 while sharedTables lists the copy
 
-	link linkwait.Meter // the load's link waits, which also hold up other scans
+	link linkwait.Meter // the time that loading waits for the network, which also delays other scans
 	// turn is a lock. It is held while a scan loads the fields below, or checks loaded and unfit.
 	turn   chan struct{}
 	loaded bool
@@ -64,12 +64,12 @@ type sharedCopy struct {
 
 	rows                   int64
 	batches                []arrow.RecordBatch
-	file                   *os.File // has no name; nil if all records are in memory
+	file                   *os.File // already unlinked; nil if all records are in memory
 	memoryBytes, fileBytes int64
 }
 
-// records returns one scan of a table. The first scan fills the copy from `original`, while other scans wait for
-// it.
+// records returns a table's records for one scan. The first scan loads the shared copy by calling `original`, and
+// concurrent scans wait until it has finished.
 func (s *sharedTables) records(ctx context.Context, t *table, columns string, original func(context.Context) processor.Records) processor.Records {
 	if !t.shared {
 		return original(ctx)
@@ -116,7 +116,8 @@ func (s *sharedTables) close() {
 	clear(s.copies)
 }
 
-// load copies the records, unless an earlier scan has. If they can't be read, the next scan tries again.
+// load fills the copy with the original records, unless an earlier scan has already done so. If reading fails, the
+// next scan tries again.
 func (c *sharedCopy) load(ctx context.Context, original func(context.Context) processor.Records) error {
 	defer linkwait.For(ctx, &c.link)()
 	select {
@@ -131,14 +132,15 @@ func (c *sharedCopy) load(ctx context.Context, original func(context.Context) pr
 	case c.unfit:
 		return errNoRoom
 	}
-	// Clean up in a defer, because a stream keeps running after its reader panics.
+	// Clean up in a defer, so that it also happens if the reader panics. A stream job keeps running after such a
+	// panic.
 	defer func() {
 		if !c.loaded {
 			c.free()
 		}
 	}()
 	err := c.fill(original(linkwait.With(ctx, &c.link)))
-	if ctx.Err() != nil { // the records may be incomplete
+	if ctx.Err() != nil { // after a cancellation the records may be incomplete, so don't keep them
 		return context.Cause(ctx)
 	}
 	c.loaded, c.unfit = err == nil, err == errNoRoom
@@ -180,13 +182,13 @@ func (c *sharedCopy) hold(batch arrow.RecordBatch) bool {
 	if !c.engine.sharedMemory.take(bytes) {
 		return false
 	}
-	// Keep only the columns, because a decoder's batch also holds its source text.
+	// Keep only the columns, because a record batch from a decoder also retains the text that it was parsed from.
 	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows())
 	c.batches, c.memoryBytes = append(c.batches, batch), c.memoryBytes+bytes
 	return true
 }
 
-// Write appends to the copy's file, and creates it at the first call.
+// Write appends bytes to the copy's file. The first call creates the file.
 func (c *sharedCopy) Write(p []byte) (_ int, err error) {
 	folder := c.engine.opts.TempDir
 	if folder == "" || !c.engine.sharedDisk.take(int64(len(p))) {

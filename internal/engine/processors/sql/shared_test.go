@@ -15,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Four slots run two batches each.
+// A worker reads a broadcast table only once, even though four slots run two batches each.
 func TestAWorkerReadsABroadcastOnce(t *testing.T) {
 	for name, c := range map[string]struct {
 		options       Options
@@ -69,7 +69,8 @@ func TestASharedCopyIsCompleteAndCurrent(t *testing.T) {
 	wantRows(t, got, err, "5")
 }
 
-// The file is gone when the second instance needs the table.
+// A worker reads a text table only once. The test proves this by deleting the file before a second instance needs
+// the table.
 func TestAWorkerReadsATextTableOnce(t *testing.T) {
 	for _, plannedBytes := range []int64{12, 2 * loadedBytes, 1 << 30} {
 		path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("n BIGINT", "s VARCHAR", "m BIGINT")

@@ -26,7 +26,7 @@ import (
 // sequence is a stage output with the numbers [from, to) in the column n.
 type sequence struct {
 	from, to     int64
-	err          error // ends the records
+	err          error // if set, the records end with this error
 	opened, open atomic.Int64
 }
 
@@ -54,7 +54,8 @@ func (s *sequence) input() processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: s.parts()}
 }
 
-// stageStep returns a query over `batch` and tables of stages, which all have the column n.
+// stageStep returns a step that runs a query over `batch` and the named tables, which hold stage outputs. Each
+// table has the column n.
 func stageStep(e *Engine, query string, names ...string) processor.Step {
 	step := &workpb.SqlStep{Query: query, Columns: columns("n BIGINT"), Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}
 	for _, name := range names {
@@ -75,7 +76,7 @@ func TestTablesOfStages(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	e := NewEngine(Options{})
 	defer e.Close()
-	// In the three batches, table a has 5000 to 20000, then 7 to 9, and then no output.
+	// Table a holds the numbers [5000, 20000) in the first batch, [7, 9) in the second, and nothing in the third.
 	for query, want := range map[string][3]string{
 		"SELECT count(*), sum(n) FROM batch JOIN a USING (n)":                                            {"5000|37497500", "2|15", "0|(null)"},
 		"SELECT count(*) FROM a x JOIN a y ON x.n = y.n + 1":                                             {"14999", "1", "0"},
@@ -117,7 +118,7 @@ func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {
 	}
 }
 
-// A broadcast table is read once for all batches, unless no batch follows.
+// A broadcast table is read once and kept for later batches. It is not kept if the stage has only one batch.
 func TestBroadcastTablesAreKept(t *testing.T) {
 	e := NewEngine(Options{SharedBytes: 1 << 20})
 	defer e.Close()
@@ -173,7 +174,7 @@ func TestJoinsKnowTheirSizes(t *testing.T) {
 	}
 }
 
-// In a stage of one batch, each scan of a text table converts only its own columns.
+// If a stage has only one batch, each scan of a text table converts only the columns that this scan needs.
 func TestTextTablesAreProjected(t *testing.T) {
 	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("n BIGINT", "bad BIGINT", "m BIGINT")
 	if err := os.WriteFile(path, []byte("1,x,2\n2,3,4\n"), 0o600); err != nil {

@@ -28,16 +28,19 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// DuckDB holds 2,048 rows at once, which is over 1 GiB for images. So if a query only passes large tensors on,
-// they are kept in a temporary file, the stash. In place of each tensor, DuckDB gets a ticket: a STRUCT with the
-// digest of the value.
+// DuckDB holds 2,048 rows at once, which is over 1 GiB for images. So if a query only passes large tensors
+// through, they bypass DuckDB and are kept in a temporary file, the stash. In place of each tensor, DuckDB gets a
+// ticket: a STRUCT with the digest of the value.
 
 const (
-	// ticketMark, followed by the value's SQL type, is the name of a ticket's member.
+	// ticketMark begins the name of the only member of a ticket STRUCT. The rest of the name is the SQL type of
+	// the stashed value.
 	ticketMark = "__stashed "
-	// unionCheck is a substring that identifies the query with which the Python package appends a table.
+	// unionCheck is a substring that identifies the query that the Python package generates to append one table to
+	// another.
 	unionCheck = " as __large "
-	// largeValueBytes is the average value size at which a column of lists is stashed.
+	// largeValueBytes is the threshold for stashing. A column of lists bypasses DuckDB if its average value is
+	// this large.
 	largeValueBytes = 32 << 10
 	// restoredBytes is the approximate size of the record batches that are rebuilt from stashed values.
 	restoredBytes = 4 << 20
@@ -47,14 +50,15 @@ var (
 	tensorType = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`^(U?(TINYINT|SMALLINT|INTEGER|BIGINT)|FLOAT|DOUBLE|BOOLEAN)(\[\d*\])+$`)
 	})
-	// tieBreak matches the sort key with which the Python package makes an order repeatable. For that purpose, a
-	// ticket works as well as the value.
+	// tieBreak matches the hash that the Python package adds as a last sort key to make an order repeatable.
+	// Hashing a ticket works as well for this purpose as hashing the stashed value.
 	tieBreak = sync.OnceValue(func() *regexp.Regexp {
 		return regexp.MustCompile(`order by [^()]*hash\((\*|unpack\()columns\(\*\)`)
 	})
 )
 
-// stash has the values of one run. A nil stash has no columns.
+// stash holds the large values that bypass DuckDB during one run of a query. A nil stash means that no column is
+// stashed.
 type stash struct {
 	columns []*workpb.Column // the stashed columns, from all of the query's tables
 	// types maps the name of a ticket's member to the type in which DuckDB would return the value.
@@ -67,7 +71,7 @@ type stash struct {
 	places map[[sha256.Size]byte]extent
 }
 
-// extent is a value's Arrow stream in the file.
+// extent locates one stashed value in the stash's file, where it is stored as an Arrow stream.
 type extent struct{ offset, bytes int64 }
 
 func isTensor(c *workpb.Column) bool {
@@ -80,7 +84,8 @@ func isLargeTensor(c *workpb.Column) bool {
 	return isTensor(c) && strings.Contains(c.GetType(), "[]") && (c.GetForm().GetSize() > 0 || isPicture)
 }
 
-// hasLargeValues reports whether a column is large in a record batch, which may be nil.
+// hasLargeValues reports whether a column's values in a record batch are large enough to stash. The record batch
+// may be nil.
 func hasLargeValues(c *workpb.Column, batch arrow.RecordBatch) bool {
 	if batch == nil || batch.NumRows() == 0 {
 		return false
@@ -89,8 +94,8 @@ func hasLargeValues(c *workpb.Column, batch arrow.RecordBatch) bool {
 	return at >= 0 && int64(batch.Column(at).Data().SizeInBytes())/batch.NumRows() >= largeValueBytes
 }
 
-// largeColumns returns the columns that are worth stashing. Columns with the same name form a group, because a
-// UNION needs them to be treated alike.
+// largeColumns returns the columns that are worth stashing. It groups the columns of the same name from all
+// tables, because a UNION works only if all of them or none of them are stashed.
 func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (groups [][]*workpb.Column) {
 	var all []*workpb.Column
 	if formats.Of(r.in.Format).Binary() && !isRemote(r.in) {
@@ -111,8 +116,8 @@ func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (group
 	return groups
 }
 
-// openStash sets r.stash if the query passes large columns on. The `own` argument lists the columns of `batch`,
-// and `first` is its first record batch, or nil.
+// openStash sets r.stash if the query only passes some large columns through to its result. The `own` argument
+// lists the columns of the table `batch`. The `first` argument is that table's first record batch, or nil.
 func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.RecordBatch) error {
 	groups, isSuitable := r.largeColumns(own, first), r.a.TempDir != nil && !r.q.step.GetRowByRow() && !r.q.step.GetRecursive()
 	if len(groups) == 0 || r.stash != nil || !isSuitable {
@@ -151,7 +156,8 @@ func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.R
 	return err
 }
 
-// ticketsInAnswer counts the answer's columns that would be tickets. It returns 0 if the query needs their values.
+// ticketsInAnswer returns how many result columns would hold tickets if the columns of s were stashed. It returns
+// 0 if the query needs the actual values of these columns.
 func (r *run) ticketsInAnswer(ctx context.Context, p *Planner, s *stash, own []*workpb.Column) (n int) {
 	step, text := &workpb.SqlStep{Query: r.q.sql, Columns: s.shown(own)}, sqlname.Fold(r.q.sql)
 	for _, t := range r.q.step.GetTables() {
@@ -162,13 +168,16 @@ func (r *run) ticketsInAnswer(ctx context.Context, p *Planner, s *stash, own []*
 	if !dependsOnBatch && strings.Count(text, "hash(") == 1 && tieBreak().MatchString(text) {
 		allowed = []string{"hash"}
 	}
-	// These generated queries inspect types only to look for plain numbers, so tickets don't affect them.
+	// Allow the functions that inspect types in two queries that Millrace generates itself. These queries only
+	// look for plain numbers, so tickets don't affect them.
 	if strings.Contains(text, unionCheck) || strings.Contains(text, SortAlias) {
 		allowed = append(allowed, "typeof", "alias", "try_cast")
 	}
 	var result []*workpb.Column
-	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) }) // an error leaves no columns
-	// Search the text for typeof, because the plan shows only its constant result.
+	// Describe's error is ignored. The result then has no columns, so no tickets are counted.
+	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) })
+	// Search the query's text for typeof. The plan doesn't show the call, because DuckDB replaces it with a
+	// constant.
 	readsTypes := strings.Contains(text, "typeof") && !slices.Contains(allowed, "typeof")
 	if err != nil || readsTypes || !plan.OnlyPasses(ticketMark, allowed...) {
 		return 0
@@ -187,7 +196,7 @@ func ticketType(c *workpb.Column) string { return `STRUCT("` + ticketMark + c.Ge
 
 func (s *stash) has(c *workpb.Column) bool { return s != nil && slices.Contains(s.columns, c) }
 
-// shown returns a table's columns as DuckDB gets them.
+// shown returns a table's columns as DuckDB sees them, with the type of a ticket for each stashed column.
 func (s *stash) shown(columns []*workpb.Column) []*workpb.Column {
 	columns = slices.Clone(columns)
 	for i, c := range columns {
@@ -205,8 +214,8 @@ func (s *stash) close() {
 	}
 }
 
-// withTickets replaces the large values in a table's records with tickets. The columns function returns the
-// table's columns, given its first record batch.
+// withTickets moves the large values in a table's records to the stash, and replaces them with tickets. The
+// `columns` argument is a function that derives the table's columns from its first record batch.
 func (r *run) withTickets(ctx context.Context, records processor.Records, columns func(arrow.RecordBatch) ([]*workpb.Column, error)) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		var own []*workpb.Column
@@ -228,7 +237,8 @@ func (r *run) withTickets(ctx context.Context, records processor.Records, column
 	}
 }
 
-// replace returns a record batch with tickets, which the caller releases.
+// replace returns a copy of a record batch in which tickets replace the stashed values. The caller releases the
+// copy.
 func (s *stash) replace(ctx context.Context, batch arrow.RecordBatch, own []*workpb.Column) (arrow.RecordBatch, error) {
 	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
 	for i, name := range format.Distinct(batch.Schema()) {
@@ -284,7 +294,7 @@ func (s *stash) put(ctx context.Context, column arrow.Array, row int64, to arrow
 	return digest, err
 }
 
-// get returns the value of a ticket as an array of one row.
+// get reads the stashed value that a ticket refers to, and returns it as an array of one row.
 func (s *stash) get(tickets *array.Struct, row int, to arrow.DataType) (arrow.Array, error) {
 	if tickets.IsNull(row) {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, to, 1), nil
@@ -305,7 +315,8 @@ func (s *stash) get(tickets *array.Struct, row int, to arrow.DataType) (arrow.Ar
 	return value.Column(0), nil
 }
 
-// restore writes a part of the answer with values in place of its tickets.
+// restore replaces the tickets in a record batch of the query's result with the stashed values, and writes the
+// records.
 func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) error) error {
 	if s == nil {
 		return write(batch)

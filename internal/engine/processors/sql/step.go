@@ -1,6 +1,6 @@
-// Package sql runs a query over each micro-batch with DuckDB. It decides how a batch's records
-// reach DuckDB, as Arrow batches or as Parquet files, and what a query may see. Package derive
-// decides how a query over the whole input is split.
+// Package sql runs a query over each micro-batch with DuckDB. It decides whether a batch's records reach DuckDB as
+// Arrow batches or as Parquet files, and which data a query may access. Package derive decides how a query over
+// the whole input is split.
 package sql
 
 import (
@@ -31,18 +31,18 @@ type Options struct {
 	// TempDir is the folder to which DuckDB instances spill. It must outlive attempts, as the instances do. If it
 	// is empty, they can't spill.
 	TempDir string
-	// MaxTempBytes limits the disk space for each instance's spill files, for the excerpts of remote Parquet
-	// files, and for the copies of broadcast tables. 0 means no limit.
+	// MaxTempBytes limits disk space. It applies to each instance's spill files, to the downloaded parts of remote
+	// Parquet files, and to the copies of broadcast tables. 0 means no limit.
 	MaxTempBytes int64
 	// SharedBytes is the memory for the copies of broadcast tables. Data beyond that goes to TempDir.
 	SharedBytes int64
-	// Idle is the minimum number of idle instances to keep, so that queries that take turns each keep their own
-	// instance.
+	// Idle is the minimum number of idle instances to keep. It lets each of several alternating queries keep its
+	// own instance.
 	Idle int
-	// Roots hold the tables and the Parquet files that queries may read; nil allows every file.
+	// Roots are the folders from which queries may read tables and Parquet files. A nil Roots allows every file.
 	Roots *roots.Roots
-	// SingleUser means that all jobs belong to one user. A batch that reads no Parquet file may then take over the
-	// planner's instance, whose duckdb.Settings aren't locked.
+	// SingleUser means that all jobs belong to one user. A batch may then take over the planner's instance, even
+	// though that instance's duckdb.Settings aren't locked. Batches that read Parquet files never do so.
 	SingleUser bool
 }
 
@@ -55,12 +55,16 @@ type query struct {
 	shared  *sharedTables
 	closed  atomic.Bool
 
-	described atomic.Pointer[described] // the latest description
-	missing   sync.Map                  // the columns that a record batch has lacked, by lower-case name
-	latest    sync.Map                  // the latest arrow.Field in which each column has had values, by lower-case name
+	described atomic.Pointer[described] // the cached result columns for the latest input columns
+	// missing has the columns that the query needs but some record batch lacked, by lower-case name.
+	missing sync.Map
+	// latest maps each lower-case column name to its arrow.Field in the last record batch where the column had
+	// values.
+	latest sync.Map
 
-	excerpts   *excerpt.Folder
-	fetchesAll atomic.Bool // the step's selections have proved too narrow
+	excerpts *excerpt.Folder
+	// fetchesAll is set once the query has needed a column of a remote Parquet file that the plan didn't select.
+	fetchesAll atomic.Bool
 }
 
 // Run runs the query over one batch.
@@ -98,10 +102,10 @@ type run struct {
 	out     processor.Output
 	columns []*workpb.Column
 	request *format.Request  // how the text was read; nil for other input
-	found   []*workpb.Column // the columns, if only the records show them
-	result  []*workpb.Column // of the running query
-	places  placeQueue       // places of the records that the query Table has yet to write
-	wrote   bool             // the output has rows
+	found   []*workpb.Column // the input's columns, if they are known only at run time
+	result  []*workpb.Column // the result columns of the running query
+	places  placeQueue       // for the query Table: the file and offset of each unwritten record
+	wrote   bool             // at least one row has been written
 
 	excerpts *excerpt.Batch
 	stash    *stash
@@ -109,7 +113,8 @@ type run struct {
 
 // batch runs the query in the way that suits the input's format.
 func (r *run) batch(ctx context.Context) error {
-	// For Arrow input, the stash is opened later, when the first record batch can inform the decision.
+	// Decide now whether large values should bypass DuckDB (see stash). For Arrow input, this is decided later,
+	// based on the first record batch.
 	if r.in.Format != pb.Format_FORMAT_ARROW {
 		if err := r.openStash(ctx, r.columns, nil); err != nil {
 			return err
@@ -129,9 +134,9 @@ func (r *run) batch(ctx context.Context) error {
 // placeholder is the only column of a table that would otherwise have no columns.
 var placeholder = &workpb.Column{Name: "json", Type: "JSON"}
 
-// empty runs the query over no records, because an aggregate has an answer even then. If the columns are unknown,
-// a query over a micro-batch outputs nothing. A query over the whole input, which is recognized by its Before
-// statements, gets an empty table with every column that it names.
+// empty runs the query over no records, because an aggregate has a result even then. If the input's columns are
+// unknown, there are two cases. A query over a micro-batch outputs nothing. A query over the whole input, which
+// has Before statements, runs over an empty table that has every column the query names.
 func (r *run) empty(ctx context.Context) error {
 	if len(r.columns) > 0 {
 		return r.with(ctx, kind{}, func(i *instance) error {
@@ -164,7 +169,8 @@ func (r *run) empty(ctx context.Context) error {
 	}
 }
 
-// overTable stores the table `batch`, runs the query, and frees the table's memory.
+// overTable creates `batch` as a real table from the given definition, runs the query, and frees the table's
+// memory.
 func (r *run) overTable(ctx context.Context, i *instance, definition string) error {
 	if err := i.create(ctx, "TABLE", definition); err != nil {
 		return err
@@ -194,7 +200,8 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	}
 	for _, t := range tables {
 		changed := t.check()
-		if failed := t.close(); err != nil && ctx.Err() == nil { // the query's error only repeats the stream's
+		// If reading a table failed, report that error. The query's error is then only a consequence of it.
+		if failed := t.close(); err != nil && ctx.Err() == nil {
 			err = cmp.Or(t.failure(failed), err)
 		}
 		err = cmp.Or(changed, err)
@@ -212,7 +219,7 @@ func (r *run) query(ctx context.Context, i *instance) (err error) {
 		}
 	}
 	query, columns := r.q.sql, r.q.step.GetResult()
-	if len(columns) == 0 { // the planner doesn't know them
+	if len(columns) == 0 { // the planner didn't know the result columns, so determine them now
 		if query, columns, err = r.describe(ctx, i); err != nil {
 			return err
 		}
@@ -247,7 +254,9 @@ func (r *run) write(batch arrow.RecordBatch) (err error) {
 		}
 		defer batch.Release()
 	}
-	if r.q.step.GetQuery() == Table { // this query keeps the order of the records
+	// The query Table keeps the order of the records, so each output row can be given its file and offset in the
+	// input.
+	if r.q.step.GetQuery() == Table {
 		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}
 	r.wrote = r.wrote || batch.NumRows() > 0
@@ -257,15 +266,16 @@ func (r *run) write(batch arrow.RecordBatch) (err error) {
 	return nil
 }
 
-// writeError is an error of the output, and not of DuckDB.
+// writeError marks an error as coming from the output rather than from DuckDB.
 type writeError struct{ error }
 
 func (e writeError) Unwrap() error { return e.error }
 
-// RunningClock in SqlStep.now_unix_micros makes each run of a query see the time at which it starts.
+// RunningClock is a special value of SqlStep.now_unix_micros. It makes the clock functions return the time at
+// which each run of the query starts.
 const RunningClock = -1
 
-// clockOf returns the time that a query's clocks show; 0 if it reads none.
+// clockOf returns the time that a query's clock functions should return, or 0 if the query uses no such function.
 func clockOf(step *workpb.SqlStep) int64 {
 	if now := step.GetNowUnixMicros(); now != RunningClock {
 		return now

@@ -32,7 +32,7 @@ func TestCSV(t *testing.T) {
 	}
 }
 
-// A query that only selects columns needs no DuckDB, and has the same answer as with it.
+// A query that only selects columns runs without DuckDB, and gives the same result as DuckDB would.
 func TestSelectedColumns(t *testing.T) {
 	all := columns("key VARCHAR", "n BIGINT", "é DOUBLE", "b BOOLEAN", "d DATE", "ts TIMESTAMP", "filename VARCHAR")
 	in := csvInput(all[:6], textPart("a.csv", 0, "k,1,1.5,true,2026-01-02,2026-01-02 03:04:05.6\n,,,,,\nbad,one,2,f,,\n"))
@@ -66,7 +66,8 @@ func TestSelectedColumns(t *testing.T) {
 	}
 }
 
-// Odd column names must not make the shortcut mistake another query for a plain SELECT.
+// Queries that only select columns bypass DuckDB. Odd column names must not cause another query to be mistaken for
+// such a query.
 func TestSelectedColumnsWithOddNames(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	var all []*workpb.Column
@@ -267,7 +268,8 @@ func TestBefore(t *testing.T) {
 	}
 }
 
-// DuckDB refers to the text of the reader's batches, so that must stay valid while a query holds it.
+// DuckDB's strings point into the reader's record batches, so that memory must stay valid while a query uses the
+// strings.
 func TestQueriesThatKeepText(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
 	var text strings.Builder
@@ -286,7 +288,8 @@ func TestQueriesThatKeepText(t *testing.T) {
 	}
 }
 
-// Short strings are copied into DuckDB's vectors, and long ones are shared. Both compare alike.
+// Short strings are copied into DuckDB's vectors, while long strings point into Arrow's memory. Comparisons must
+// work the same for both.
 func TestShortAndLongStrings(t *testing.T) {
 	const letters = "abcdefghijklmnop"
 	var text strings.Builder

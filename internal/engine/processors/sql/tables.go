@@ -25,12 +25,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// tableHeadBytes is how much of a stream's CSV table is searched for its header.
+// tableHeadBytes is how many bytes are read to find the header of a CSV file in a stream job's table.
 const tableHeadBytes = 1 << 20
 
-// loadedBytes is the largest table that each instance loads, which lets the instance keep its prepared query. A
-// larger table becomes a view, either of the worker's shared copy or of Parquet files, in which DuckDB can skip
-// columns and rows.
+// loadedBytes is the size of the largest table that is loaded into each instance. Loading a table lets the
+// instance keep its prepared query. A larger table becomes a view instead. The view reads either the worker's
+// shared copy, or Parquet files, in which DuckDB can skip columns and rows.
 const loadedBytes = 4 << 20
 
 // table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
@@ -40,12 +40,12 @@ type table struct {
 	in      processor.Input
 	version string // identifies the records; empty if they differ for each batch
 	loads   bool
-	shared  bool         // its scans read the worker's copy
-	rows    atomic.Int64 // the row count of that copy; 0 until a scan has begun
-	missing error        // why a stream's table can't be opened now
+	shared  bool         // scans read the copy that all of the worker's slots share
+	rows    atomic.Int64 // the row count of the shared copy; 0 until a scan has begun
+	missing error        // why a stream job's table can't be opened at the moment
 
 	uploaded *uploads.Files
-	streams  *duckdb.Table // nil unless its records are attached
+	streams  *duckdb.Table // nil unless DuckDB reads the table as Arrow streams
 }
 
 // openTables finds the records of the query's tables. The caller must close the tables, even after an error.
@@ -90,13 +90,15 @@ func (r *run) openFiles(ctx context.Context, t *table) (err error) {
 		Roots: r.q.engine.opts.Roots, Uploads: t.uploaded, TempDir: r.q.engine.opts.TempDir, MaxCopyBytes: r.q.engine.opts.MaxTempBytes,
 	})
 	if t.GetReloads() {
-		t.version = cmp.Or(t.version, "missing") // a table without a version would be dropped
+		// Give even a missing table a version. Without one, the instance would drop the table that it has already
+		// loaded.
+		t.version = cmp.Or(t.version, "missing")
 		t.missing, err = err, nil
 	}
 	return err
 }
 
-// close stops a table's streams, and returns the error that has ended one of them.
+// close stops a table's Arrow streams. If one of them failed, close returns its error.
 func (t *table) close() error {
 	defer t.uploaded.Close()
 	return t.detach()
@@ -109,7 +111,7 @@ func (t *table) detach() (err error) {
 	return err
 }
 
-// check fails if the Parquet files of a view have changed.
+// check returns an error if the table is a view of Parquet files and these files have changed.
 func (t *table) check() error {
 	if t.loads || t.in.Format != pb.Format_FORMAT_PARQUET {
 		return nil
@@ -156,7 +158,8 @@ func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use 
 	return i.db.Exec(ctx, strings.Join(drops, "; "))
 }
 
-// defineView makes a table a view of its files or outputs.
+// defineView creates a view for a table. The view reads the table's files, or the stage outputs that it consists
+// of.
 func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 	if err := i.unload(ctx, sqlname.Fold(t.GetName())); err != nil {
 		return err
@@ -165,8 +168,8 @@ func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 	return t.failure(r.create(ctx, i, t, "VIEW"))
 }
 
-// load reads a table that the instance lacks, or that has changed. If a stream's changed table can't be read,
-// the instance keeps the old one.
+// load loads a table into the instance, unless the instance already has the current version. In a stream job, if
+// the new version can't be read, the instance keeps the old version.
 func (r *run) load(ctx context.Context, i *instance, t *table) error {
 	name, now := sqlname.Fold(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q, t.GetReloads()}
 	before, loaded := i.tables[name]
@@ -193,7 +196,8 @@ func (r *run) load(ctx context.Context, i *instance, t *table) error {
 	if delete(i.tables, name); t.version != "" {
 		i.tables[name] = now
 	}
-	i.db.Forget() // a larger table may need another join order
+	// Discard the prepared query, because the table's new size may call for another join order.
+	i.db.Forget()
 	return nil
 }
 
@@ -206,7 +210,8 @@ func (r *run) create(ctx context.Context, i *instance, t *table, object string) 
 	return i.db.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP %s %s AS %s", object, duckdb.QuoteName(t.GetName()), query))
 }
 
-// selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
+// selectTable returns a query for a table's records. Unless DuckDB reads the table's files by path, selectTable
+// attaches the records to the instance as Arrow streams.
 func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
 	columns := r.stash.shown(t.GetColumns())
 	resolved, err := r.resolve(ctx, t.in)
@@ -265,7 +270,8 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 		}, nil
 	}
 	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Note}
-	if !t.GetReloads() { // like a stream's input, its tables may gain JSON fields
+	// Refuse unknown JSON fields, except in a stream job. Its tables may gain fields over time, as its input may.
+	if !t.GetReloads() {
 		request.Members = append(format.NamesOf(t.GetColumns()), "")
 	}
 	for n := 0; n < len(t.in.Parts) && t.GetReloads(); n++ {
@@ -317,7 +323,7 @@ func readHeader(ctx context.Context, t *workpb.Table, in processor.Input, file *
 	return err
 }
 
-// Know declares a table's columns to the planner, without any rows.
+// Know creates an empty table with t's name and columns in the planner, so that queries can refer to it.
 func (p *Planner) Know(ctx context.Context, t *workpb.Table) error {
 	name := duckdb.QuoteName(t.GetName())
 	if err := p.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s)", name, duckdb.ColumnList(t.GetColumns()))); err != nil {

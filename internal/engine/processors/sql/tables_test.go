@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// streamTable returns the table t, whose file is listed for each batch.
+// streamTable returns a table named t for a stream job. Its file is looked up again for each batch.
 func streamTable(path string, files *workpb.Plan) *workpb.Table {
 	return &workpb.Table{Name: "t", Source: &pb.Source{Files: []string{path}}, Files: files, Columns: files.GetColumns(), Reloads: true}
 }
@@ -23,7 +23,8 @@ func TestAStreamReloadsItsTables(t *testing.T) {
 	table := streamTable(path, &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: cols})
 	step := NewEngine(Options{}).Step(&workpb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*workpb.Table{table}}, nil)
 	defer step.Close()
-	// Each version has another size, so the test does not depend on the clock.
+	// Each version of the file has a different size, so a change is detected even if the modification time stays
+	// the same.
 	for _, version := range []struct{ text, want, logged string }{
 		{"k,n\na,1\n", ">a1", ""},
 		{"n,more,k\n2,x,3\n", ">32", ""},

@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
+// text runs the query over CSV, JSON or lines. It converts only the columns that the query reads.
 func (r *run) text(ctx context.Context) error {
 	request := format.Request{
 		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read, Note: r.a.Note,
@@ -49,8 +49,8 @@ func (r *run) text(ctx context.Context) error {
 // sameInArrow are the types for which the text reader and DuckDB produce identical Arrow columns.
 var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP", reader.TimestampTZ}
 
-// selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
-// for other queries.
+// selected returns the selected columns if the query does nothing but select columns. Such a query runs without
+// DuckDB. For other queries, selected returns nil.
 func (r *run) selected() (columns []*workpb.Column) {
 	if !r.q.step.GetOnlySelects() {
 		return nil
@@ -65,7 +65,8 @@ func (r *run) selected() (columns []*workpb.Column) {
 	return columns
 }
 
-// unplaced writes the text reader's batches without their places, which become invalid when a batch is reused.
+// unplaced is an output that strips the rows' file offsets from the text reader's batches. These offsets become
+// invalid when the reader reuses a batch.
 type unplaced struct{ processor.Output }
 
 // WriteRecords writes a batch.
@@ -79,7 +80,7 @@ func (u unplaced) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// pick returns the columns at some indexes.
+// pick returns the columns at the given indexes.
 func pick(all []*workpb.Column, indexes []int) []*workpb.Column {
 	picked := make([]*workpb.Column, len(indexes))
 	for i, at := range indexes {

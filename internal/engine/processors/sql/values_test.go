@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 )
 
-// Each value is the one that DuckDB's read_csv gives. In a pattern, # is any digit.
+// Each text is parsed to the same value as by DuckDB's read_csv. In the test's patterns, # stands for any digit.
 func TestValuesAreThoseOfReadCSV(t *testing.T) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {
@@ -59,7 +59,8 @@ func TestValuesAreThoseOfReadCSV(t *testing.T) {
 	}
 }
 
-// A late bad record is set aside in the same run. A second run would draw other random rows.
+// A bad record near the end of the input is set aside without running the query again. A second run would select
+// different random rows.
 func TestALateBadRecordRepeatsNoRow(t *testing.T) {
 	var text strings.Builder
 	for id := range 30_000 {

@@ -24,10 +24,11 @@ func newView(columns []*workpb.Column, schema *arrow.Schema) view {
 	return view{columns, format.NamesOf(columns), schema}
 }
 
-// sql selects the columns from the batch's stream.
+// sql returns the query that selects the view's columns from the batch's Arrow stream.
 func (v view) sql() string { return v.selectFrom(duckdb.StreamFunction + "()") }
 
-// selectFrom selects the columns from a stream. Casting a column to the type that it already has costs nothing.
+// selectFrom returns a query that selects the view's columns from an Arrow stream, and casts them to their types.
+// A cast to the type that a column already has costs nothing.
 func (v view) selectFrom(stream string) string {
 	list := make([]string, len(v.columns))
 	for i, c := range v.columns {
@@ -46,18 +47,20 @@ func (v view) selectFrom(stream string) string {
 	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
-// textTypes accept any text unchanged. The empty type stands for the column's type in the stream.
+// textTypes are the types to which any text can be cast unchanged. The empty string means that the column keeps
+// the type that it has in the stream.
 var textTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
 // isUnparsed reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
 // a list in CSV.
 func (v view) isUnparsed(c *workpb.Column) bool {
-	typ, _, _ := strings.Cut(c.GetType(), " ") // without a collation
+	typ, _, _ := strings.Cut(c.GetType(), " ") // strip any COLLATE clause
 	at := v.schema.FieldIndices(c.GetName())
 	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textTypes, typ)
 }
 
-// finerType returns a more precise type, which keeps the digits that a cast from text to typ would round off.
+// finerType returns a more precise variant of typ. Parsing a text as that variant keeps the digits that typ would
+// round off.
 func finerType(typ string) string {
 	var digits, places int
 	if n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &places); n == 2 {
@@ -72,23 +75,23 @@ func finerType(typ string) string {
 	return typ
 }
 
-// checked returns an expression for a text value that raises an error if casting the value to the column's type
-// would fail or round.
+// checked wraps a SQL expression for a text value in a check. The check raises an error if casting the text to the
+// column's type would fail or round.
 func checked(value string, c *workpb.Column) string {
 	finer := reader.MapType(c.GetType(), finerType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {
 		fits = fmt.Sprintf("TRY(CAST(CAST(%s AS %s) AS %s) IS NOT DISTINCT FROM CAST(%[1]s AS %[3]s))", value, c.GetType(), finer)
-		// Also accept a value whose text survives a round trip, because a date may be outside the range of the
-		// finer type.
+		// Also accept a value if casting it to the column's type and back gives the same text. A valid date may be
+		// outside the range of the more precise type, and would fail the first test.
 		fits += fmt.Sprintf(" THEN %s WHEN TRY(CAST(CAST(%[1]s AS %[2]s) AS VARCHAR) = %[1]s)", value, c.GetType())
 	}
 	before, after := fmt.Sprintf("the column %q has \"", c.GetName()), fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
 
-// without returns the view with the given columns set to NULL. These columns then take no time, and errors in
-// their values are ignored.
+// without returns a copy of the view in which the given columns are NULL. DuckDB then doesn't convert these
+// columns, so errors in their values are ignored.
 func (v view) without(unread []string) view {
 	v.names = slices.Clone(v.names)
 	for i, c := range v.columns {

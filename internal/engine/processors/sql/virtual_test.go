@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// hive are files in folders that are named after values.
+// hive lists file paths with Hive-style partition folders, such as day=1.
 var hive = []string{"day=1/country=DE/x", "day=1/country=It%27s%20on/x", "day=2/country=__HIVE_DEFAULT_PARTITION__/x"}
 
 // The columns that come from a file's path match DuckDB's, in every format.
@@ -62,7 +62,7 @@ func TestLinesKnowTheirFolders(t *testing.T) {
 	wantRows(t, rows, err, "a|DE|5|0", "b|DE|5|2", "c|AT|(null)|0")
 }
 
-// lined joins rows as wantRows compares them.
+// lined formats rows as the strings that wantRows compares.
 func lined(rows [][]string) string {
 	lines := make([]string, len(rows))
 	for i, row := range rows {

@@ -45,22 +45,24 @@ func isInteger(name string) bool {
 	return slices.Contains([]string{"smallint", "integer", "bigint"}, name)
 }
 
-// conversion finds the values that a column changes. PostgreSQL itself converts each value and compares the
-// outcome with the original, so this works for any type.
+// conversion detects values that would change when they are stored in a column, for example by rounding. It asks
+// PostgreSQL to convert each value and compare the result with the original, so it works for any type.
 type conversion struct {
-	from        string // the value's natural column type; for lists, the element type
+	// from is the PostgreSQL type that a new column for these values would have. For lists, it is the element
+	// type.
+	from        string
 	to          column
-	lists       bool // lists become arrays
+	lists       bool // the values are lists, and are stored as arrays
 	nanoseconds bool
 	inKey       bool
 
 	noted   bool   // a change was reported, so checking can stop
-	values  []byte // the values to check, as elements of an array, each after a comma
+	values  []byte // the values to check, as array elements, each preceded by a comma
 	offsets []int  // see rows.offsets
 }
 
-// conversionOf returns the conversion from a field to a column. It returns nil if the column stores every accepted
-// value unchanged.
+// conversionOf returns the conversion from a field to a column. It returns nil if no check is needed, because the
+// column never changes a value that it accepts.
 func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
 	c := &conversion{to: to, lists: to.IsArray && isList(f), inKey: inKey, offsets: []int{0}}
 	for c.lists && isList(f) {
@@ -84,7 +86,8 @@ var widerTypes = map[string][]string{
 	"date": {timestamp}, timestamp: {"timestamp(6) without time zone"}, timestampTZ: {"timestamp(6) with time zone"},
 }
 
-// keepsAll reports whether the named type stores each value unchanged, or else refuses it.
+// keepsAll reports whether the named PostgreSQL type never changes these values: it either stores a value exactly,
+// or refuses it with an error.
 func (c *conversion) keepsAll(values arrow.DataType, name string) bool {
 	var precision, scale int32
 	if _, err := fmt.Sscanf(name, "numeric(%d,%d)", &precision, &scale); err == nil {
@@ -104,10 +107,11 @@ func (c *conversion) keepsAll(values arrow.DataType, name string) bool {
 	return false
 }
 
-// spellsBytes reports whether the column gets hexadecimal digits in place of bytes.
+// spellsBytes reports whether binary values go into a column that is not bytea, and so are stored as hexadecimal
+// digits.
 func (c *conversion) spellsBytes() bool { return c.from == "bytea" && c.to.Base != "bytea" }
 
-// add takes the value of the next row.
+// add appends the next row's value to the values to check.
 func (c *conversion) add(value []byte, null bool) {
 	cutsOnlySpaces := c.to.Base == "character varying" && !c.to.IsArray && !c.spellsBytes()
 	safe := null || cutsOnlySpaces && !bytes.HasSuffix(value, []byte(" "))
@@ -117,8 +121,8 @@ func (c *conversion) add(value []byte, null bool) {
 	c.offsets = append(c.offsets, len(c.values))
 }
 
-// refuses reports whether a change is an error. If the column only rounds a value to its precision, or formats a
-// text differently, the user gets a note instead.
+// refuses reports whether a changed value fails the write. It doesn't if the column only rounds the value to its
+// precision, or formats a text differently. The user then gets a note instead.
 func (c *conversion) refuses() bool {
 	if c.from == "text" {
 		return families[c.to.Base] == numbers
@@ -129,7 +133,8 @@ func (c *conversion) refuses() bool {
 	return dropsPart || roundsInteger || mergesKeys
 }
 
-// query returns the SQL that selects the first changed value, together with its text as the column stores it.
+// query returns the SQL that finds the first value that the column would change. The query selects two texts: the
+// value as given, and the value as stored.
 func (c *conversion) query() string {
 	array := ""
 	if c.to.IsArray {
@@ -152,19 +157,20 @@ func (c *conversion) same(array string) string {
 	switch from, to := families[c.from], families[c.to.Base]; {
 	case c.spellsBytes():
 		return "false"
-	case c.from == "text" && to == numbers && !c.to.IsArray: // the column's scale may add zeros
+	case c.from == "text" && to == numbers && !c.to.IsArray: // allow trailing zeros, which the column's scale may add
 		return `starts_with(stored, given) AND given::numeric = stored::numeric`
 	case from != to || from == noFamily:
 		return equalAs("text")
 	case from == numbers:
 		return equalAs("numeric")
-	case c.nanoseconds: // both sides of the comparison are rounded
+	// The cast rounds both sides to microseconds, so also check that the given text has no further digits.
+	case c.nanoseconds:
 		return equalAs(c.from) + ` AND given !~ '[.][0-9]{7}'`
 	}
 	return equalAs(c.from)
 }
 
-// check looks for a change in the rows [from, to).
+// check looks for a value in the rows [from, to) that the column has changed.
 func (c *conversion) check(ctx context.Context, conn *pgx.Conn, report func(*pb.Note), from, to int) error {
 	values := c.values[c.offsets[from]:c.offsets[to]]
 	if len(values) == 0 || c.noted {
@@ -179,7 +185,8 @@ func (c *conversion) check(ctx context.Context, conn *pgx.Conn, report func(*pb.
 	case c.refuses():
 		return change
 	}
-	c.noted = true // the note has no example, so that the notes of all batches are equal
+	// Report the change only once. The note quotes no example value, so that all batches produce the same note.
+	c.noted = true
 	if report != nil {
 		report(note.ChangedOnWrite.New("column", c.to.Name, "change", fmt.Sprintf("has the type %s in the table, which %s", c.to.Type, c.effect())))
 	}
@@ -201,7 +208,7 @@ func (c *conversion) effect() string {
 	return "rounds some values"
 }
 
-// changedValue is the error for a value that its column would change in a way that is not allowed.
+// changedValue is the error for a value that can't be stored in its column without an unacceptable change.
 type changedValue struct {
 	column        column
 	given, stored string

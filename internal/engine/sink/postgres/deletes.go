@@ -13,7 +13,8 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// deleteFlag stands for the result's column that marks a row as a delete. Only staging tables have it.
+// deleteFlag is the staging table's column that marks a row as a delete. It receives the result's delete column.
+// The output table doesn't have it.
 var deleteFlag = column{Name: "_millrace_delete", Type: "boolean", Base: "boolean"}
 
 // flagIn returns the index of the result's column that marks deletes; -1 if the job has none.
@@ -28,14 +29,15 @@ func (s *session) flagIn(result []column) (int, error) {
 		return -1, err
 	case at < 0:
 		return -1, processor.Fatal("the result has no column %q to mark the deletes in the table %s; its columns are %.500s", name, s.to.GetTable(), nameList(result))
-	case !slices.Contains([]string{"", "boolean", "text"}, result[at].Type): // CheckColumns knows no types, and Debezium writes "true"
+	// Allow an unknown type, because CheckColumns has only names. Allow text, because Debezium writes "true".
+	case !slices.Contains([]string{"", "boolean", "text"}, result[at].Type):
 		return -1, processor.Fatal("the column %q marks deletes, but has the type %s: make it a condition, as in op = 'd' AS %[1]s", name, result[at].Type)
 	}
 	return at, nil
 }
 
-// noteNullKey reports, once, a row whose key columns are all NULL. This happens to a delete if its key is taken
-// from the new row.
+// noteNullKey emits a note the first time it finds a row whose key columns are all NULL. A delete event has such a
+// key if the query takes the key from the event's new row, which a delete lacks.
 func (t *Table) noteNullKey(d destination, batch arrow.RecordBatch, tell func(*pb.Note)) {
 	if len(d.key) == 0 || tell == nil || t.toldNullKey.Load() {
 		return
@@ -53,7 +55,7 @@ func (t *Table) noteNullKey(d destination, batch arrow.RecordBatch, tell func(*p
 	}
 }
 
-// stored returns the columns that the table gets.
+// stored returns the columns that are written to the output table: all except deleteFlag.
 func (d destination) stored() []column {
 	return slices.DeleteFunc(slices.Clone(d.columns), func(c column) bool { return c == deleteFlag })
 }
@@ -77,9 +79,10 @@ func (d destination) blankDeletes(encoders []valueEncoder) {
 	}
 }
 
-// deleteMarked returns the statements that delete each key that has a row marked as a delete. The upsert runs
-// after them, so a key that reappears gets a new row, as it would in a later commit. IN doesn't match keys that
-// contain NULL, so a second statement deletes these. It reads the table only if there is such a key.
+// deleteMarked returns the statements that apply the deletes: they remove every key for which some row is marked
+// as a delete. The upsert runs afterwards, so a key that is deleted and then written again gets a fresh row, as it
+// would in a later commit. SQL's IN doesn't match keys that contain NULL, so a second statement deletes such keys.
+// That statement scans the table only if there is such a key.
 func (s *session) deleteMarked(from string, d destination) string {
 	key := nameList(d.key)
 	marked := fmt.Sprintf("SELECT %s FROM %s WHERE %s", key, from, deleteFlag.Name)

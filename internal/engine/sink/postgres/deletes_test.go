@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// change is a row with the key a, b.
+// change is an upsert or a delete of one row, whose key is the columns a and b.
 type change struct {
 	Gone *bool `json:"gone"`
 	A    int   `json:"a"`
@@ -39,7 +39,8 @@ func changeRecords(t *testing.T, changes []change) arrow.RecordBatch {
 	return batch
 }
 
-// commitJob writes each list of changes as a batch of one job, the last batch first.
+// commitJob runs one job that has a batch for each list of changes, and commits it. The batches are written in
+// reverse order.
 func commitJob(t *testing.T, table *Table, batches ...[]change) error {
 	list := &workpb.CommitList{}
 	for _, changes := range slices.Backward(batches) {
@@ -53,8 +54,8 @@ func commitJob(t *testing.T, table *Table, batches ...[]change) error {
 	return table.Place(t.Context(), list)
 }
 
-// Epochs and jobs take turns to apply random changes to a few keys. The table must equal a map that gets the same
-// changes one by one.
+// Streams and finite jobs take turns to apply random changes to a few keys. The table must match a map to which
+// the same changes are applied one by one.
 func deletes(t *testing.T, db *Table) {
 	db.to.Key, db.to.Delete = []string{"a", "b"}, "Gone"
 	collectRejects(db)
@@ -67,8 +68,8 @@ func deletes(t *testing.T, db *Table) {
 			switch {
 			case c.Gone != nil && *c.Gone:
 				delete(model, key)
-				c.V = 1 << 20 // only the key of a delete must fit the table
-			case round > 10 && !isJob && i == len(changes)-1: // the table refuses it, so the epoch is bisected
+				c.V = 1 << 20 // too large for the column, which must not matter in a delete
+			case round > 10 && !isJob && i == len(changes)-1: // add a row that the table refuses, to force a bisection
 				c.V = -1
 			default:
 				model[key] = fmt.Sprint(key, "=", c.V)
@@ -85,13 +86,15 @@ func deletes(t *testing.T, db *Table) {
 			t.Fatalf("round %d: got %v, want %v", round, got, want)
 		}
 		if round == 0 {
-			query(t, db, "ALTER TABLE t ADD CHECK (v >= 0), ALTER v TYPE smallint, ADD gone int") // the table has no such column yet
+			// Adding the column "gone" also checks that the sink hasn't created it.
+			query(t, db, "ALTER TABLE t ADD CHECK (v >= 0), ALTER v TYPE smallint, ADD gone int")
 			db.existing = nil
 		}
 	}
 }
 
-// The last row of a key wins, also if it is small enough for a gap that large rows have left in an earlier page.
+// The last row for a key must win, even if PostgreSQL stores it before earlier rows. That happens when a small row
+// fits into a gap that large rows have left in an earlier page.
 func rowsOfManySizes(t *testing.T, db *Table) {
 	db.to.Key = []string{"k"}
 	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.PrimitiveTypes.Int64}, {Name: "v", Type: arrow.BinaryTypes.String}}, nil)

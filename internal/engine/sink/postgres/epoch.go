@@ -14,16 +14,16 @@ import (
 
 // epochs is the state that a Table keeps between the commits of a stream.
 type epochs struct {
-	owner  string // the job's only permitted writer
+	owner  string // identifies this writer; only the latest writer of a job may commit
 	proven bool   // the database has accepted a row or a commit of this job
-	base   []byte // the base of the mark that the database holds
+	base   []byte // the base of the last mark stored in the database; see sink.Sink
 
-	described   bool     // the marker records that the table has rows
+	described   bool     // the bookmark's marker already describes the table; see describeInMarker
 	existing    []column // the table's columns; nil before the first write
 	refusesNull bool     // see refusesNullKeys
 
-	temporary string // the table that keyed rows last passed through; see useTemporary
-	hasRows   bool   // the open transaction may have put rows there
+	temporary string // the temporary table last used for upserts; see useTemporary
+	hasRows   bool   // the open transaction may have put rows into the temporary table
 }
 
 // Last returns the last mark.
@@ -34,7 +34,8 @@ func (t *Table) Last(ctx context.Context) ([]byte, error) {
 	return t.readMark(ctx)
 }
 
-// baseSuffix is appended to the job's name to form the key of the row that holds the base of its mark.
+// baseSuffix is appended to a job's name to form the key of a second row in the progress table. That row holds the
+// base of the job's mark; see sink.Sink.
 const baseSuffix = "/base"
 
 func (t *Table) readMark(ctx context.Context) ([]byte, error) {
@@ -57,7 +58,8 @@ func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, mark text NOT NULL, at timestamptz NOT NULL)`
-	if _, err := t.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") { // another job may create it at the same time
+	// Ignore "already exists" errors, because another job may be creating the table at the same time.
+	if _, err := t.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") {
 		return nil, describe("make the table millrace_progress", err)
 	}
 	if err := t.takeOver(ctx); err != nil {
@@ -66,9 +68,9 @@ func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 	return t.readMark(ctx)
 }
 
-// takeOver makes this writer the job's only writer. An earlier writer's commit may hold the lock on the job's row.
-// takeOver waits briefly for that commit, and then terminates its connection, because no timeout frees the row if
-// a worker froze during a COPY.
+// takeOver makes this writer the job's only writer. An earlier writer's commit may still hold the lock on the
+// job's row. takeOver waits briefly for that commit, and then terminates the earlier writer's connection. Waiting
+// longer might not help: if a worker froze during a COPY, no timeout releases the lock.
 func (t *Table) takeOver(ctx context.Context) error {
 	const lockTimedOut = "55P03"
 	t.owner = rand.Text()
@@ -81,7 +83,8 @@ func (t *Table) takeOver(ctx context.Context) error {
 		if !hasCode(err, lockTimedOut) {
 			return err
 		}
-		// If the user may not terminate the connection, the loop keeps waiting.
+		// Ignore the error. If the database user lacks the right to terminate the connection, the loop keeps
+		// waiting.
 		_, _ = t.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 			WHERE backend_xid = (SELECT xmax FROM millrace_progress WHERE job = $1)`, t.job)
 	}

@@ -17,23 +17,23 @@ import (
 	"github.com/millrace/millrace/internal/engine/pg"
 )
 
-// maxFirstRefusals is how many rows a table may refuse before it has accepted any. More refusals mean that the
-// table doesn't fit the results.
+// maxFirstRefusals is how many rows a table may refuse before it accepts its first row. If it refuses more, the
+// table is assumed not to fit the results at all.
 const maxFirstRefusals = 20
 
-// copier writes an epoch's rows of one schema.
+// copier writes the rows of an epoch that have the same schema.
 type copier struct {
 	*Table
 	rows     *rows
 	batches  []arrow.RecordBatch
 	into     string // the table that COPY writes to
-	leading  string // the columns before the result's columns, each followed by a comma
+	leading  string // names of extra columns that precede the result's, each followed by a comma
 	afterSQL string
 	refused  int
 }
 
 // prepare reads the table's definition, and creates the table if it is missing. It does nothing if the definition
-// is already known and lacks no column.
+// was read before and has all of the result's columns.
 func (t *Table) prepare(ctx context.Context, result []column) error {
 	if t.existing != nil && len(t.lacking) == 0 {
 		return nil
@@ -75,8 +75,9 @@ func (t *Table) write(ctx context.Context, batches []arrow.RecordBatch, note fun
 	return nil
 }
 
-// run writes the batches. If the job has a key, the rows pass through a temporary table. They are numbered there
-// to keep their order, because PostgreSQL may put a later row into a gap in an earlier page.
+// run writes the batches. If the job has a key, the rows pass through a temporary table. Each row gets a sequence
+// number there, because a scan may not return the rows in their original order: PostgreSQL can put a later row
+// into a gap in an earlier page.
 func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	schema := c.batches[0].Schema()
 	if schema.NumFields() == 0 {
@@ -130,7 +131,8 @@ func (t *Table) useTemporary(ctx context.Context, d destination) error {
 	return err
 }
 
-// insert writes the rows [from, to). It finds refused rows by bisection and sets them aside.
+// insert writes the rows [from, to). If the database refuses them, insert finds the offending rows by bisection
+// and sets them aside as bad records.
 func (c *copier) insert(ctx context.Context, from, to int) error {
 	begin := "SAVEPOINT part"
 	if c.hasRows {

@@ -99,8 +99,8 @@ func wrongTable(t *testing.T, to *Table) {
 	}
 }
 
-// A stream adds columns only to a table that a job has created. For any other table, the error suggests the
-// statement.
+// A stream adds columns only to a table that Millrace has created. For any other table, the error suggests an
+// ALTER TABLE statement.
 func newColumns(t *testing.T, to *Table) {
 	wider := &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{{A: 3}})}}
 	to.to.Key, to.to.Delete = []string{"v"}, "gone"
@@ -113,14 +113,14 @@ func newColumns(t *testing.T, to *Table) {
 	}
 }
 
-// texts returns results with the one column v.
+// texts returns results that have a single column, v, with the given values.
 func texts(values ...string) *sink.Results {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
 	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
 	return &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
 }
 
-// collectRejects returns the list to which a sink adds its refused results.
+// collectRejects makes a sink append the records that it refuses to a list, and returns that list.
 func collectRejects(sink sink.Rejecter) *[]string {
 	var rejected []string
 	sink.OnReject(func(bad *processor.BadRecord) error {
@@ -130,7 +130,8 @@ func collectRejects(sink sink.Rejecter) *[]string {
 	return &rejected
 }
 
-// The last mark is read back correctly while its base appears, stays, shrinks and disappears.
+// A large mark has a base in addition to its head. The last mark must be read back correctly as the base appears,
+// stays the same, shrinks and disappears.
 func largePostgresMarks(t *testing.T, to *Table) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
@@ -167,7 +168,7 @@ func nestedValues(t *testing.T, to *Table) {
 	}
 }
 
-// No timeout ends a COPY whose client has frozen.
+// A keeper freezes during a COPY, which no server timeout ends. Its successor must still be able to take over.
 func frozenKeeper(t *testing.T, old *Table) {
 	check(t, old.Commit(t.Context(), texts("a"), []byte("1")))
 	check(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
@@ -195,7 +196,8 @@ func steadyCatalog(t *testing.T, to *Table) {
 	}
 }
 
-// The address 0.0.0.0 reaches this machine, but doesn't count as loopback.
+// Connecting without TLS needs ?tls=false, except on loopback. The test uses the address 0.0.0.0, which reaches
+// this machine but doesn't count as loopback.
 func withoutTLS(t *testing.T, db *Table) {
 	t.Setenv("DB", "granted")
 	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)

@@ -20,9 +20,9 @@ import (
 // comment.
 const ownComment = "Created by Millrace"
 
-// growth is what a stream knows about the fields of its schemas.
+// growth holds the state that a stream needs to add columns to its table when its schemas gain fields.
 type growth struct {
-	fields  []string       // their names
+	fields  []string       // the names of all fields in the stream's schemas
 	tell    func(*pb.Note) // shows a note at once
 	lacking []column       // the result's columns that the table lacks
 }
@@ -50,7 +50,9 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 			if adds = append(adds, c.addition()); isField {
 				lacking = append(lacking, c)
 			}
-		case len(t.fields) > 0: // a query may have renamed the field
+		// Try to widen the column even if no schema field has its name, because a query may have renamed the
+		// field.
+		case len(t.fields) > 0:
 			if wider := widened(existing[at].Type, c.Type); wider != existing[at].Type {
 				widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quote(existing[at].Name), wider))
 			}
@@ -76,8 +78,8 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 	return existing, nil
 }
 
-// addition returns the ALTER TABLE clause that adds a column. If the type isn't known yet, the user must fill it
-// in.
+// addition returns the ALTER TABLE clause that adds a column. If the column's type isn't known yet, the clause has
+// a placeholder for the user to fill in.
 func (c column) addition() string {
 	return "ADD COLUMN IF NOT EXISTS " + quote(c.Name) + " " + cmp.Or(c.Type, "TYPE")
 }
@@ -93,7 +95,8 @@ func (s *session) alteration(changes []string) string {
 	return "ALTER TABLE " + s.table() + " " + strings.Join(changes, ", ")
 }
 
-// alter changes the table if a job has created it, and if the user and the table's views allow that.
+// alter applies the changes to the table, and reports whether it did. It alters only a table that Millrace has
+// created. Missing privileges or a dependent view can also prevent the change.
 func (t *Table) alter(ctx context.Context, changes []string) (altered bool, _ error) {
 	if len(changes) == 0 {
 		return false, nil
@@ -120,14 +123,14 @@ func widened(column, result string) string {
 		return result
 	case column == "integer" && result == "bigint", isDouble && (column == "integer" || column == "real"):
 		return result
-	case isInteger(column) && (isDouble || strings.HasPrefix(result, "numeric")): // a double would round a bigint
+	case isInteger(column) && (isDouble || strings.HasPrefix(result, "numeric")): // use numeric, because a double would round a bigint
 		return "numeric"
 	}
 	return column
 }
 
-// taken returns the result's columns that will be written to the table. If the table lacks all of them, the job is
-// wrong, so taken returns them all and lets the write fail.
+// taken returns the result's columns that will be written, leaving out the columns that the table lacks. If that
+// would leave no column, the job is probably mistaken, so taken returns all columns and lets the write fail.
 func (g *growth) taken(result []column) []column {
 	if len(g.lacking) == len(result) {
 		return result
@@ -135,7 +138,8 @@ func (g *growth) taken(result []column) []column {
 	return slices.DeleteFunc(slices.Clone(result), func(c column) bool { return slices.Contains(g.lacking, c) })
 }
 
-// dropLacking removes from the batches the columns that the table lacks. The caller must call release.
+// dropLacking finds the columns that the table lacks, and removes them from the batches. The caller must call
+// release.
 func (c *copier) dropLacking() (release func()) {
 	if len(c.lacking) == 0 {
 		return func() {}

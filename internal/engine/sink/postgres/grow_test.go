@@ -12,7 +12,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// A schema has promoted a long to a double, and an int to a long that the query renames.
+// A new schema version promotes one field from long to double, and another from int to long. The query renames the
+// second field.
 func promotedFields(t *testing.T, to *Table) {
 	query(t, to, "CREATE TABLE t (amount bigint, order_id integer)")
 	query(t, to, "COMMENT ON TABLE t IS '"+ownComment+"'")

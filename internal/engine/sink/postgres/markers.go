@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	// markers is the table with one row for each bookmark of an output table.
+	// markers is the name of the table that stores bookmark markers. It has one row for each bookmark of each
+	// output table.
 	markers = "millrace_bookmarks"
 	// The column "relation" and the columns after it describe the output table after the commit. "relation" is
 	// NULL if the table had no rows.
@@ -26,10 +27,10 @@ const (
 	typesOfTable = "(SELECT string_agg(atttypid || ':' || atttypmod, ' ' ORDER BY attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0)"
 )
 
-// markedTable is an output table, for reading and writing its markers.
+// markedTable reads and writes the bookmark markers of one output table.
 type markedTable struct {
 	*session
-	output     string // its schema and name, however the job spells them
+	output     string // the table's schema and name, in a canonical spelling
 	exists     bool
 	hasMarkers bool // the table of markers exists, and the user may change it
 }
@@ -65,16 +66,17 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, err error) {
 	return found, err
 }
 
-// markerRow compares a marker with its table as it is now.
+// markerRow is a stored marker, together with how the output table has changed since the marker was written.
 type markerRow struct {
 	Marker      string
 	Transaction string // the transaction that wrote the marker
 	HadRows     bool
 	IsSame      bool // the table was not dropped and recreated
-	IsRewritten bool // the table has a new file, but not because of ALTER TABLE
+	IsRewritten bool // the table's data file was replaced, and not by ALTER TABLE
 }
 
-// read returns the markers. A table that was dropped has none, like a folder that was removed.
+// read returns the output table's markers. If the output table was dropped, it returns no markers, just as for a
+// folder that was removed.
 func (t markedTable) read(ctx context.Context) (found sink.Markers, err error) {
 	if !t.hasMarkers {
 		return found, nil
@@ -112,8 +114,8 @@ func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error)
 	return t.hasRows(ctx)
 }
 
-// claim checks and updates the markers. Every job calls it in its commit, before it writes rows. It returns false
-// if an earlier try has already committed the job's bookmark.
+// claim checks and updates the table's bookmark markers. Every job calls it during its commit, before writing
+// rows. It returns false if an earlier try has already committed the job's bookmark.
 func (t *Table) claim(ctx context.Context, s *session) (isNew bool, err error) {
 	table, err := s.marked(ctx)
 	if err != nil || !table.hasMarkers {
@@ -131,13 +133,14 @@ func (t *Table) claim(ctx context.Context, s *session) (isNew bool, err error) {
 		return false, bookmark.ErrMovedOn
 	case t.overwrites():
 		_, err = s.conn.Exec(ctx, "DELETE FROM "+s.beside(markers)+" WHERE output = $1", table.output)
-	case len(found.Emptied) > 0: // record this now: the job's rows would hide that the table was emptied
+	// Record now that the table was emptied. Once this job has added rows, that could no longer be detected.
+	case len(found.Emptied) > 0:
 		_, err = s.conn.Exec(ctx, "UPDATE "+s.beside(markers)+" SET relation = 0 WHERE output = $1 AND split_part(marker, '-', 1) = ANY ($2)", table.output, found.Emptied)
 	}
 	return true, err
 }
 
-// writeMarker stores a draft's marker, after the commit's rows.
+// writeMarker stores the marker of a bookmark draft. It is called after the commit has written its rows.
 func (s *session) writeMarker(ctx context.Context, draft *workpb.BookmarkDraft) error {
 	table, err := s.marked(ctx)
 	if err != nil {
@@ -151,8 +154,8 @@ func (s *session) writeMarker(ctx context.Context, draft *workpb.BookmarkDraft) 
 	return s.describeInMarker(ctx, draft.GetMarker())
 }
 
-// describeInMarker adds the table's description to a marker once the table has rows. A stream needs this, because
-// it writes its marker before any rows.
+// describeInMarker stores the output table's description (see markerColumns) in a marker's row, once the table has
+// rows. A stream needs this, because it writes its marker before it writes any rows.
 func (s *session) describeInMarker(ctx context.Context, m *workpb.BookmarkMarker) error {
 	_, err := s.conn.Exec(ctx, fmt.Sprintf(`UPDATE %s SET relation = to_regclass($1), file = pg_relation_filenode(to_regclass($1)), types = %s
 		WHERE marker = $2 AND relation IS NULL AND EXISTS (SELECT FROM %s)`, s.beside(markers), typesOfTable, s.table()), s.table(), bookmark.FormatMarker(m))
@@ -168,18 +171,19 @@ func (t *Table) rivalPrefix() string {
 	return fmt.Sprintf("%.8x-", sha256.Sum256(fmt.Appendln(nil, t.draft.GetMarker().GetId(), t.draft.GetBaseTag(), t.to.GetTable())))
 }
 
-// rivals lists the staging tables whose markers begin with rivalPrefix. Their jobs can't commit after this job
-// has.
+// rivals lists the staging tables of jobs that plan the same bookmark commit as this job; see rivalPrefix. Once
+// this job has committed, those jobs can no longer commit.
 func (t *Table) rivals(ctx context.Context, s *session) ([]string, error) {
 	if t.draft == nil {
 		return nil, nil
 	}
 	rows, _ := s.conn.Query(ctx, "SELECT relname FROM pg_class WHERE starts_with(relname, $1) AND starts_with(obj_description(oid, 'pg_class'), $2)",
-		stagingPrefix, t.rivalPrefix()) // rows reports any error
+		stagingPrefix, t.rivalPrefix()) // CollectRows reports any error
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 
-// checkUpsert refuses a bookmark's rows if their upsert would lose a total, or bring an older row back.
+// checkUpsert fails if upserting an incremental job's rows would lose a running total, or would bring an older row
+// back.
 func (t *Table) checkUpsert(ctx context.Context, s *session, key []column, winners string) error {
 	var from, problem string
 	switch names := nameList(key); {

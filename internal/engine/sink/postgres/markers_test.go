@@ -17,7 +17,7 @@ func newBookmarks() sink.Bookmarks {
 	return sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return NewTable(nil, job) }}
 }
 
-// increment stages a row for an incremental job, and returns its commit.
+// increment stages a row for an incremental job, and returns a function that commits the job.
 func increment(t *testing.T, b sink.Bookmarks, db *Table, value string) func() error {
 	job, err := sinktest.Incremental(t.Context(), b, &pb.Sink{Postgres: db.to})
 	check(t, err)
@@ -62,8 +62,8 @@ func changedTables(t *testing.T, db *Table) {
 	}
 }
 
-// A commit whose rows the table refuses doesn't block later jobs. Once a later job has begun, the refused job
-// can't commit any more. A rival job that uses another store can't commit after the later job either.
+// If the table refuses a commit's rows, later jobs are not blocked. Once a later job has begun, the refused job
+// can no longer commit. Neither can a job that uses another store, once the later job has committed.
 func stoppedBookmarks(t *testing.T, db *Table) {
 	query(t, db, "DROP TABLE IF EXISTS "+markers)
 	query(t, db, "CREATE TABLE t (v text CONSTRAINT good CHECK (v <> 'bad'))")

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// maxNameBytes is the length to which PostgreSQL cuts names.
+// maxNameBytes is the length at which PostgreSQL truncates names.
 const maxNameBytes = 63
 
 func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
@@ -35,7 +35,7 @@ func (s *session) beside(name string) string {
 	return append(slices.Clone(s.name[:len(s.name)-1]), name).Sanitize()
 }
 
-// destination says where a result's columns go.
+// destination maps a result's columns to the columns of a table.
 type destination struct {
 	columns []column // the table column, or deleteFlag, for each result column
 	key     []column
@@ -85,8 +85,8 @@ func (s *session) lacks(first column, result, table []column) error {
 		s.to.GetTable(), first.Name, s.alteration(adds), nameList(table))
 }
 
-// keyIn finds the key columns among columns. For error messages, owner says whether these are the result's or the
-// table's.
+// keyIn finds the job's key columns in the given list. The argument owner is used in error messages, and says
+// whether the list describes the result or the table.
 func (s *session) keyIn(columns []column, owner string) (key []column, err error) {
 	for _, name := range s.to.GetKey() {
 		at, err := pg.Match(namesOf(columns), name)

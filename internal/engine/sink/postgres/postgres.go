@@ -1,9 +1,10 @@
-// Package postgres writes results into a PostgreSQL table: epoch by epoch for a stream, and once for a job that
-// ends. A value that its column would change is an error, or gets a note.
+// Package postgres writes results into a PostgreSQL table. A stream commits epoch by epoch, and a finite job
+// commits once. If storing a value in its column would change the value, the job fails or the user gets a note.
 //
-// The planner of a job that ends creates a staging table. Attempts copy their rows into it, each under its own number.
-// The commit moves the winners' rows in one transaction, which also writes a receipt, so that a repeated commit
-// changes nothing. Then it drops the staging table, and a late attempt fails.
+// The planner of a finite job creates a staging table. Each attempt copies its rows into that table, labeled with
+// the attempt's number. The commit moves the rows of the winning attempts in one transaction. The same transaction
+// writes a receipt, so that repeating the commit changes nothing. The commit then drops the staging table, so that
+// any attempt that is still running fails.
 package postgres
 
 import (
@@ -35,16 +36,16 @@ const (
 	needsColumns = "a table takes records with columns, and the last stage writes text: declare its columns (--columns)"
 )
 
-// reserved matches the tables that no job may have as its output.
+// reserved matches the names of Millrace's own tables, which a job may not use as its output.
 var reserved = regexp.MustCompile(`(?i)(^|\.)(millrace_progress|` + receipts + `|` + markers + `|` + stagingPrefix + `[^.]*)$`)
 
-// session is a connection to the database of a job's table.
+// session is a connection to the database that holds a job's output table.
 type session struct {
 	to    *pb.PostgresSink
 	rules *network.Rules
 	zone  string         // the job's time zone
 	conn  *pgx.Conn      // nil before connect
-	name  pgx.Identifier // of the table, as the database spells it
+	name  pgx.Identifier // the output table's name, as the database spells it
 }
 
 func (s *session) connect(ctx context.Context) error {
@@ -82,7 +83,7 @@ func hasCode(err error, codes ...string) bool {
 	return is && slices.Contains(codes, of.Code)
 }
 
-// copiedColumn captures the column in the context of a COPY's error.
+// copiedColumn extracts the column from the context text of a COPY error.
 var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 
 // describe is like pg.Describe, but also explains errors that occur only in writing.

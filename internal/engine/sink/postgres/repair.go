@@ -11,13 +11,14 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// receipt describes the rows that a job has written to its table. PostgreSQL labels each row with the transaction
-// that wrote it last, in the hidden column xmin. So the job's rows are the rows labeled with its transactions, and
-// their count shows whether any have changed since.
+// receipt identifies the rows that a job has written to its table, by listing the job's transactions. PostgreSQL
+// stores the transaction that last wrote a row in the hidden column xmin. The job's rows are therefore the rows
+// whose xmin is in the list. If their number differs from the receipt's count, another writer has changed some of
+// them.
 type receipt struct {
 	transactions []int64
 	rows         int64
-	updated      bool // some of the rows may have taken the place of other writers' rows
+	updated      bool // the job's upserts may have overwritten rows of other writers
 }
 
 const (
@@ -27,7 +28,7 @@ const (
 	isOwn = "xmin::text::bigint = ANY (coalesce($1::bigint[], '{}'))"
 )
 
-// lastReceipt returns the receipt of the job's last commit. It is empty if there is none.
+// lastReceipt returns the receipt of the job's last commit, or an empty receipt if the job has not committed.
 func (t *Table) lastReceipt(ctx context.Context, s *session) (r receipt, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT transactions, rows, updated FROM "+s.beside(receipts)+" WHERE job = $1 AND output = $2 ORDER BY at DESC LIMIT 1",
 		t.job, s.table()).Scan(&r.transactions, &r.rows, &r.updated)
@@ -49,7 +50,8 @@ func (t *Table) cannotReplace(reason string) error {
 	return processor.Fatal("this retry must replace the job's earlier rows in the table %s, but %s: delete the job's rows, and run it as a new job", t.to.GetTable(), reason)
 }
 
-// checkReplace fails unless the job's earlier rows can be told from all others.
+// checkReplace fails unless the rows that the job wrote earlier can be distinguished from all other rows in the
+// table.
 func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	earlier, err := t.lastReceipt(ctx, s)
 	if err != nil {
@@ -71,10 +73,12 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	return nil
 }
 
-// checkAdd fails if the table has more commits of this job than the job knows of. This happens if a retry was
-// stopped after its commit. Without a key, its rows would then be added twice.
+// checkAdd fails if the database has recorded more commits of this job than the job knows of. This happens if an
+// earlier retry was stopped after its commit. Unless the job has a key, this retry would then add the same rows
+// again.
 func (t *Table) checkAdd(ctx context.Context, s *session) error {
-	if t.draft != nil || len(t.to.GetKey()) > 0 { // a bookmark knows its commits
+	// No check is needed: a bookmark tracks its own commits, and an upsert by key can't add a row twice.
+	if t.draft != nil || len(t.to.GetKey()) > 0 {
 		return nil
 	}
 	earlier, err := t.lastReceipt(ctx, s)
@@ -85,9 +89,9 @@ func (t *Table) checkAdd(ctx context.Context, s *session) error {
 	return err
 }
 
-// deleteEarlier deletes the remaining rows of the job's earlier commits. It refuses if this commit has skipped
-// some of the result's rows, because the rows to delete may include their only copies. After an error the caller
-// rolls back.
+// deleteEarlier deletes the remaining rows of the job's earlier commits. It fails if this commit has skipped some
+// of the result's rows, because the earlier rows may then be the only copies of the skipped rows. After an error,
+// the caller must roll back.
 func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt, skipped bool) error {
 	own := s.table() + " WHERE " + isOwn
 	left, err := s.count(ctx, own, earlier.transactions)
@@ -112,8 +116,9 @@ func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt, 
 	return err
 }
 
-// replace replaces the job's earlier rows with the winners' rows. With a key, rows are updated, so that they keep
-// their other columns. Any earlier rows that remain after the update have keys that are no longer in the result.
+// replace replaces the job's earlier rows with the rows of the winning attempts. If the job has a key, the earlier
+// rows are updated in place, so that columns outside the result keep their values. Earlier rows whose keys are no
+// longer in the result are then deleted.
 func (t *Table) replace(ctx context.Context, s *session, d destination, winners string, earlier receipt) (receipt, error) {
 	if len(d.key) == 0 {
 		if err := t.deleteEarlier(ctx, s, earlier, false); err != nil {
@@ -133,14 +138,16 @@ func (t *Table) replace(ctx context.Context, s *session, d destination, winners 
 	return receipt{rows: written, updated: both.updated}, err
 }
 
-// mayUpdateOthers reports whether committing the winners' rows may update rows of other writers; see
-// receipt.updated. The check costs a join, so it is skipped, and returns true, unless a retry needs the answer. IN
-// doesn't match keys that contain NULL, so all such keys count as equal.
+// mayUpdateOthers reports whether the commit may update rows that other writers wrote; see receipt.updated. The
+// check costs a join, so unless a retry needs the answer, the function skips the check and returns true. SQL's IN
+// doesn't match keys that contain NULL, so all such keys are treated as equal.
 func (t *Table) mayUpdateOthers(ctx context.Context, s *session, key []column, winners string, own receipt) (bool, error) {
 	if isNeeded := t.retriable || t.repair == workpb.Repair_REPAIR_REPLACE; own.updated || !isNeeded {
 		return true, nil
 	}
-	isOthers, args := "true", []any{} // a first commit needs no xmin, which a view lacks
+	// Before the job's first commit, all rows belong to others. Don't read xmin then, because a view doesn't have
+	// it.
+	isOthers, args := "true", []any{}
 	if len(own.transactions) > 0 {
 		isOthers, args = "NOT "+isOwn, []any{own.transactions}
 	}

@@ -18,8 +18,8 @@ func commit(t *testing.T, table *Table, values ...string) error {
 	return err
 }
 
-// Neither the first plan's attempts nor a late planner of that plan can touch the staging table of the restarted
-// job.
+// A restarted job gets a new staging table. Attempts and delayed planners from before the restart must not be able
+// to touch that table.
 func restart(t *testing.T, db *Table) {
 	first, job := planned(t, db.to, "restart"), jobOf(db.to, "restart")
 	query(t, db, "ALTER TABLE "+first.staging+" ADD v bigint")
@@ -32,7 +32,7 @@ func restart(t *testing.T, db *Table) {
 	check(t, commit(t, second, "01"))
 }
 
-// A job writes a and b, and its retry writes b and c.
+// A job writes the rows "a" and "b", and its retry writes the rows "b" and "c".
 func repairs(t *testing.T, db *Table) {
 	const add, replace, other = workpb.Repair_REPAIR_ADD, workpb.Repair_REPAIR_REPLACE, "INSERT INTO t VALUES ('x')"
 	const laterJob = "-- another job writes a"
@@ -76,7 +76,7 @@ func repairs(t *testing.T, db *Table) {
 		job.Retry, job.Repair, job.Commits = 1, c.repair, []*workpb.Commit{{}}
 		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)
-		} else if check(t, err); c.repair == replace { // the next retry finds this one's rows
+		} else if check(t, err); c.repair == replace { // the next retry must find the rows of this retry
 			job.Retry++
 			check(t, commit(t, plan(t, job), "b", "c"))
 		} else if to.Key == nil { // the job has not learned of this retry's commit

@@ -11,21 +11,22 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// rows gathers rows of one schema, and copies them to the database. Both jobs and streams write all their rows
-// with it.
+// rows buffers rows of one schema, and sends them to the database with COPY. Both finite jobs and streams use it
+// for all their rows.
 //
-// The rows are in COPY's text format, where no value can look like the end marker `\.`. The CSV format can't
-// escape that marker. The binary format needs the table's exact types.
+// It uses COPY's text format, in which no value can look like the end marker `\.`. The CSV format can't escape
+// that marker, and the binary format needs the table's exact types.
 type rows struct {
 	destination
 	session     *session
 	note        func(*pb.Note) // may be nil
-	conversions []*conversion  // one per column; nil if the column changes no value
+	conversions []*conversion  // one per column; nil for a column that never changes a value
 	text        []byte
 	offsets     []int // row i is text[offsets[i]:offsets[i+1]]
 }
 
-// newRows prepares for rows that go to a table with the given columns.
+// newRows returns an empty buffer for rows with the given schema. The argument table lists the columns of the
+// destination table.
 func (s *session) newRows(schema *arrow.Schema, table []column, note func(*pb.Note)) (*rows, error) {
 	d, err := s.destinationOf(columnsOf(schema), table)
 	if err != nil {
@@ -38,7 +39,8 @@ func (s *session) newRows(schema *arrow.Schema, table []column, note func(*pb.No
 	return r, nil
 }
 
-// adder returns a function that adds a row of a batch, after the text of any leading columns.
+// adder returns a function that appends one row of the batch to the buffer. The function writes its argument
+// leading, the text of any extra columns, before the row's own values.
 func (r *rows) adder(batch arrow.RecordBatch) func(leading []byte, row int) {
 	encoders := make([]valueEncoder, batch.NumCols())
 	for i, c := range r.columns {
@@ -69,7 +71,7 @@ func (r *rows) adder(batch arrow.RecordBatch) func(leading []byte, row int) {
 
 func (r *rows) count() int { return len(r.offsets) - 1 }
 
-// clear forgets the rows.
+// clear empties the buffer.
 func (r *rows) clear() {
 	r.text, r.offsets = r.text[:0], r.offsets[:1]
 	for _, c := range r.conversions {
@@ -79,8 +81,8 @@ func (r *rows) clear() {
 	}
 }
 
-// copy adds the rows [from, to) to a table, and then looks for values that their columns have changed. After an
-// error the caller must not commit the rows.
+// copy adds the rows [from, to) to a table, and then checks whether any value was changed when it was stored.
+// After an error, the caller must not commit the rows.
 func (r *rows) copy(ctx context.Context, table, leadingNames string, from, to int) error {
 	statement := fmt.Sprintf("COPY %s (%s%s) FROM STDIN", table, leadingNames, nameList(r.columns))
 	_, err := r.session.conn.PgConn().CopyFrom(ctx, bytes.NewReader(r.text[r.offsets[from]:r.offsets[to]]), statement)

@@ -17,13 +17,13 @@ import (
 type column struct {
 	Name    string // unquoted
 	Type    string // as PostgreSQL prints it
-	Base    string // the type without its domains, its array brackets and its length or precision
+	Base    string // the underlying type, with domains resolved, and without [], length or precision
 	IsArray bool
 }
 
 func (c column) definition() string { return quote(c.Name) + " " + c.Type }
 
-// columnsOf returns the columns of a new table for records.
+// columnsOf returns the columns that a new table needs to store records of the given schema.
 func columnsOf(schema *arrow.Schema) (columns []column) {
 	for i, name := range format.Distinct(schema) {
 		t := columnType(schema.Field(i))
@@ -38,7 +38,8 @@ func (s *session) exec(ctx context.Context, statements string, args ...any) erro
 	return err
 }
 
-// endIfFrozen lets the server end a transaction, and so free its locks, if this worker freezes between two statements.
+// endIfFrozen is a statement that makes the server end the transaction if this worker freezes between two
+// statements. Ending the transaction frees its locks.
 const endIfFrozen = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
 
 // locked runs a function in a transaction that holds the advisory lock for name.
@@ -58,7 +59,8 @@ func (s *session) lock(ctx context.Context, name string) error {
 	return err
 }
 
-// finds reports whether a query has a row. The query begins with FROM or WHERE.
+// finds reports whether a query returns any row. The query is given without its SELECT clause, so it begins with
+// FROM or WHERE.
 func (s *session) finds(ctx context.Context, query string, args ...any) (found bool, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT EXISTS (SELECT "+query+")", args...).Scan(&found)
 	return found, err
@@ -70,7 +72,7 @@ func (s *session) count(ctx context.Context, from string, args ...any) (rows int
 	return rows, err
 }
 
-// columns returns the columns of a table; none if it is missing.
+// columns returns the columns of a table, or no columns if the table doesn't exist.
 func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 	rows, err := s.conn.Query(ctx, `WITH RECURSIVE types AS (
 			SELECT attnum, attname, format_type(atttypid, atttypmod) AS type, atttypid AS base, false AS is_array, 0 AS depth
@@ -85,9 +87,10 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[column])
 }
 
-// merge returns the statement that upserts each key's first row in the given order. It sorts by key, so that
-// concurrent jobs don't deadlock. It also rewrites rows that have only key columns, so that a retry of an earlier
-// job no longer counts them as its own; see receipt. Deletes are separate statements that run before the upsert.
+// merge returns the statement that upserts one row per key: the first in the given order. The statement sorts by
+// key, so that concurrent jobs don't deadlock. It rewrites an existing row even if the row has only key columns.
+// That changes the row's xmin, so a retry of an earlier job no longer mistakes the row for its own; see receipt.
+// Deletes are separate statements that run before the upsert.
 func (s *session) merge(from string, d destination, order string) string {
 	var set []string
 	for _, c := range d.stored() {
@@ -115,17 +118,17 @@ func (s *session) create(ctx context.Context, d destination) error {
 		parts = append(parts, c.definition())
 	}
 	if len(d.key) > 0 {
-		unique := "UNIQUE NULLS NOT DISTINCT" // a GROUP BY key may be NULL
+		unique := "UNIQUE NULLS NOT DISTINCT" // treat NULLs as equal, because a GROUP BY key may be NULL
 		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
-			unique = "PRIMARY KEY" // these versions lack NULLS NOT DISTINCT
+			unique = "PRIMARY KEY" // older PostgreSQL versions lack NULLS NOT DISTINCT
 		}
 		parts = append(parts, unique+" ("+nameList(d.key)+")")
 	}
 	return s.exec(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.table(), strings.Join(parts, ", "), ownComment)
 }
 
-// addKeyNotNull returns the clause of ALTER TABLE that refuses a NULL in a key.
+// addKeyNotNull returns the ALTER TABLE clause for a constraint that forbids NULL in the key columns.
 func (d destination) addKeyNotNull() string {
 	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, nameList(d.key))
 }
@@ -133,7 +136,8 @@ func (d destination) addKeyNotNull() string {
 // refusesNullKeys reports whether the table exists and its unique index can't match keys that contain NULL. Rows
 // with such keys must be refused: they would be merged within one commit, but added again by the next commit.
 func (s *session) refusesNullKeys(ctx context.Context, key []column) (refuses bool, err error) {
-	if len(key) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
+	// The query reads indnullsnotdistinct through JSON, because PostgreSQL 14 lacks that column.
+	if len(key) > 0 {
 		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
 			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
 				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a

@@ -21,8 +21,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Table is the sink for a table. The methods of sink.Sink share one connection, except for Check. Check and each
-// method that stages or places a result open their own connection.
+// Table is the sink for a PostgreSQL table. The methods that a stream uses to commit (see sink.Sink) share one
+// connection. Check and the methods of sink.Target each open a separate connection.
 type Table struct {
 	session
 	epochs
@@ -31,7 +31,7 @@ type Table struct {
 	job       string // the ID under which the job writes
 	appends   bool
 	repair    workpb.Repair
-	restarted bool   // the job is planned again with wider types
+	restarted bool   // the job was restarted with wider column types
 	staging   string // the staging table's name, without its schema
 	marker    string // see Mark
 
@@ -164,12 +164,12 @@ func (s *session) checkIndex(ctx context.Context, existing []column) error {
 	return err
 }
 
-// restartSuffix ends the marker of a job that has started again.
+// restartSuffix is the suffix of a restarted job's staging marker.
 const restartSuffix = "-restarted"
 
 // Mark creates the staging table and returns its marker, a random text that is stored as the table's comment. If a
-// job is planned several times, every planner gets the first marker. Only a restarted job gets a new table,
-// because its types differ.
+// job is planned several times, every planner gets the first marker. The exception is a restarted job: it gets a
+// new staging table, because its column types have changed.
 func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 	err = t.with(ctx, 0, func(s *session) error {
 		return s.locked(ctx, receipts, func() (err error) {
@@ -182,7 +182,8 @@ func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 
 // mark does the work of Mark inside a transaction.
 func (t *Table) mark(ctx context.Context, s *session) (string, error) {
-	if err := s.lock(ctx, t.staging); err != nil { // an attempt of the first plan may be adding its columns
+	// Take the lock, because an attempt of an earlier plan may be adding columns to the staging table.
+	if err := s.lock(ctx, t.staging); err != nil {
 		return "", err
 	}
 	marker, err := t.readMarker(ctx, s)
@@ -204,8 +205,9 @@ func (t *Table) mark(ctx context.Context, s *session) (string, error) {
 			return "", err
 		}
 	}
-	// If another user owns the receipts table, the SELECT makes the job fail now rather than at the commit. Row
-	// security hides the staged rows from users who get the schema's default privileges.
+	// The SELECT checks access to the receipts table. If another user owns that table, the job fails now rather
+	// than at the commit. Row security is enabled to hide the staged rows from users who have the schema's default
+	// privileges.
 	return marker, s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
 		SELECT FROM %[1]s LIMIT 0;
 		CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
@@ -219,8 +221,8 @@ func (t *Table) readMarker(ctx context.Context, s *session) (marker string, err 
 	return marker, err
 }
 
-// stagedColumns returns the result's columns in the planned staging table. There are none before the first attempt
-// adds them.
+// stagedColumns returns the columns of the staging table that hold the result. The list is empty until the first
+// attempt adds these columns.
 func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error) {
 	marker, err := t.readMarker(ctx, s)
 	if err != nil || marker == "" || marker != t.marker {
@@ -248,7 +250,7 @@ func (t *Table) Discard(ctx context.Context) error {
 	defer cancel()
 	s, err := t.open(ctx, 0)
 	if _, refused := errors.AsType[*processor.Failure](err); refused {
-		return nil // this worker has staged nothing
+		return nil // this worker may not connect, so it has staged nothing
 	} else if err != nil {
 		return err
 	}
@@ -259,7 +261,7 @@ func (t *Table) Discard(ctx context.Context) error {
 // drop drops a staging table. It first ends the connections of attempts that still write there, because a frozen
 // worker would hold its lock forever.
 func (s *session) drop(ctx context.Context, staging string) error {
-	// If the user may not terminate these connections, DROP waits for them.
+	// Ignore the error. If the database user lacks the right to terminate these connections, DROP waits for them.
 	_, _ = s.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock'
 		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, s.beside(staging))
 	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", s.beside(staging))

@@ -9,12 +9,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List plans the commit of the winners' rows, which are in source order.
+// List plans the commit of the winning attempts' rows, which are in source order.
 func (t *Table) List(_ context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	return &workpb.CommitList{Files: files}, nil
 }
 
-// Place moves the winners' rows into the table, unless the job has a receipt. Then it drops the staging table.
+// Place moves the winning attempts' rows into the output table, unless a receipt shows that the job has already
+// committed. Then it drops the staging table.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
 		rivals, err := t.rivals(ctx, s)
@@ -25,15 +26,19 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 			return err
 		}
 		for _, staging := range append(rivals, t.staging) {
-			_ = s.drop(ctx, staging) // the rows are committed, so the job must succeed; Discard tries again
+			// Ignore the error: the rows are committed, so the job must succeed. Discard tries to drop the table
+			// again.
+			_ = s.drop(ctx, staging)
 		}
 		return nil
 	})
 }
 
-// moveOnce moves the winners' rows and stores their receipt or marker, unless an earlier try has done so.
+// moveOnce moves the winning attempts' rows to the output table, and stores the job's receipt or bookmark marker.
+// It does nothing if an earlier try has already done so.
 func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.OutputFile) error {
-	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 && t.draft == nil { // the job doesn't count it as a commit
+	// Store no receipt for a retry that adds no rows, because the job doesn't count such a retry as a commit.
+	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 && t.draft == nil {
 		return nil
 	}
 	if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
@@ -52,7 +57,8 @@ func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.Output
 	return t.addReceipt(ctx, s, written)
 }
 
-// move writes the winners' rows, within the commit's transaction. It returns the receipt for all rows of the job.
+// move writes the winning attempts' rows to the output table, within the commit's transaction. The returned
+// receipt covers all rows of the job, including those of earlier commits.
 func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile) (r receipt, err error) {
 	var d destination
 	if d.columns, err = t.stagedColumns(ctx, s); len(d.columns) > 0 {
@@ -77,7 +83,7 @@ func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile
 	return t.insert(ctx, s, d, winners, r)
 }
 
-// insert inserts or upserts the winners' rows, and adds them to a receipt.
+// insert inserts or upserts the winning attempts' rows, and records them in the receipt r.
 func (t *Table) insert(ctx context.Context, s *session, d destination, winners string, r receipt) (receipt, error) {
 	if len(d.columns) == 0 {
 		return r, nil
@@ -98,8 +104,8 @@ func (t *Table) insert(ctx context.Context, s *session, d destination, winners s
 	return r, err
 }
 
-// winners returns the FROM clause for the winners' rows. It counts them, because a database that has failed over
-// may have lost some.
+// winners returns the FROM clause that selects the winning attempts' rows from the staging table. It checks their
+// number, because a database failover may have lost some rows.
 func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputFile) (string, error) {
 	var attempts []byte
 	var written int64
@@ -119,8 +125,9 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 	return "", processor.InputGone("the staging table %s has %d rows of the result, and workers wrote %d: run the job again", t.staging, found, written)
 }
 
-// makeRoom creates or empties the table, or checks it again, because another job may have written to it since this
-// job was planned.
+// makeRoom prepares the output table for the commit. It creates a missing table, and empties a table that the job
+// overwrites. Otherwise it checks the table again, because another job may have written to it since this job was
+// planned.
 func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists bool, err error) {
 	existing, err := s.columns(ctx, s.table())
 	switch err = cmp.Or(err, t.checkUnchanged(d.columns, existing)); {
@@ -130,7 +137,7 @@ func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists
 		return true, s.create(ctx, d)
 	case t.overwrites(): // use TRUNCATE, because DELETE could cascade into other tables
 		return true, s.exec(ctx, "TRUNCATE %s", s.table())
-	case t.repair == workpb.Repair_REPAIR_REPLACE: // the rows must not change after the check
+	case t.repair == workpb.Repair_REPAIR_REPLACE: // lock the table, so that its rows can't change after the check
 		if err := s.exec(ctx, "LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE", s.table()); err != nil {
 			return true, err
 		}

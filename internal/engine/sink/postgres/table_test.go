@@ -34,7 +34,7 @@ func plan(t *testing.T, job *workpb.JobContext) *Table {
 	return NewTable(nil, job)
 }
 
-// stage runs an attempt, and returns the commit in which only that attempt wins.
+// stage runs an attempt, and returns the commit list for a job in which that attempt is the only winner.
 func stage(t *testing.T, table *Table, values ...string) (*workpb.CommitList, error) {
 	w, err := table.Begin(t.Context(), "w", "", nil)
 	check(t, err)
@@ -52,7 +52,8 @@ func wantError(t *testing.T, err error, text string) {
 	}
 }
 
-// Attempts lose, freeze or arrive late. Commits run concurrently, or after a later job.
+// This test covers races within and between jobs. Attempts lose, freeze or arrive late, and commits run
+// concurrently or after a later job's commit.
 func racesOfJobs(t *testing.T, db *Table) {
 	db.to.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 	table := planned(t, db.to, "job-1")
@@ -73,7 +74,7 @@ func racesOfJobs(t *testing.T, db *Table) {
 	wantError(t, err, "is gone")
 
 	db.to.IfExists = pb.IfExists_IF_EXISTS_APPEND
-	next := planned(t, db.to, "job-1") // IDs can repeat between clusters
+	next := planned(t, db.to, "job-1") // reuse the ID, because different clusters can assign the same job ID
 	nextList, err := stage(t, next, "c")
 	check(t, err)
 	check(t, next.Place(t.Context(), nextList))
@@ -100,7 +101,8 @@ func refusedCommits(t *testing.T, db *Table) {
 	wantError(t, table.Place(t.Context(), list), "is gone")
 }
 
-// With an ordinary unique index, each job or epoch would add the row again.
+// A row with NULL in its key is refused if the table has an ordinary unique index. Such an index treats NULLs as
+// distinct, so each job or epoch would add the row again.
 func nullKeys(t *testing.T, db *Table) {
 	db.to.Key = []string{"v"}
 	query(t, db, "CREATE TABLE t (v text UNIQUE)")
@@ -165,7 +167,7 @@ func privateStaging(t *testing.T, db *Table) {
 	}
 }
 
-// Names and values arrive intact if the session would default to another encoding.
+// Names and values arrive intact even if the database connection would default to an encoding other than UTF-8.
 func otherEncoding(t *testing.T, db *Table) {
 	t.Setenv("PGOPTIONS", "-c client_encoding=LATIN1")
 	table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: "größe"}, "job-5")

@@ -21,7 +21,8 @@ import (
 // copyBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.
 const copyBytes = 4 << 20
 
-// stagedName is the format of OutputFile.aside: an attempt's number in the staging table, and its count of rows.
+// stagedName is the format string for OutputFile.aside. It holds the number that labels an attempt's rows in the
+// staging table, followed by the count of these rows.
 const stagedName = "%d-%d"
 
 // writer copies the rows of one attempt into the staging table.
@@ -31,8 +32,8 @@ type writer struct {
 	worker  string
 	attempt int64
 	session *session // nil before the first batch
-	columns []column // of the first batch
-	waiting *rows    // not sent yet
+	columns []column // the columns of the first batch
+	waiting *rows    // the rows that have not been sent yet
 
 	rows, bytes int64
 	note        func(*pb.Note)
@@ -61,7 +62,9 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
-	if w.table.readsTopic { // in other jobs, a NULL key is probably just a GROUP BY group
+	// Warn about NULL keys only if the job reads a topic. In other jobs, a NULL key is probably just a GROUP BY
+	// group.
+	if w.table.readsTopic {
 		w.table.noteNullKey(w.waiting.destination, batch, w.note)
 	}
 	add, leading := w.waiting.adder(batch), fmt.Appendf(nil, "%d\t", w.attempt)
@@ -128,7 +131,8 @@ func (w *writer) addColumns() ([]column, error) {
 	return d.columns, s.exec(w.ctx, "ALTER TABLE %s %s", s.beside(w.table.staging), strings.Join(changes, ", "))
 }
 
-// Finish sends the last rows, and returns an output that names them; nil if there are none.
+// Finish sends the remaining rows, and returns an output that identifies the attempt's rows in the staging table.
+// It returns nil if the attempt wrote no rows.
 func (w *writer) Finish() (*workpb.Output, error) {
 	defer w.Abandon()
 	if w.waiting == nil {

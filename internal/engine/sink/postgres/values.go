@@ -21,7 +21,7 @@ var markedTypes = map[string]string{
 	"UUID": "uuid", "JSON": "jsonb", "TIME WITH TIME ZONE": clockTZ, "UHUGEINT": "numeric", "BIGNUM": "numeric", "BIT": "bit varying",
 }
 
-// columnType returns the type of a new column for a field.
+// columnType returns the PostgreSQL type that a new column needs to store the field.
 func columnType(f arrow.Field) string { return cmp.Or(markedTypes[reader.MarkOf(f)], typeOf(f.Type)) }
 
 // typeOf returns PostgreSQL's name for a type.
@@ -63,7 +63,8 @@ func typeOf(t arrow.DataType) string {
 // valueEncoder appends the text of one value of a column, unless that value is NULL.
 type valueEncoder func(to []byte, row int) (text []byte, null bool)
 
-// encoderOf returns the encoder for values that go to a column. A list becomes an array if the column is one.
+// encoderOf returns the encoder for values that are written to column c. Lists are encoded as arrays if c has an
+// array type.
 func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncoder {
 	if c.IsArray && isList(f) {
 		return r.arrayEncoder(values.(array.ListLike), c)
@@ -83,9 +84,11 @@ func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncod
 	}
 }
 
-// repeatsKey reports whether an object in a JSON text has two keys of the same spelling.
+// repeatsKey reports whether any object in a JSON text has a duplicate key. Keys are compared as written, without
+// unescaping.
 func repeatsKey(text []byte) bool {
-	// keys holds the keys of the open objects, and starts holds the index of each object's first key.
+	// keys holds the keys of all objects that are still open. For each open object, the slice starts holds the
+	// index of its first key.
 	keys, starts := make([][]byte, 0, 32), make([]int, 0, 8)
 	var lastString []byte
 	for i := 0; i < len(text); i++ {
@@ -126,7 +129,8 @@ func (r *rows) textEncoder(f arrow.Field, values arrow.Array, c column) valueEnc
 			return append(to, texts[row]...), false
 		}
 	}
-	if t, is := f.Type.(*arrow.TimestampType); is && t.TimeZone != "" { // a column without a zone ignores the offset
+	// Write timestamps in the job's time zone, because a column without a time zone ignores the offset.
+	if t, is := f.Type.(*arrow.TimestampType); is && t.TimeZone != "" {
 		f.Type = &arrow.TimestampType{Unit: t.Unit, TimeZone: r.session.zone}
 		values = inType(values.(*array.Timestamp), f.Type.(*arrow.TimestampType))
 	}
@@ -145,7 +149,8 @@ func (r *rows) textEncoder(f arrow.Field, values arrow.Array, c column) valueEnc
 	}
 }
 
-// inType copies timestamps into a type with the same unit. The copy needs no release.
+// inType returns a copy of the timestamps that has type t, which must have the same unit. The caller need not
+// release the copy.
 func inType(values *array.Timestamp, t *arrow.TimestampType) arrow.Array {
 	b := array.NewTimestampBuilder(memory.NewGoAllocator(), t)
 	for row, value := range values.TimestampValues() {
@@ -216,8 +221,8 @@ func appendEscaped(text, value []byte) []byte {
 	return text
 }
 
-// converted returns nested values as JSON, and bytes as hexadecimal digits. It returns nil for other
-// columns, whose usual text PostgreSQL can read.
+// converted returns the text of each value in a column: JSON for nested values, and hexadecimal digits for bytes.
+// It returns nil for other columns, because PostgreSQL can read their ordinary text form.
 func (r *rows) converted(column arrow.Array, name string) (values [][]byte) {
 	switch typeOf(column.DataType()) {
 	case "bytea":

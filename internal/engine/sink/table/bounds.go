@@ -20,7 +20,7 @@ import (
 // the log.
 const maxBoundBytes = 64
 
-// boundsOf returns the statistics of a file's columns that are not nested.
+// boundsOf returns a Parquet file's column statistics, by column name. Nested columns are left out.
 func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]lake.Bounds {
 	all := map[string]lake.Bounds{}
 	for k := range footer.Schema.NumColumns() {
@@ -34,7 +34,8 @@ func boundsOf(footer *metadata.FileMetaData, columns []lake.Field) map[string]la
 	return all
 }
 
-// columnBounds combines the statistics of a column's row groups. A row group that contains NaN has no statistics.
+// columnBounds combines a column's statistics from all row groups. A row group in which the column contains NaN
+// has no statistics.
 func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake.Bounds, known bool) {
 	var groups []metadata.TypedStatistics // the row groups with a non-NULL value
 	for i := range footer.NumRowGroups() {
@@ -85,7 +86,8 @@ func extremes(stats metadata.TypedStatistics, typ string) (low, high any) {
 	case *metadata.Float64Statistics:
 		return s.Min(), s.Max()
 	case *metadata.ByteArrayStatistics:
-		// A footer omits a minimum or maximum longer than 4 KiB, which then reads as empty.
+		// A Parquet footer omits a minimum or maximum that is longer than 4 KiB. The omitted value is read as an
+		// empty string.
 		if typ == "VARCHAR" && len(s.Max()) > 0 && utf8.Valid(s.Min()) && utf8.Valid(s.Max()) {
 			return string(s.Min()), string(s.Max())
 		}
@@ -106,7 +108,7 @@ func signed(bytes []byte) *big.Int {
 	return n
 }
 
-// compare compares two results of extremes.
+// compare compares two values that the function extremes returned.
 func compare(a, b any) int {
 	switch a := a.(type) {
 	case *big.Int:
@@ -117,8 +119,8 @@ func compare(a, b any) int {
 	return cmp.Compare(a.(string), b.(string))
 }
 
-// boundText formats a result of extremes as a value of the given type. It returns nil if table logs can't
-// represent the value.
+// boundText formats a minimum or maximum, as returned by extremes, as a value of the given type. It returns nil if
+// a table's log can't represent the value.
 func boundText(value any, typ string) *string {
 	switch v := value.(type) {
 	case string:
@@ -159,5 +161,6 @@ func integerText(n *big.Int, typ arrow.DataType) *string {
 	return new(at.UTC().Format(layout))
 }
 
-// hasFourDigits reports whether a time's year is one that all readers of logs can parse.
+// hasFourDigits reports whether a time's year is between 1 and 9999. Some readers of table logs can't parse other
+// years.
 func hasFourDigits(at time.Time) bool { return 1 <= at.UTC().Year() && at.UTC().Year() <= 9999 }

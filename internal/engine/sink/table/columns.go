@@ -16,9 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// storedTypes maps each DuckDB type, except decimals, to the types that store it in a new Delta table and a new
-// Iceberg table. An empty name means that the format can't store the type. A value that the conversion would
-// change is refused when it is written.
+// storedTypes maps each DuckDB type, except decimals, to its storage types in a new Delta table and in a new
+// Iceberg table. An empty name means that the format can't store the type. If converting a value to the storage
+// type would change it, writing that value fails.
 var storedTypes = map[string]struct{ delta, iceberg string }{
 	"BOOLEAN": {"BOOLEAN", "BOOLEAN"}, "FLOAT": {"FLOAT", "FLOAT"}, "DOUBLE": {"DOUBLE", "DOUBLE"},
 	"TINYINT": {"TINYINT", "INTEGER"}, "SMALLINT": {"SMALLINT", "INTEGER"}, "INTEGER": {"INTEGER", "INTEGER"}, "BIGINT": {"BIGINT", "BIGINT"},
@@ -30,7 +30,7 @@ var storedTypes = map[string]struct{ delta, iceberg string }{
 	"TIMESTAMP_MS": {"TIMESTAMP", "TIMESTAMP"}, "TIMESTAMP_NS": {"TIMESTAMP", "TIMESTAMP"},
 }
 
-// newColumns returns the columns of a new table for records of a schema.
+// newColumns returns the columns that a new table needs to store records of the given schema.
 func (t *Table) newColumns(schema *arrow.Schema) ([]lake.Field, error) {
 	columns := make([]lake.Field, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
@@ -45,8 +45,8 @@ func (t *Table) newColumns(schema *arrow.Schema) ([]lake.Field, error) {
 	return columns, nil
 }
 
-// newField returns the table field that stores an Arrow field. If the table format can't store the field's type,
-// or a type nested in it, lacked names that type.
+// newField returns the table field that stores an Arrow field. If the table format doesn't support the field's
+// type, or a type nested in it, the second result is the name of the unsupported type.
 func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked string) {
 	f = lake.Field{Name: name, Type: format.FieldType(own)}
 	children := format.ChildrenOf(own)
@@ -80,7 +80,7 @@ func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked str
 // lacksType returns the error for a column whose type the table format lacks. The message suggests a cast.
 func (t *Table) lacksType(column, typ, lacked string) error {
 	wanted := "VARCHAR"
-	if strings.HasPrefix(lacked, "STRUCT") { // the struct's members are unnamed
+	if strings.HasPrefix(lacked, "STRUCT") { // a STRUCT is unsupported if its members have no names; suggest JSON
 		wanted = "JSON"
 	}
 	return processor.Fatal("%s tables lack the type %.100s of the column %q: select CAST(%s AS %.300s) AS %[4]s", t.title(), lacked, column,
@@ -105,13 +105,13 @@ func number(fields []lake.Field, last *int32) {
 	}
 }
 
-// checkPartitions refuses partition columns whose names or values can't be used in a folder name, or are
-// interpreted differently by different readers.
+// checkPartitions fails if a partition column's name or values can't be used in a folder name. It also fails if
+// different readers would interpret such a folder name differently.
 func checkPartitions(columns []lake.Field, partitionBy []string) error {
 	for _, name := range partitionBy {
 		at := indexOf(columns, name)
 		switch {
-		case at < 0: // the partition step reports the missing column
+		case at < 0: // skip a missing column: the partition step reports it
 		case strings.ContainsAny(name, "/="):
 			return processor.Fatal("a table can't be partitioned by the column %q: rename it without / and =", name)
 		case slices.Contains([]string{"FLOAT", "DOUBLE", "BLOB", "STRUCT", "LIST", "MAP"}, columns[at].Type):
@@ -140,7 +140,8 @@ func arrowField(f lake.Field) arrow.Field {
 	default:
 		field = format.SchemaOf([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
 	}
-	field.Nullable = !f.Required // some readers refuse an optional member for a required one
+	// Match the table's nullability, because some readers refuse a file in which a required member is optional.
+	field.Nullable = !f.Required
 	if f.ID != 0 {
 		keys, values := append(field.Metadata.Keys(), "PARQUET:field_id"), append(field.Metadata.Values(), strconv.Itoa(int(f.ID)))
 		field.Metadata = arrow.NewMetadata(keys, values)

@@ -26,19 +26,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job's files are removed only if no commit can ever name them. Place stages a record of its commit, and then
-// checks the staging folder's marker. Discard removes the marker, and then looks for the record. So if Discard
-// finds no record, no Place will commit. If it finds a record, a Place may still be running, and Discard races it
-// with an empty commit.
+// A job's files may be removed only when no commit can add them to the table any more. Place and Discard ensure
+// this by the order of their steps. Place stages a record of its commit, and then checks the staging folder's
+// marker. Discard removes the marker, and then looks for the record. So if Discard finds no record, no Place will
+// commit. If Discard finds a record, a Place may still be running, so Discard tries to preempt it with an empty
+// commit.
 
 const (
-	// recordName is the record's name in the staging folder.
+	// recordName is the name of the commit record's file in the staging folder.
 	recordName = "record"
-	// maxRecordBytes limits what is read of a record.
+	// maxRecordBytes is the maximum number of bytes read from a commit record.
 	maxRecordBytes = 1 << 30
 )
 
-// record describes a commit that has begun. Discard relies on the record, because it may run without a plan.
+// record describes a commit that has begun. Discard gets its information from the record, because Discard may run
+// without the job's plan.
 type record struct {
 	claim
 	Files []*workpb.OutputFile
@@ -50,7 +52,8 @@ type record struct {
 
 func (t *Table) draft() *workpb.BookmarkDraft { return t.job.GetPlan().GetBookmark() }
 
-// Mark implements sink.Target. The marker ends with the epoch that the job's commit will follow.
+// Mark implements sink.Target. The marker ends with the writer's current epoch, which the job's commit will
+// follow; see claim.
 func (t *Table) Mark(ctx context.Context) (string, error) {
 	after, err := t.lastEpoch(ctx, t.writer())
 	if err != nil {
@@ -59,7 +62,7 @@ func (t *Table) Mark(ctx context.Context) (string, error) {
 	return t.data().Mark(ctx, "_"+strconv.FormatInt(after, 10))
 }
 
-// recordOf returns the record for a commit list. The list comes from another worker.
+// recordOf returns the commit record for a commit list. It validates the list, which comes from another worker.
 func (t *Table) recordOf(list *workpb.CommitList) (*record, error) {
 	_, text, _ := strings.Cut(t.job.GetPlan().GetSinkMarker(), "_")
 	after, err := strconv.ParseInt(text, 10, 64)
@@ -92,7 +95,8 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 		return err
 	}
 	failed := t.commit(ctx, r, list.GetFiles())
-	last, err := t.lastEpoch(ctx, r.Writer) // also after a failure, since another try may have succeeded
+	// Read the outcome even if the commit failed, because another try may have succeeded.
+	last, err := t.lastEpoch(ctx, r.Writer)
 	if err != nil {
 		return t.inDoubt(cmp.Or(failed, err), r)
 	}
@@ -131,7 +135,7 @@ func (t *Table) changesNothing(list *workpb.CommitList) bool {
 // stage writes a commit's record to the staging folder. An existing record is never replaced, because its commit
 // may still be under way.
 func (t *Table) stage(ctx context.Context, r *record) error {
-	text, _ := json.Marshal(r) // it has only plain values
+	text, _ := json.Marshal(r) // can't fail: the record has only plain values
 	path := t.data().Staged(recordName)
 	err := lake.In(t.roots).Create(ctx, path, text)
 	if !errors.Is(err, fs.ErrExist) {
@@ -152,7 +156,8 @@ func (t *Table) read(ctx context.Context, path string) ([]byte, error) {
 	return io.ReadAll(io.NewSectionReader(file, 0, min(file.Size(), maxRecordBytes)))
 }
 
-// commit publishes a staged record's files, and tries to commit them.
+// commit gives the files of a staged commit record their final names, and then tries to add them to the table's
+// log.
 func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFile) error {
 	if err := t.data().Publish(ctx, files); err != nil {
 		return err
@@ -175,7 +180,7 @@ func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFil
 	return t.log.Commit(ctx, change)
 }
 
-// columnsOf returns the columns that a job's files were written for.
+// columnsOf returns the table columns that the job's attempts used when they wrote the files.
 func (t *Table) columnsOf(files []*workpb.OutputFile) ([]lake.Field, error) {
 	columns := fromProto(t.planned.GetColumns())
 	for _, file := range files {
@@ -189,8 +194,8 @@ func (t *Table) columnsOf(files []*workpb.OutputFile) ([]lake.Field, error) {
 	return columns, nil
 }
 
-// adding returns the change that adds published files to the table as it is now. The argument columns is nil if
-// there are no files and the result's columns are unknown.
+// adding returns the change that adds published files to the table's current snapshot. The argument columns is nil
+// if there are no files and the result's columns are unknown.
 func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) (_ *lake.Change, err error) {
 	c := &lake.Change{Folder: t.planned.GetFolder(), Columns: columns}
 	for _, name := range t.partitionBy() {
@@ -214,8 +219,8 @@ func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workp
 
 func (t *Table) partitionBy() []string { return t.job.GetPlan().GetFileEncoding().GetPartitionBy() }
 
-// takes reports whether the base snapshot of a change accepts files with the change's columns. The snapshot may
-// have additional optional columns.
+// takes reports whether files with the columns of c can be added to c's base snapshot. The snapshot may have
+// additional optional columns.
 func (t *Table) takes(c *lake.Change) bool {
 	theirs, n := c.Base.Columns, len(c.Columns)
 	hasColumns := len(theirs) >= n && slices.EqualFunc(theirs[:n], c.Columns, sameField) &&
@@ -251,12 +256,14 @@ func (t *Table) Discard(ctx context.Context) error {
 	return t.clear(ctx, data, r, outcome)
 }
 
-// isAbsent reports whether an error means that this worker can't have written a file.
+// isAbsent reports whether err means that a path doesn't exist or lies outside the worker's roots. In both cases,
+// this worker can't have written a file there.
 func isAbsent(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) || errors.As(err, new(*roots.Outside))
 }
 
-// findFolder returns the table's folder, as dataPath needs it.
+// findFolder returns the table's folder, for use as the argument of dataPath. If an Iceberg job has no plan,
+// findFolder looks the folder up.
 func (t *Table) findFolder(ctx context.Context) (string, error) {
 	if t.planned != nil || !t.isIceberg() {
 		return t.planned.GetFolder(), nil
@@ -270,8 +277,8 @@ func (t *Table) findFolder(ctx context.Context) (string, error) {
 	return t.log.NewFolder(ctx)
 }
 
-// decide settles an open commit by racing it with an empty commit, and returns the outcome. It doesn't create a
-// missing table to do so.
+// decide settles a commit whose outcome is still open, and returns the outcome. It tries to make an empty commit
+// in that commit's place; only one of the two can succeed. If the table doesn't exist, decide doesn't create it.
 func (t *Table) decide(ctx context.Context, c claim) (outcome, error) {
 	s, err := t.current(ctx)
 	if err != nil || s == nil {
@@ -284,7 +291,8 @@ func (t *Table) decide(ctx context.Context, c claim) (outcome, error) {
 	return c.outcome(last), err
 }
 
-// clear removes the staging folder of a commit that has begun, and the files that the table is sure not to need.
+// clear removes the staging folder of a commit that has begun. It also removes the files that, given the commit's
+// outcome, the table can't need.
 func (t *Table) clear(ctx context.Context, data sink.TableFolder, r *record, o outcome) (err error) {
 	if o == won {
 		err = data.Remove(ctx, r.Ended)

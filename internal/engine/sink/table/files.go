@@ -23,14 +23,17 @@ import (
 )
 
 const (
-	// tailBytes is how much of a file is read at first. Most footers are shorter.
+	// tailBytes is how many bytes are read from the end of a file in the first try to get its footer. Most footers
+	// are shorter.
 	tailBytes = 64 << 10
-	// trailerBytes follow a Parquet file's footer: its length, and the magic.
+	// trailerBytes is the number of bytes after a Parquet file's footer. They hold the footer's length and the
+	// magic bytes.
 	trailerBytes = 8
 )
 
-// describeFiles describes published files for the log. It reads the statistics from the files' footers, so that
-// they don't have to pass through the coordinator. Reading the footers also proves that the files exist.
+// describeFiles returns the log entries for published files. It reads the statistics from the files' footers, so
+// that the statistics don't have to pass through the coordinator. Reading the footers also proves that the files
+// exist.
 func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files []*workpb.OutputFile) ([]*lake.File, error) {
 	folder, err := location.Abs(t.dataPath(t.planned.GetFolder()))
 	if err != nil {
@@ -47,7 +50,8 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 			} else if err != nil {
 				return err
 			}
-			if !t.isIceberg() && !isWrittenFor(footer, columns) { // Iceberg's columns keep their IDs when they change
+			// An Iceberg table needs no such check, because its columns keep their IDs when they change.
+			if !t.isIceberg() && !isWrittenFor(footer, columns) {
 				return processor.Fatal("another writer has changed the columns of the table %s, so it can't take the rows that wait in %s: "+
 					"restore the columns, or start anew with --overwrite", t.name, file.GetName())
 			}
@@ -61,8 +65,8 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 	return described, calls.Wait()
 }
 
-// isWrittenFor reports whether a table has all the columns of a file. A stream's last epoch may have been written
-// before the current plan.
+// isWrittenFor reports whether every column of a file is among the table's columns. This may be false for a
+// stream's last epoch, which can be older than the current plan.
 func isWrittenFor(footer *metadata.FileMetaData, columns []lake.Field) bool {
 	schema, err := pqarrow.FromParquet(footer.Schema, nil, footer.KeyValueMetadata())
 	return err == nil && isPartOf(arrow.Field{Type: arrow.StructOf(schema.Fields()...)}, lake.Field{Type: "STRUCT", Children: columns})
@@ -116,7 +120,7 @@ func valuesOf(name string) map[string]*string {
 	return values
 }
 
-// partitionOf returns a key for a file's partition, however the values are spelled.
+// partitionOf returns a key for a file's partition. The key is the same for all spellings of the partition values.
 func partitionOf(c *lake.Change, file *lake.File) (key string) {
 	for _, name := range c.PartitionBy {
 		switch text := file.Values[name]; {

@@ -26,16 +26,16 @@ type fitter struct {
 	note    func(*pb.Note)
 
 	own, fitted *arrow.Schema // the last batch's schema before and after conversion
-	from        []int         // for each of the columns, its index in own; -1 if the records lack it
+	from        []int         // each table column's index in the schema own; -1 if the records lack it
 }
 
 func (t *Table) newFitter() *fitter {
 	return &fitter{table: t, columns: fromProto(t.planned.GetColumns())}
 }
 
-// Fit returns the table's columns, for a result whose columns are known. It refuses a column that can't fit
-// regardless of its values. The function mayBeNull reports whether a column of the given type may consist only of
-// NULLs, which fit any type.
+// Fit returns the table's columns for a result whose columns are known. It fails if a result column can never fit
+// the table, whatever its values are. The function mayBeNull reports whether a column of the given type might hold
+// only NULLs. Such a column fits any type.
 func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool) ([]*workpb.LakeField, error) {
 	f := t.newFitter()
 	if err := f.match(format.SchemaOf(result)); err != nil {
@@ -49,7 +49,7 @@ func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool) ([
 	return toProto(f.columns), nil
 }
 
-// match prepares for records of a schema.
+// match prepares the fitter for records with the given schema.
 func (f *fitter) match(own *arrow.Schema) (err error) {
 	if f.columns == nil {
 		if f.columns, err = f.table.newColumns(own); err != nil {
@@ -82,7 +82,8 @@ func (f *fitter) match(own *arrow.Schema) (err error) {
 	return checkPartitions(f.columns, f.table.partitionBy())
 }
 
-// newMember returns the path of a column, or of a member inside one, that a table's fields lack; "" if there is none.
+// newMember looks for a column or a nested member that is in own but not in theirs, the table's fields. It returns
+// the path of the first such field, or "" if there is none.
 func newMember(own []arrow.Field, theirs []lake.Field) string {
 	for _, field := range own {
 		at := indexOf(theirs, field.Name)
@@ -91,7 +92,7 @@ func newMember(own []arrow.Field, theirs []lake.Field) string {
 		}
 		children, known := format.ChildrenOf(format.Plain(field)), theirs[at].Children
 		if isStruct := field.Type.ID() == arrow.STRUCT; isStruct != (theirs[at].Type == "STRUCT") || !isStruct && len(children) != len(known) {
-			continue // the conversion refuses it
+			continue // the types don't match, which the conversion reports later
 		} else if !isStruct {
 			for i := range children {
 				children[i].Name = known[i].Name
@@ -159,8 +160,8 @@ func (t *Table) isPartition(column string) bool {
 	return slices.ContainsFunc(t.partitionBy(), func(name string) bool { return sqlname.Equal(name, column) })
 }
 
-// mayNamePartition reports whether a partition value survives a round trip through the log. For example, Delta
-// reads an empty text as NULL.
+// mayNamePartition reports whether a partition value would be read back unchanged from the table's log. An empty
+// text is not: Delta reads it as NULL.
 func (t *Table) mayNamePartition(values arrow.Array, row int) bool {
 	switch c := values.(type) {
 	case *array.String:
@@ -173,7 +174,8 @@ func (t *Table) mayNamePartition(values arrow.Array, row int) bool {
 	return true
 }
 
-// hasForbiddenNull reports whether the rows [from, to) have NULL in a required field whose parent is not NULL.
+// hasForbiddenNull reports whether a required field is NULL in any of the rows [from, to). A NULL doesn't count if
+// the field's parent is NULL too.
 func hasForbiddenNull(f lake.Field, values arrow.Array, from, to int) bool {
 	if !mayForbid(f, values) {
 		return false
@@ -191,7 +193,8 @@ func hasForbiddenNull(f lake.Field, values arrow.Array, from, to int) bool {
 	return false
 }
 
-// mayForbid reports whether a required field has any NULL.
+// mayForbid reports whether f, or a field nested in it, is required and has any NULL. It is a quick check before
+// hasForbiddenNull.
 func mayForbid(f lake.Field, values arrow.Array) bool {
 	for i, child := range f.Children {
 		if values.Len() == 0 {
@@ -227,7 +230,7 @@ func (w *writer) OnNote(tell func(*pb.Note)) { w.fitter.note = tell }
 
 // WriteRecords implements sink.Writer.
 func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
-	if batch.NumRows() == 0 { // an empty batch may have placeholder columns
+	if batch.NumRows() == 0 { // skip an empty batch, because its columns may be placeholders
 		return nil
 	}
 	fitted, err := w.fitter.fit(batch)

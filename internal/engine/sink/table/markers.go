@@ -23,16 +23,17 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// markersFolder is the folder of marker files, beside the data files. A bookmark's marker doesn't fit into an
-// epoch number, so each commit first creates a file here that is named after its marker. The file is valid while
-// the log has the marker's stamp.
+// markersFolder is the folder that holds bookmark marker files, beside the data files. The table's log stores only
+// one number per writer, and a marker doesn't fit into that number. So each commit first creates a file here that
+// is named after its marker. The file is valid as long as the number in the log contains the marker's hash; see
+// markerStamp.
 const markersFolder = "_bookmarks"
 
 func markerName(m *workpb.BookmarkMarker) string {
 	return path.Join(markersFolder, bookmark.FormatMarker(m))
 }
 
-// markerStamp returns a hash of a marker, which is never 0.
+// markerStamp returns a hash of a marker. The hash is never 0.
 func markerStamp(m *workpb.BookmarkMarker) uint32 {
 	sum := sha256.Sum256([]byte(bookmark.FormatMarker(m)))
 	return max(binary.BigEndian.Uint32(sum[:]), 1)
@@ -42,8 +43,8 @@ func (t *Table) isOwnMarker(m *workpb.BookmarkMarker) bool {
 	return proto.Equal(m, t.draft().GetMarker())
 }
 
-// checkMarkerNames refuses a record whose marker names are not marker files, because the commit may remove these
-// files.
+// checkMarkerNames fails unless every marker name in a commit record is the name of a marker file. The check is
+// needed because the commit may remove the named files.
 func (t *Table) checkMarkerNames(r *record) error {
 	for _, name := range append(slices.Clone(r.Ended), r.Marker) {
 		if text, ok := strings.CutPrefix(name, markersFolder+"/"); name != "" && (!ok || bookmark.ParseMarker(text) == nil) {
@@ -80,7 +81,8 @@ func (t *Table) markerPath(folder string, m *workpb.BookmarkMarker) string {
 	return location.Join(t.dataPath(folder), markerName(m))
 }
 
-// filesAt returns the number stored in a marker file: how many data files the bookmark has added and not replaced.
+// filesAt returns the number that is stored in a marker's file. It counts the data files that the bookmark has
+// added and not yet replaced.
 func (t *Table) filesAt(ctx context.Context, folder string, m *workpb.BookmarkMarker) (int, error) {
 	text, err := t.read(ctx, t.markerPath(folder, m))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -108,7 +110,7 @@ func (t *Table) listMarkers(ctx context.Context, folder string) (all []*workpb.B
 	return all, nil
 }
 
-// Markers implements sink.Marked. Only the job's own bookmark can count as emptied.
+// Markers implements sink.Marked. The result's Emptied list can contain only the job's own bookmark.
 func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 	s, err := t.current(ctx)
 	if err != nil || s == nil {
@@ -143,7 +145,7 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 }
 
 // lacksRows reports whether another program has emptied the table since a marker's commit, or has undone that
-// commit. The log keeps the writer's epoch in both cases.
+// commit. The writer's epoch can't reveal this, because the log keeps the epoch in both cases.
 func (t *Table) lacksRows(ctx context.Context, s *lake.Snapshot, writer string, m *workpb.BookmarkMarker) (bool, error) {
 	if undone, err := t.log.Undone(ctx, writer); err != nil || undone {
 		return undone, err

@@ -13,7 +13,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// chooseReplaced adds to a change the files that it replaces.
+// chooseReplaced finds the existing files that the commit replaces, and records them in c.
 func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) {
 	mode, repair := sink.ModeOf(t.job), t.job.GetRepair()
 	ofPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
@@ -33,8 +33,8 @@ func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) 
 	return err
 }
 
-// replacePlanned makes a change replace a part of the snapshot that the planner has found. The commit then fails
-// if another writer has changed that part since.
+// replacePlanned makes c replace the given part of the table, based on the snapshot that the planner saw. The
+// commit then fails if another writer has changed that part since planning.
 func (t *Table) replacePlanned(ctx context.Context, c *lake.Change, part lake.Replaces) (err error) {
 	if c.Replaces = part; t.planned.GetId() == "" {
 		c.Base = nil
@@ -44,8 +44,8 @@ func (t *Table) replacePlanned(ctx context.Context, c *lake.Change, part lake.Re
 	return err
 }
 
-// split divides the files of a snapshot into the files written by any of the owners, and all others. The snapshot
-// may be nil.
+// split divides a snapshot's files into two groups: files written by one of the owners (see sink.IsPartOf), and
+// all other files. The snapshot may be nil.
 func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (own, others []*lake.File, _ error) {
 	if s == nil {
 		return nil, nil, nil
@@ -62,8 +62,8 @@ func (t *Table) split(ctx context.Context, s *lake.Snapshot, owners []string) (o
 	return own, others, nil
 }
 
-// earlierTotals returns the files that hold a bookmark's totals. It fails if these files have changed since they
-// were written, because other files may then hold a part of the totals.
+// earlierTotals returns the files that hold the running totals of the job's bookmark. It fails if another writer
+// has changed these files, because some of the totals may then have moved to other files.
 func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.File, error) {
 	written, err := t.filesAt(ctx, t.planned.GetFolder(), t.draft().GetFound())
 	if err != nil {
@@ -77,16 +77,17 @@ func (t *Table) earlierTotals(ctx context.Context, s *lake.Snapshot) ([]*lake.Fi
 	return own, err
 }
 
-// unchanged returns the files of a snapshot that were written by any of the owners and have no deleted rows.
+// unchanged returns the snapshot's files that were written by one of the owners (see sink.IsPartOf), leaving out
+// files that have deleted rows.
 func (t *Table) unchanged(ctx context.Context, s *lake.Snapshot, owners []string) ([]*lake.File, error) {
 	own, _, err := t.split(ctx, s, owners)
 	return slices.DeleteFunc(own, func(f *lake.File) bool { return len(f.Deletes) > 0 }), err
 }
 
-// checkEarlierCommits refuses to plan a job if the table already has rows of the job that the coordinator doesn't
-// know about.
+// checkEarlierCommits fails if this job has already committed rows to the table without the coordinator's
+// knowledge. It is called during planning.
 func (t *Table) checkEarlierCommits(ctx context.Context) error {
-	if t.job.GetSpec().GetIncremental() { // the bookmark tracks the commits
+	if t.job.GetSpec().GetIncremental() { // no check is needed, because the bookmark tracks the commits
 		return nil
 	}
 	last, err := t.lastEpoch(ctx, t.writer())
@@ -97,8 +98,8 @@ func (t *Table) checkEarlierCommits(ctx context.Context) error {
 	return processor.Fatal("the table %s has the rows of this job's last try, which was stopped after its commit: another try would double them", t.name)
 }
 
-// commitNames returns the names of a job's earlier commits, which identify their files, and the total number of
-// these files.
+// commitNames returns the names of the job's earlier commits, and the total number of files that these commits
+// wrote. Each file's name includes the name of its commit.
 func (t *Table) commitNames() (owners []string, files int64) {
 	for _, c := range t.job.GetCommits() {
 		owners, files = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry())), files+c.GetFiles()
@@ -120,9 +121,9 @@ func (t *Table) earlierFiles(ctx context.Context, s *lake.Snapshot) ([]*lake.Fil
 	return own, err
 }
 
-// checkPartitionsAreOwn refuses a retry that adds to a partition that has only rows of other writers. The retry
-// can't tell whether these rows are newer than the job, or are older and remain because the job set aside all its
-// records for the partition.
+// checkPartitionsAreOwn fails if a retry would add rows to a partition in which all existing rows come from other
+// writers. Those rows may be newer than the job. They may also be older rows that survived because the job set
+// aside all its records for the partition. The retry can't tell which.
 func (t *Table) checkPartitionsAreOwn(ctx context.Context, c *lake.Change) error {
 	owners, _ := t.commitNames()
 	own, others, err := t.split(ctx, c.Base, owners)

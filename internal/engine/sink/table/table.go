@@ -27,7 +27,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Table is one job's output table. It is a sink.Target and a sink.Marked, and the sink.Gatherer of a stream.
+// Table is one job's output table. It implements sink.Target and sink.Marked. For streams, it also implements
+// sink.Gatherer.
 type Table struct {
 	roots   *roots.Roots
 	rules   *network.Rules
@@ -40,7 +41,8 @@ type Table struct {
 	epochs sink.Gatherer  // see stream
 }
 
-// Known returns the format of a job's output table, if its spec or its plan shows that it has one.
+// Known returns the format (Delta or Iceberg) of a job's output table, based only on the job's spec and plan. The
+// format is unspecified if neither shows that the output is a table.
 func Known(job *workpb.JobContext) pb.Format {
 	if job.GetPlan().GetOutputTable() != nil {
 		return cmp.Or(jobspec.TableFormat(job.GetSpec().GetSink()), pb.Format_FORMAT_DELTA)
@@ -48,8 +50,8 @@ func Known(job *workpb.JobContext) pb.Format {
 	return jobspec.TableFormat(job.GetSpec().GetSink())
 }
 
-// Detect returns the format of an output, if it is a table. It ignores errors, because the folder's own checks
-// report them.
+// Detect returns the table format of an output, or the unspecified format if the output is not a table. It ignores
+// errors, because the checks for a plain output folder report them later.
 func Detect(ctx context.Context, r *roots.Roots, to *pb.Sink) pb.Format {
 	if named := jobspec.TableFormat(to); named != pb.Format_FORMAT_UNSPECIFIED || to.GetFiles() == nil {
 		return named
@@ -62,7 +64,8 @@ func Detect(ctx context.Context, r *roots.Roots, to *pb.Sink) pb.Format {
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// New returns a job's output as a table, within a worker's roots and addresses. It reads nothing.
+// New returns a job's output table. Access is confined to the worker's data roots and network rules. New itself
+// reads nothing.
 func New(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) *Table {
 	return &Table{
 		roots: r, rules: rules, job: job, name: job.GetSpec().GetSink().GetFiles().GetFolder(),
@@ -72,7 +75,8 @@ func New(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) *Table {
 
 func (t *Table) isIceberg() bool { return t.format == pb.Format_FORMAT_ICEBERG }
 
-// open sets t.log on first use. An attempt that only writes files needs no catalog.
+// open initializes t.log if it is not yet set. This is done lazily, because an attempt that only writes data files
+// doesn't need the catalog.
 func (t *Table) open() (err error) {
 	switch {
 	case t.log != nil:
@@ -106,9 +110,9 @@ func (t *Table) lastEpoch(ctx context.Context, writer string) (int64, error) {
 	return t.log.Committed(ctx, writer)
 }
 
-// dataPath returns the folder for the data files, given the table's folder. For a Delta table it uses the path in
-// the spec, because the plan comes from another worker. That path may be relative; on a host, it then refers to
-// the user's machine.
+// dataPath returns the folder for the data files, given the table's folder. For a Delta table it ignores the
+// argument, which comes from another worker's plan, and uses the path in the job's spec. That path may be
+// relative. With `run --ssh`, a relative path refers to the user's machine.
 func (t *Table) dataPath(folder string) string {
 	if t.isIceberg() {
 		return location.Join(folder, "data")
@@ -123,7 +127,8 @@ func (t *Table) dataIn(folder string) sink.TableFolder {
 // data returns the folder for the data files of a planned job.
 func (t *Table) data() sink.TableFolder { return t.dataIn(t.planned.GetFolder()) }
 
-// Describe returns the table as it is now, and its partition columns. It refuses a table that can't be written to.
+// Describe returns the table's current description and its partition columns. It fails if the table can't be
+// written to.
 func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionBy []string, _ error) {
 	s, err := t.current(ctx)
 	if err != nil {
@@ -132,7 +137,8 @@ func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionB
 	if s != nil {
 		return &workpb.OutputTable{Folder: s.Folder, Id: s.ID, Version: s.Version, Columns: toProto(s.Columns)}, s.PartitionBy, t.log.CheckWritable(s)
 	}
-	if t.isIceberg() && t.job.GetPlanOnly() { // asking for a folder may create a namespace
+	// A job that is only planned must change nothing, and NewFolder may create a namespace in the catalog.
+	if t.isIceberg() && t.job.GetPlanOnly() {
 		return &workpb.OutputTable{}, nil, nil
 	}
 	folder, err := t.log.NewFolder(ctx)
@@ -142,8 +148,8 @@ func (t *Table) Describe(ctx context.Context) (_ *workpb.OutputTable, partitionB
 	return &workpb.OutputTable{Folder: folder}, nil, err
 }
 
-// checkUnused refuses to create a Delta table in a folder that holds other files, because a vacuum would delete
-// them.
+// checkUnused fails if the folder for a new Delta table already holds other files, because Delta's VACUUM would
+// delete them.
 func (t *Table) checkUnused(ctx context.Context, folder string) error {
 	if err := source.CheckUnmanaged(ctx, t.roots, location.Dir(folder)); err != nil {
 		return err
@@ -210,13 +216,14 @@ func (t *Table) Begin(ctx context.Context, worker, attempt string, _ []*workpb.S
 	return &writer{TableWriter: files, fitter: t.newFitter()}, nil
 }
 
-// List implements sink.Target. The list's Remove field names the markers of the bookmarks that the commit ends.
+// List implements sink.Target. The list's Remove field names the bookmark markers that the commit makes obsolete.
 func (t *Table) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	list := &workpb.CommitList{Files: files}
 	if found := t.draft().GetFound(); found != nil {
 		list.Remove = [][]byte{[]byte(markerName(found))}
 	}
-	if sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE { // a marker must not outlast its rows
+	// An overwrite deletes the rows of other bookmarks, so it must remove their markers too.
+	if sink.ModeOf(t.job) == pb.IfExists_IF_EXISTS_OVERWRITE {
 		all, err := t.listMarkers(ctx, t.planned.GetFolder())
 		if err != nil {
 			return nil, err

@@ -28,13 +28,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// lab has one Delta table with the text column v.
+// lab is a test fixture with one Delta table, which has the text column v.
 type lab struct {
 	*testing.T
 	folder string
 }
 
-// everywhere runs a test on a file system, and as a long test in a bucket.
+// everywhere runs a test on a file system. If long tests are enabled, it also runs the test in a bucket.
 func everywhere(t *testing.T, test func(lab)) {
 	t.Run("disk", func(t *testing.T) { test(lab{t, filepath.Join(t.TempDir(), "t")}) })
 	t.Run("bucket", func(t *testing.T) {
@@ -68,7 +68,7 @@ func (l lab) job(id string, mode pb.IfExists) *workpb.JobContext {
 
 func tableOf(job *workpb.JobContext) *Table { return New(nil, nil, job) }
 
-// plan does what the planner does.
+// plan prepares a job in the same way as the planner.
 func (l lab) plan(job *workpb.JobContext) *workpb.JobContext {
 	l.Helper()
 	var err error
@@ -83,7 +83,8 @@ func (l lab) plan(job *workpb.JobContext) *workpb.JobContext {
 	return job
 }
 
-// write runs an attempt that wins with some rows, and one that loses. It returns the commit's list.
+// write runs a winning attempt that writes the given number of rows, and a losing attempt. It returns the commit
+// list.
 func (l lab) write(job *workpb.JobContext, rows int) *workpb.CommitList {
 	l.Helper()
 	file := &workpb.OutputFile{}
@@ -108,8 +109,8 @@ func (l lab) run(job *workpb.JobContext, rows int) {
 	l.check(tableOf(job).Place(l.Context(), list))
 }
 
-// want checks the number of rows in each of the table's files. It also checks that the folder has `others` data
-// files that the table doesn't use, and no staged files.
+// want checks the number of rows in each of the table's files. It also checks that the folder has no staged files.
+// The argument others is the expected number of data files that the table doesn't use.
 func (l lab) want(others int, rows ...int64) {
 	l.Helper()
 	t := tableOf(l.job("reader", 0))
@@ -135,7 +136,7 @@ func (l lab) want(others int, rows ...int64) {
 	}
 }
 
-// interrupted is a log that calls a function in place of a commit.
+// interrupted wraps a table's log, and calls a function instead of committing.
 type interrupted struct {
 	lake.Committer
 	commit func(do func() error) error
@@ -152,7 +153,7 @@ func (l lab) interrupt(job *workpb.JobContext, commit func(do func() error) erro
 	return t
 }
 
-// discard calls Discard without a plan, as the cleanup of an expired record does.
+// discard calls Discard without a plan, as happens when the record of an expired run is cleaned up.
 func (l lab) discard(job *workpb.JobContext) {
 	l.Helper()
 	l.check(tableOf(&workpb.JobContext{JobId: job.GetJobId(), Retry: job.GetRetry(), Spec: job.GetSpec()}).Discard(l.Context()))
@@ -195,7 +196,7 @@ func TestDiscardRemovesOnlyFilesThatNoCommitNames(t *testing.T) {
 	})
 }
 
-// unreachable is a log that makes a commit, and then stops answering.
+// unreachable wraps a table's log. It makes one commit, and then stops answering.
 type unreachable struct{ lake.Committer }
 
 func (unreachable) Committed(context.Context, string) (int64, error) { return 0, fs.ErrClosed }
@@ -267,7 +268,7 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		wantNext(own, "2")
 		wantNext(other, "bookmark_lost")
 
-		// The next job's planner overtakes a commit that is about to be made.
+		// The next job is planned just before this job commits to the table's log, and so preempts the commit.
 		job, list = begin(own, 3)
 		slow := own
 		slow.SinkOf = func(job *workpb.JobContext) sink.Sink {
@@ -276,7 +277,8 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 		l.fails(sinktest.Commit(ctx, slow, job, list), "")
 		l.want(0, 1)
 
-		// The next job's planner finds a commit that the store doesn't know yet.
+		// The next job's planner finds a commit that is in the table's log, but is not yet recorded as done in the
+		// store.
 		job, list = begin(own, 4)
 		slow.SinkOf = func(job *workpb.JobContext) sink.Sink {
 			return l.interrupt(job, func(commit func() error) error { defer wantNext(own, "3"); return commit() })

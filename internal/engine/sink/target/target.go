@@ -19,7 +19,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Of returns a job's sink, within a worker's roots and addresses; nil if the result goes to the client.
+// Of returns a job's sink, or nil if the result goes to the client. The sink is confined to the worker's data
+// roots and network rules.
 func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink {
 	ends := job.GetSpec().GetFollow() == nil
 	switch to := job.GetSpec().GetSink(); {
@@ -37,7 +38,8 @@ func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink 
 	return nil
 }
 
-// Staging returns a job's sink if the job stages its result there. It is nil for a stream.
+// Staging returns a job's sink if that sink has a staging area, and otherwise nil. It always returns nil for a
+// stream.
 func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Target {
 	if to, stages := Of(r, rules, job).(sink.Target); stages && job.GetSpec().GetFollow() == nil {
 		return to
@@ -45,8 +47,8 @@ func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.
 	return nil
 }
 
-// Discard removes what an ended job has staged, if anything. If the job has no plan, Discard allows for the output
-// folder being a Delta table.
+// Discard removes any output that an ended job has staged. If the job has no plan, its output folder may or may
+// not be a Delta table, so Discard handles both cases.
 func Discard(ctx context.Context, r *roots.Roots, rules *network.Rules, job *workpb.JobContext) error {
 	to := Staging(r, rules, job)
 	if to == nil {
@@ -58,7 +60,8 @@ func Discard(ctx context.Context, r *roots.Roots, rules *network.Rules, job *wor
 	return to.Discard(ctx)
 }
 
-// Bookmarks returns the bookmarks of a store, whose outputs lie within a worker's roots and addresses.
+// Bookmarks returns the sink.Bookmarks for a store. Access to the bookmarks' outputs is confined to the worker's
+// data roots and network rules.
 func Bookmarks(r *roots.Roots, rules *network.Rules, s store.Store) sink.Bookmarks {
 	return sink.Bookmarks{Store: s, SinkOf: func(job *workpb.JobContext) sink.Sink { return Of(r, rules, job) }}
 }
@@ -71,16 +74,18 @@ func prefixOf(job *workpb.JobContext) string {
 	return ""
 }
 
-// senderOf returns the name under which a job's mark is stored. A stream has one mark, and a finite job has one
-// mark per result.
+// senderOf returns the name under which a job's progress mark is stored. All jobs of a stream share one mark, and
+// so do all jobs of a bookmark. Any other job has a separate mark for each result that it sends.
 func senderOf(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
 		return sink.WriterOf(job)
 	case prefixOf(job) != "":
 		return prefixOf(job)
-	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a run that lost the end of its log plans the same retry again
+	// Leave the plan's marker out: a run that has lost the end of its log plans the same retry again, and must
+	// find the same mark.
+	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED:
 		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
 	}
-	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // job IDs alone can repeat over the years
+	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // add the marker, because job IDs can repeat over the years
 }

@@ -12,10 +12,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/schema"
 )
 
-// maxSchemas limits the schemas that one writer registers.
+// maxSchemas limits how many schemas one writer may add to the schema registry.
 const maxSchemas = 100
 
-// checkRegistry fails if the job has a registry that this worker may not reach.
+// checkRegistry fails if the job names a schema registry that this worker is not allowed to reach.
 func (k *Kafka) checkRegistry() error {
 	if k.To.GetRegistry() == "" {
 		return nil

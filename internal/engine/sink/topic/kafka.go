@@ -30,9 +30,9 @@ import (
 )
 
 const (
-	// defaultBatchBytes is the limit for a topic whose max.message.bytes can't be read.
+	// defaultBatchBytes is the batch size limit that is assumed if a topic's max.message.bytes can't be read.
 	defaultBatchBytes = 1_000_012
-	// maxBatchBytes keeps a request below the brokers' default limit.
+	// maxBatchBytes caps the size of a batch, so that a request stays below the brokers' default size limit.
 	maxBatchBytes = 64 << 20
 	// batchOverhead is the room for the headers around one message, in bytes.
 	batchOverhead = 128
@@ -45,19 +45,21 @@ const (
 	stopTime = 2 * time.Second
 )
 
-// Kafka writes to a topic: the messages of an epoch and its mark in one transaction.
+// Kafka is the sink that writes to a Kafka topic. It writes an epoch's messages and its progress mark in one
+// transaction.
 type Kafka struct {
 	To *pb.Kafka
-	// Network holds the allowed addresses.
+	// Network limits the addresses that the sink may connect to.
 	Network *network.Rules
 	// Job identifies the writer.
 	Job string
 	// Bookmark is the bookmark.Prefix of an incremental job. If it is set, Job is derived from it.
 	Bookmark string
-	// Ends means that the job is finite. Unlike a stream, it fails if the brokers don't answer.
+	// Ends is true for a finite job, and false for a stream. Only a finite job fails if the brokers don't answer.
 	Ends bool
 
-	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
+	// clients are two Kafka clients that are used alternately. After a commit, a broker delays the same client's
+	// next transaction for a while.
 	clients  [2]*kgo.Client
 	turn     int
 	limit    int               // the topic's maximum batch size, in bytes
@@ -121,8 +123,8 @@ func (k *Kafka) keyIn(names []string) (int, error) {
 // EpochRecords implements sink.Receiver.
 func (k *Kafka) EpochRecords() int64 { return epochRecords }
 
-// Fence aborts the transactions of the job's earlier writers, and then reads the last mark. In the other order, an
-// earlier writer could still commit a newer mark.
+// Fence aborts the transactions of the job's earlier writers, and then reads the last mark. If it read the mark
+// first, an earlier writer could still commit a newer mark.
 func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	if err := k.prepare(ctx); err != nil {
 		return nil, err
@@ -161,10 +163,11 @@ func (k *Kafka) prepare(ctx context.Context) error {
 	return createMarks(ctx, client)
 }
 
-// readLimit finds the largest batch that the topic accepts.
+// readLimit sets k.limit to the size of the largest batch that the topic accepts.
 func (k *Kafka) readLimit(ctx context.Context, client *kgo.Client) {
 	k.limit = defaultBatchBytes
-	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the permission
+	// Ignore the error and keep the default limit, because the user may lack the permission to read the config.
+	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0])
 	for _, topic := range topics {
 		for _, config := range topic.Configs {
 			if n, err := strconv.Atoi(config.MaybeValue()); err == nil && config.Key == "max.message.bytes" {
@@ -229,8 +232,8 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	return nil
 }
 
-// firstError returns the first error among a transaction's messages. For a denial it names all denied topics,
-// because older brokers deny all topics of a transaction together.
+// firstError returns the first error among a transaction's messages. If access was denied, the error names every
+// denied topic. Older brokers deny all topics of a transaction together, so the first topic may not be the cause.
 func firstError(results kgo.ProduceResults) error {
 	var denied []string
 	for _, r := range results {
@@ -244,9 +247,9 @@ func firstError(results kgo.ProduceResults) error {
 	return results.FirstErr()
 }
 
-// limitTransaction returns the context for one transaction. It ends stopTime later than ctx, because a transaction
-// that is left open blocks the topic's consumers. If the context expires, the client is closed, since it would
-// otherwise wait forever for a dead broker.
+// limitTransaction returns the context for one transaction. The context lasts stopTime longer than ctx, so that
+// the transaction can be ended: an open transaction blocks the topic's consumers. If the context expires, the
+// client is closed, since it would otherwise wait forever for a dead broker.
 func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Context, done func()) {
 	limited, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), transactionTime, errors.New("the brokers don't answer"))
 	keepClient := context.AfterFunc(limited, client.Close)
@@ -258,7 +261,8 @@ func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Contex
 	}
 }
 
-// messages returns one message for each line of text, or for each row as JSON or Avro.
+// messages converts results to Kafka messages. Each line of text becomes one message, and so does each row,
+// encoded as JSON or Avro.
 func (k *Kafka) messages(ctx context.Context, r *sink.Results) (messages []*kgo.Record, err error) {
 	topic := k.To.GetTopics()[0]
 	for line := range bytes.Lines(r.Text) {

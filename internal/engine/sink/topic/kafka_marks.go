@@ -18,16 +18,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// marks is the compacted topic that holds each job's mark. The head has the key JOB. The base
-// is cut into chunks with the keys JOB/0, JOB/1 and so on, which the head's headers list.
+// marks is the name of the compacted topic that holds each job's progress mark. A mark has a head and an optional
+// base; see sink.Sink. The head is stored under the job's name, JOB. The base is cut into chunks with the keys
+// JOB/0, JOB/1 and so on. The headers of the head's message list these chunks.
 const marks = "millrace-progress"
 
 // marksRights are the permissions that a writer needs on the marks topic.
 const marksRights = "Read and Write on the topic " + marks
 
-// createMarks creates the marks topic, unless it exists. It checks for the topic first, because few users may
-// create topics. It asks for small segments, because every job reads the whole topic when it starts, and Kafka
-// compacts only closed segments. Some hosted services refuse this setting.
+// createMarks creates the marks topic, unless it exists. It checks for the topic first, because few users have
+// permission to create topics. It asks for small segments, because every job reads the whole topic when it starts,
+// and Kafka compacts only closed segments. Some hosted services refuse the segment setting.
 func createMarks(ctx context.Context, client *kgo.Client) error {
 	_, err := idOf(ctx, client, marks, false)
 	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
@@ -51,8 +52,8 @@ func createMarks(ctx context.Context, client *kgo.Client) error {
 // partitions.
 type partitioner struct{}
 
-// ForTopic returns the partitioner for a topic. Results use the client's default, which hashes keys as Java's
-// client does.
+// ForTopic returns the partitioner for a topic. The output topic gets the client's default partitioner, which
+// hashes keys in the same way as the Java client.
 func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	if topic == marks {
 		return kgo.ManualPartitioner().ForTopic(topic)
@@ -60,7 +61,8 @@ func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	return kgo.UniformBytesPartitioner(64<<10, true, true, nil).ForTopic(topic)
 }
 
-// markMessages returns the chunks of the base if it has changed, and then the head.
+// markMessages returns the messages that store a mark. The chunks of the mark's base come first, and are left out
+// if the base is unchanged. The last message holds the mark's head.
 func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	last, changed := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}, !bytes.Equal(base, k.base)
 	for chunk := range slices.Chunk(base, sink.MaxHeadBytes) {
@@ -73,15 +75,16 @@ func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	return append(messages, last)
 }
 
-// commitTime is how long Last waits for an open transaction of the job. A commit takes a moment to reach all
-// partitions, but the transaction of a dead writer stays open until the next Fence, or for transactionTime.
+// commitTime is how long Last waits for an open transaction of the job to end. Some waiting is needed, because a
+// commit takes a moment to reach all partitions. The wait is limited, because a dead writer's transaction stays
+// open until the next Fence, or until transactionTime has passed.
 const commitTime = 3 * time.Second
 
 // Last returns the last mark of the job.
 func (k *Kafka) Last(ctx context.Context) ([]byte, error) { return k.last(ctx, commitTime) }
 
-// last returns the job's last mark. If a transaction is still open after the duration patience, last treats it as
-// aborted.
+// last returns the job's last mark. The argument patience is how long to wait for an open transaction. After that
+// time, the transaction is treated as aborted.
 func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error) {
 	if err := k.checkTopic(); err != nil {
 		return nil, err
@@ -108,8 +111,9 @@ func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error
 	return sink.JoinMark(head, slices.Concat(base...)), nil
 }
 
-// scanMarks visits the job's committed messages. It also reads uncommitted messages, and tracks their transactions
-// itself. Otherwise the open transaction of a frozen job would hide the later messages of all jobs.
+// scanMarks calls visit for each of the job's committed messages in the marks topic. It reads at the isolation
+// level "read uncommitted", and tracks the transactions itself. With "read committed", the open transaction of one
+// frozen job would hide the later messages of all jobs.
 func (k *Kafka) scanMarks(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
 	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
 		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
@@ -171,7 +175,8 @@ type written struct {
 	open bool
 }
 
-// end applies a control record. Its key has a version and a type of two bytes each, and type 1 is a commit.
+// end applies a Kafka control record, which commits or aborts a transaction. The record's key holds a two-byte
+// version and a two-byte type. Type 1 means a commit.
 func (t *transactions) end(marker *kgo.Record) {
 	committed := len(marker.Key) >= 4 && marker.Key[2] == 0 && marker.Key[3] == 1
 	kept := (*t)[:0]

@@ -16,10 +16,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// A new topic is asked for its ID up to creationPolls times, with creationPause in between.
+// After a topic is created, the brokers are polled for its ID up to creationPolls times, at intervals of
+// creationPause.
 const creationPolls, creationPause = 100, 100 * time.Millisecond
 
-// Markers implements sink.Marked. It sees only the job's own marker, because topics are often shared.
+// Markers implements sink.Marked. It returns only the marker of the job's own bookmark, because many jobs often
+// write to one topic.
 func (k *Kafka) Markers(ctx context.Context) (sink.Markers, error) {
 	if err := k.Check(ctx); err != nil {
 		return sink.Markers{}, err
@@ -41,8 +43,9 @@ func (k *Kafka) Markers(ctx context.Context) (sink.Markers, error) {
 	return sink.MarkersInMark(mark)
 }
 
-// findTopic fails if the topic is missing. For a job with a bookmark, it also sets Job. That name depends on the
-// topic's ID, so a recreated topic has no mark.
+// findTopic fails if the output topic is missing. For a job with a bookmark, it also sets k.Job, the name under
+// which the mark is stored. The name depends on the topic's ID, so a topic that was deleted and recreated starts
+// without a mark.
 func (k *Kafka) findTopic(ctx context.Context, client *kgo.Client, create bool) error {
 	topic := k.To.GetTopics()[0]
 	for polls := 1; ; polls++ {

@@ -20,7 +20,7 @@ func (w *Webhook) Check(ctx context.Context) error {
 		return err
 	}
 	if proxy, _ := http.ProxyFromEnvironment(&http.Request{URL: to}); proxy != nil {
-		return nil // behind a proxy, only a real request could test the server
+		return nil // skip the connection test: behind a proxy, only a real request reaches the server
 	}
 	conn, err := (&net.Dialer{Timeout: sendWithin}).DialContext(ctx, "tcp", address)
 	if err != nil {
@@ -39,7 +39,7 @@ func (w *Webhook) CheckColumns(_ context.Context, names []string) error {
 	return nil
 }
 
-// EpochRecords implements sink.Receiver. Each row is a request.
+// EpochRecords implements sink.Receiver. It returns 1, because each row is sent in a separate request.
 func (w *Webhook) EpochRecords() int64 { return 1 }
 
 // sendRows sends each row as a firing alert, in order.
@@ -53,15 +53,17 @@ func (w *Webhook) sendRows(ctx context.Context, rows []row, mark []byte) error {
 	return nil
 }
 
-// counters limits the size of memory.Sent.
+// counters is the maximum number of entries in memory.Sent.
 const counters = 4096
 
-// identify returns the identity of a row's request, by which the receiver can detect duplicates.
+// identify returns an ID for a row's request. The receiver can use the ID to detect duplicates.
 //
-// A finite job uses the mark, which has the row's position. A stream has no stable positions: a replay may use
-// other epochs, and interleave files or partitions differently. So a stream uses the row's text and a counter that
-// tells equal rows apart. If rows that share a counter swap places, they get new identities. That is safe: the
-// receiver may then take a duplicate for a new row, but never the reverse.
+// For a finite job the ID comes from the mark, which has the row's position in the result. A stream has no stable
+// positions: a replay may cut epochs differently, and may interleave files or partitions differently. So for a
+// stream the ID comes from the row's text, and from a counter that tells equal rows apart.
+//
+// Different rows may share a counter, and get new IDs if a replay reorders them. That is safe: the receiver may
+// then mistake a duplicate for a new row, but never a new row for a duplicate.
 func (w *Webhook) identify(r row, mark []byte) string {
 	if w.Ends {
 		return string(mark)
@@ -71,8 +73,8 @@ func (w *Webhook) identify(r row, mark []byte) string {
 	return fmt.Sprintf("%s %d", r.text, w.Sent[counter])
 }
 
-// rowPauses are the pauses before the retries of a row's request. Retrying here is better than a new attempt,
-// which would also resend earlier rows.
+// rowPauses are the pauses before each retry of a row's request. Retrying the request is better than failing the
+// attempt, because a new attempt would also resend earlier rows.
 var rowPauses = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
 
 // postPatiently calls post, and retries it a few times.

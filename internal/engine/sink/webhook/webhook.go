@@ -1,4 +1,4 @@
-// Package webhook is the sink for a receiver of alerts.
+// Package webhook is the sink that sends results as alerts to an HTTP endpoint.
 package webhook
 
 import (
@@ -22,20 +22,21 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// Webhook sends a request when an alert begins and when it ends, and retries failed requests. To see when an alert
-// ends, it gets each window's results separately, even if the window is empty. Results that close no window fire
-// one alert per row. A webhook can't store a mark, so its state is kept in the checkpoint.
+// Webhook is a sink that sends one HTTP request when an alert begins and another when it ends. It retries failed
+// requests. To detect the end of an alert, it needs a separate Commit for each window, even for an empty window.
+// If results don't belong to a window, each row fires one alert. The receiver can't store a mark, so the sink's
+// state is kept in the stream's checkpoint.
 type Webhook struct {
 	To *pb.Webhook
-	// Network holds the allowed addresses.
+	// Network limits the addresses that the sink may connect to.
 	Network *network.Rules
 	// Name is the job's name, and Job is its identifier.
 	Name, Job string
-	// Ends means that the job is finite, and not a stream.
+	// Ends is true for a finite job, and false for a stream.
 	Ends bool
-	// Print receives the requests instead of the server. If it is nil, the requests are sent.
+	// Print is an optional writer that receives the requests. If it is set, nothing is sent to the server.
 	Print io.Writer
-	// Log gets the requests that failed.
+	// Log is the logger for failed requests.
 	Log *slog.Logger
 
 	memory
@@ -45,21 +46,22 @@ type Webhook struct {
 	sink.Rejects
 }
 
-// memory is a webhook's state. Checkpoints store its fields by name.
+// memory is a webhook's state. Checkpoints store its fields by name, so don't rename them.
 type memory struct {
 	Alerts map[string]*alert `json:",omitempty"`
-	// Sent counts a stream's rows that belong to no window, by their hash. See identify.
+	// Sent counts the rows that a stream has sent outside of windows. The key is a hash of the row. See identify.
 	Sent map[uint32]uint64 `json:",omitempty"`
 }
 
-// alert is an alert that is firing, or whose end is not yet sent. Checkpoints store its fields by name.
+// alert is an alert that is still firing, or that has ended without the server being told yet. Checkpoints store
+// its fields by name, so don't rename them.
 type alert struct {
 	Key   json.RawMessage // the columns that identify the alert
 	Row   json.RawMessage // the alert's latest row
 	Since time.Time
-	Told  time.Time // when the server last accepted it; zero if never
-	Times int       // how often the server accepted it
-	Due   bool      // it has lasted long enough to be sent
+	Told  time.Time // when the server last accepted a request for the alert; zero if never
+	Times int       // how many requests for the alert the server has accepted
+	Due   bool      // the alert has lasted long enough to be sent
 	Over  bool
 }
 
@@ -78,7 +80,7 @@ const (
 	resolved = "resolved"
 )
 
-// sendWithin is the timeout of a request. A failed one is resent after retryAfter, or when a window
+// sendWithin is the timeout of a request. A failed request is sent again after retryAfter, or when a window
 // closes.
 const (
 	sendWithin = 5 * time.Second
@@ -105,7 +107,7 @@ func (w *Webhook) Last(context.Context) ([]byte, error) {
 	return nil, err
 }
 
-// address returns the URL, and its host and port if those are allowed.
+// address returns the webhook's URL, and its host and port. It fails if the network rules forbid that address.
 func (w *Webhook) address() (*url.URL, string, error) {
 	to, err := url.Parse(w.To.GetUrl())
 	if err != nil {
@@ -115,14 +117,14 @@ func (w *Webhook) address() (*url.URL, string, error) {
 	return to, network.AddressOf(to), err
 }
 
-// Remember returns the memory.
+// Remember returns the webhook's state as JSON, to be stored in a checkpoint.
 func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.memory) }
 
-// Recall restores the memory that Remember returned.
+// Recall restores the state that Remember returned.
 func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.memory) }
 
-// Commit takes either a window's rows, or rows that belong to no window. An alert ends when a window no longer has
-// its row.
+// Commit takes either the rows of one window, or rows that belong to no window. A firing alert ends when a window
+// has no row with the alert's key.
 func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	list, err := w.rows(r)
 	if err != nil {
@@ -142,7 +144,8 @@ func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) erro
 			a = &alert{Key: json.RawMessage(key), Since: now}
 			w.Alerts[key] = a
 		}
-		if a.Over = false; !a.Due || !a.Told.IsZero() { // a retry must send the same row
+		// Update the row, unless the alert's first request is waiting for a retry, which must send the same row.
+		if a.Over = false; !a.Due || !a.Told.IsZero() {
 			a.Row = row
 		}
 	}
@@ -163,13 +166,13 @@ func (w *Webhook) Retry(ctx context.Context) error {
 	return w.sendDue(ctx, w.now)
 }
 
-// refusal is an answer with an error status.
+// refusal is the error for an HTTP response with an error status.
 type refusal struct{ status string }
 
 func (r refusal) Error() string { return "the webhook answers " + r.status }
 
-// sendDue sends the requests that are due. A server that doesn't answer doesn't block the stream, and a
-// refused alert doesn't block the others.
+// sendDue sends the requests that are due. An unresponsive server doesn't block the stream. If the server refuses
+// one alert, the other alerts are still sent.
 func (w *Webhook) sendDue(ctx context.Context, now time.Time) error {
 	w.failed = time.Time{}
 	unsent := map[string][]string{}
@@ -206,7 +209,7 @@ func (w *Webhook) sendAlert(ctx context.Context, a *alert, unsent []string, now 
 	return nil
 }
 
-// unsent returns the states to send now.
+// unsent returns the alert states (firing, resolved, or both) that must be sent to the server now.
 func (a *alert) unsent(now time.Time, to *pb.Webhook) []string {
 	repeat := to.GetRepeat().AsDuration()
 	switch {
@@ -266,7 +269,7 @@ func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 
 const lacksKey = "the results have no column %q to use as the alert key"
 
-// row is a result and its key, as JSON.
+// row is a result row and the values of its key columns, both as JSON.
 type row struct{ key, text json.RawMessage }
 
 // rows returns the results in order.

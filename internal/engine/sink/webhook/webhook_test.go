@@ -52,10 +52,10 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		want   []string
 	}{
 		{0, false, "ab", nil}, // the alerts have not lasted long enough
-		{1, true, "b", nil},   // a ends before it is sent
+		{1, true, "b", nil},   // alert "a" ends before it is sent
 		{2, false, "b", []string{`firing {"service":"b"} 08:00`}},
 		{3, false, "b", nil},
-		{63, false, "bc", []string{`firing {"service":"b"} 08:00`}}, // b is still firing, so it is repeated
+		{63, false, "bc", []string{`firing {"service":"b"} 08:00`}}, // alert "b" is still firing, so it is repeated
 		{64, true, "", nil},
 		{65, false, "", []string{`resolved {"service":"b"} 08:00`}},
 		{66, false, "b", nil}, // a new alert for b
@@ -63,7 +63,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		{68, true, "", nil},
 		{69, true, "d", nil},
 		{70, true, "d", nil},
-		{71, true, "", nil}, // d ends while the receiver is down
+		{71, true, "", nil}, // alert "d" ends while the receiver is down
 		{72, false, "", []string{`resolved {"service":"b"} 09:06`, `firing {"service":"d"} 09:09`, `resolved {"service":"d"} 09:09`}},
 	} {
 		told, down = nil, s.down
@@ -81,7 +81,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		// Continue as if on another machine.
+		// Continue with a new Webhook, as if the stream had moved to another machine.
 		w = &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)}
 		if _, err := w.Fence(t.Context()); err != nil {
 			t.Fatal(err)
@@ -90,7 +90,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	slices.Sort(keys) // a retry has the same key as the refused request
+	slices.Sort(keys) // a retry has the same idempotency key as the refused request
 	if all := len(keys); all-len(slices.Compact(keys)) != refused {
 		t.Errorf("%d requests had these keys: %q", all, keys)
 	}
@@ -133,11 +133,12 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	}
 }
 
-// Without a window, each row is a request, even if it equals an earlier row. After a failure, the rows since the
-// checkpoint are sent again with the same keys, even if their epochs and their order differ.
+// If the query has no window, each row is sent as a separate request, even if it equals an earlier row. After a
+// failure, the rows since the checkpoint are sent again. They must keep their idempotency keys, even if they now
+// come in different epochs or in a different order.
 func TestEachRowIsSent(t *testing.T) {
 	var sent []string
-	rows := map[string]string{} // by their Idempotency-Key
+	rows := map[string]string{} // the rows received, by their Idempotency-Key header
 	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		var said request
 		if err := json.NewDecoder(r.Body).Decode(&said); err != nil {

@@ -19,10 +19,10 @@ func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
 		}
 	}
 	c.See("a", 100*second)
-	mark(Never, "b") // nothing is known of b
+	mark(Never, "b") // b has no record yet, so there is no watermark
 	c.See("b", 50*second)
 	mark(48*second, "b")
-	c.See("b", 40*second) // out of order
+	c.See("b", 40*second) // an out-of-order record has no effect
 	mark(48*second, "b")
 
 	quiet["b"], heard = heard, time.Unix(1009, 0)
@@ -36,9 +36,9 @@ func TestTheSlowestFragmentHoldsTheMark(t *testing.T) {
 	quiet["a"], quiet["b"], heard = heard, heard, time.Unix(1020, 0)
 	mark(118*second, "") // 20 s have passed since the newest record
 	quiet["a"] = time.Time{}
-	c.See("a", 101*second) // the wall clock has not moved the mark
+	c.See("a", 101*second) // the idle time has not advanced the stored watermark
 	mark(99*second, "a")
-	c.See("a", 1050*second) // b may have got records since the source was heard from
+	c.See("a", 1050*second) // idle b caps the watermark at the source's last answer
 	mark(1018*second, "a")
 }
 

@@ -15,8 +15,8 @@ const Forever = math.MaxInt64
 // seed is random, so that crafted input can't force its keys into one bucket.
 var seed = maphash.MakeSeed()
 
-// windows holds bytes by the start of their window, and then by bucket. The bytes of a bucket are appended to
-// or replaced, but never changed, so that a snapshot can share them.
+// windows holds encoded state, indexed by window start and then by hash bucket. A bucket may be appended to or
+// replaced, but its existing bytes are never modified, so a snapshot can share them.
 type windows map[int64]*window
 
 type window struct {
@@ -29,10 +29,10 @@ type Size struct{ Rows, Bytes int64 }
 
 func (s *Size) add(rows, bytes int64) { s.Rows, s.Bytes = s.Rows+rows, s.Bytes+bytes }
 
-// bucketOf returns one of 65,536 buckets. Five million keys make buckets of about 1 KB.
+// bucketOf maps a hash to one of 65,536 buckets. With five million keys, each bucket holds about 1 KB.
 func bucketOf(hash uint64) uint32 { return uint32(uint16(hash)) }
 
-// bucketBytes is the memory of an empty bucket.
+// bucketBytes is the memory that an empty bucket uses.
 const bucketBytes = 64
 
 // open returns the window with the given start, and creates it if necessary.
@@ -56,7 +56,7 @@ func (ws windows) drop(before int64) {
 	maps.DeleteFunc(ws, func(start int64, _ *window) bool { return start < before })
 }
 
-// starts returns the starts of the windows that begin before a time.
+// starts returns the start times of the windows that begin before the given time.
 func (ws windows) starts(before int64) (starts []int64) {
 	for start := range ws {
 		if start < before {

@@ -12,8 +12,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// An encoded value starts with a varint: 0 for NULL, and otherwise its length plus 1. Its bytes, elements or
-// fields follow. A number omits its high zero bytes, and a boolean is only a length.
+// An encoded value starts with a varint, which is 0 for NULL and otherwise the value's length plus 1. The value's
+// bytes, elements or fields follow. A number is stored without its high zero bytes. A boolean is stored in the
+// length alone: 0 for false and 1 for true.
 
 // Supports reports whether Groups can hold columns of these types.
 func Supports(fields []arrow.Field) bool {
@@ -30,10 +31,11 @@ func Supports(fields []arrow.Field) bool {
 	})
 }
 
-// encoder appends the value of a row.
+// encoder appends the encoding of one row's value to a buffer.
 type encoder func(to []byte, row int) []byte
 
-// encodeColumns returns the encoder of several columns. In a key, floats that SQL considers equal get equal bytes.
+// encodeColumns returns an encoder for several columns. If key is true, floats that SQL considers equal, such as
+// -0 and +0, get the same encoding.
 func encodeColumns(columns []arrow.Array, key bool) encoder {
 	encoders := make([]encoder, len(columns))
 	for i, c := range columns {
@@ -131,7 +133,7 @@ func cutLength(from []byte) (n int, rest []byte) {
 type decoder struct {
 	typ         arrow.DataType
 	id          arrow.Type
-	width       int // of a fixed-width value, in bytes
+	width       int // the size in bytes of a fixed-width value
 	rows, nulls int
 	valid, data []byte
 	offsets     []int32
@@ -196,7 +198,7 @@ func appendBit(bits []byte, at int, set bool) []byte {
 	return bits
 }
 
-// finish returns the array, and empties the decoder. The garbage collector frees the array.
+// finish returns the array, and resets the decoder. The array needs no Release; the garbage collector frees it.
 func (d *decoder) finish() arrow.ArrayData {
 	valid, offsets, data := memory.NewBufferBytes(d.valid), memory.NewBufferBytes(arrow.GetBytes(d.offsets)), memory.NewBufferBytes(d.data)
 	buffers := []*memory.Buffer{valid, data}

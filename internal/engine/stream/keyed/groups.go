@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Groups holds the rows of groups, in the order in which they were added. A group is "pending" from the time it
-// changes until the next Commit. Otherwise it is "written".
+// Groups holds rows grouped by key. The rows of a group stay in the order in which they were added. A group is
+// "pending" from the time it changes until the next Commit. Otherwise it is "written".
 //
 // A row is encoded as a tag, its key and its other columns. The tag is one byte of the key's hash.
 type Groups struct {
@@ -22,17 +22,18 @@ type Groups struct {
 	schema           *arrow.Schema
 	keys             int
 	written, pending windows
-	gathered         bool // all rows of pending groups are in pending
-	repeats          bool // a pending group has several rows; valid if gathered
+	gathered         bool // gather has moved all rows of the pending groups into the pending field
+	repeats          bool // some pending group has several rows; valid only if gathered is true
 }
 
-// NewGroups returns an empty state. The schema's first columns are the key, and Supports must accept them all.
+// NewGroups returns an empty Groups. The argument keys is the number of leading columns that form the key. The
+// whole schema must pass Supports.
 func NewGroups(schema *arrow.Schema, keys int) *Groups {
 	return &Groups{schema: schema, keys: keys, written: windows{}, pending: windows{}}
 }
 
-// Add adds rows. If pending is true, their groups become pending. The batch has the schema's columns, followed by
-// the start of each row's window.
+// Add adds a batch of rows. If pending is true, their groups become pending. The batch must have the schema's
+// columns, followed by a column with the start of each row's window.
 func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 	to := g.written
 	if pending {
@@ -58,7 +59,7 @@ func cutRow(bucket []byte) (key, rest, after []byte) {
 	return key[:n], rest[:m], rest[m:]
 }
 
-// gather moves the earlier rows of pending groups in front of their new rows.
+// gather collects all rows of each pending group in g.pending, with the previously written rows first.
 func (g *Groups) gather() {
 	if g.gathered {
 		return
@@ -79,8 +80,8 @@ func (g *Groups) gather() {
 	}
 }
 
-// divide copies a bucket's rows into two groups: the rows with one of the keys, and all others. If no row has one
-// of the keys, it copies nothing and returns nil.
+// divide splits a bucket's rows into two new slices: found has the rows whose key is in the set, and others has
+// the rest. If no row matches, it copies nothing and returns nil.
 func (g *Groups) divide(bucket []byte, keys *keySet) (found, others []byte, rows int64) {
 	uncopied := bucket
 	for left := bucket; len(left) > 0; g.Visited++ {
@@ -100,7 +101,7 @@ func (g *Groups) divide(bucket []byte, keys *keySet) (found, others []byte, rows
 	return found, append(others, uncopied...), rows
 }
 
-// keySet is the keys of one bucket.
+// keySet holds the distinct keys of one bucket.
 type keySet struct {
 	tagged [256]bool
 	keys   [][]byte
@@ -125,13 +126,14 @@ func (s *keySet) has(tag byte, key []byte) bool {
 	return s.tagged[tag] && slices.ContainsFunc(s.keys, func(k []byte) bool { return string(k) == string(key) })
 }
 
-// PendingRows counts the rows of the pending groups, and reports whether one group has several.
+// PendingRows returns the number of rows in the pending groups, and reports whether any of these groups has more
+// than one row.
 func (g *Groups) PendingRows() (rows int64, repeats bool) {
 	g.gather()
 	return g.pending.size().Rows, g.repeats
 }
 
-// Pending returns a snapshot of the pending groups in the windows that start at or before last.
+// Pending returns a snapshot of the pending groups. It omits windows whose start time is greater than last.
 func (g *Groups) Pending(last int64) processor.Records {
 	g.gather()
 	return g.snapshot(g.pending, last)
@@ -143,8 +145,8 @@ func (g *Groups) Written() processor.Records {
 	return g.snapshot(g.written, Forever)
 }
 
-// Combine replaces the rows of the pending groups with the result of combine, which must have the columns that Add
-// expects. After an error, the state is incomplete.
+// Combine passes the rows of the pending groups to the function combine, and replaces them with its result. The
+// result must have the columns that Add expects. After an error, some rows are missing from g.
 func (g *Groups) Combine(combine func(processor.Records) processor.Records) error {
 	rows := g.Pending(Forever)
 	clear(g.pending)
@@ -176,7 +178,8 @@ func (g *Groups) TouchAll() {
 	g.written, g.pending, g.gathered = g.pending, g.written, false
 }
 
-// Starts returns the starts of the windows before a time, in any order. A start may occur twice.
+// Starts returns the start times of the windows that begin before the given time, in any order. A start time may
+// occur twice.
 func (g *Groups) Starts(before int64) []int64 {
 	return append(g.written.starts(before), g.pending.starts(before)...)
 }
@@ -194,10 +197,11 @@ func (g *Groups) Size() Size {
 	return sum
 }
 
-// batchBytes is the encoded size at which a batch ends.
+// batchBytes is how many encoded bytes go into one batch of a snapshot.
 const batchBytes = 256 << 10
 
-// snapshot returns the present rows, in at least one batch. Another goroutine may read them while the groups change.
+// snapshot returns the current rows, and always yields at least one batch. Another goroutine may read the batches
+// while the groups change.
 func (g *Groups) snapshot(of windows, last int64) processor.Records {
 	var buckets [][]byte
 	for _, start := range slices.Sorted(maps.Keys(of)) {

@@ -20,8 +20,8 @@ type Seen struct{ windows windows }
 // NewSeen returns an empty set.
 func NewSeen() *Seen { return &Seen{windows{}} }
 
-// Add adds a key to the window at start. It reports whether the key is new in that window, and also absent from
-// the windows at start-distance and start+distance.
+// Add adds a key to the window that begins at start. It returns true if the key was not yet in that window, and is
+// in neither of the neighbouring windows at start-distance and start+distance.
 func (s *Seen) Add(start, distance int64, key []byte) bool {
 	sum := sha256.Sum256(key)
 	digest := sum[:digestBytes]
@@ -39,7 +39,8 @@ func (s *Seen) has(start int64, digest []byte) bool {
 
 func (s *Seen) add(start int64, digest []byte) bool {
 	w, at := s.windows.open(start), bucketOf(maphash.Bytes(seed, digest))
-	if bytes.Contains(w.buckets[at], digest) { // a match across two digests is as unlikely as a collision
+	// The search may also match bytes that span two stored digests, but that is as unlikely as a hash collision.
+	if bytes.Contains(w.buckets[at], digest) {
 		return false
 	}
 	w.buckets[at] = append(w.buckets[at], digest...)
@@ -53,8 +54,9 @@ func (s *Seen) Drop(before int64) { s.windows.drop(before) }
 // Size returns the size of the set.
 func (s *Seen) Size() Size { return s.windows.size() }
 
-// Snapshot returns a function that writes the present keys. Another goroutine may call it while the set changes.
-// Each window has its start, its number of keys, and their digests. A window without keys marks the end.
+// Snapshot returns a function that writes the current keys. Another goroutine may call the function while the set
+// changes. For each window, it writes the start time, the number of keys, and the keys' digests. A window with
+// zero keys marks the end.
 func (s *Seen) Snapshot() func(io.Writer) error {
 	head := func(start, keys int64) []byte {
 		return binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, uint64(start)), uint64(keys))
@@ -74,7 +76,7 @@ func (s *Seen) Snapshot() func(io.Writer) error {
 	}
 }
 
-// Load adds the keys of a snapshot, and reads nothing after it.
+// Load reads a snapshot and adds its keys to the set. It doesn't read past the end of the snapshot.
 func (s *Seen) Load(from io.Reader) error {
 	digest := make([]byte, digestBytes)
 	for {

@@ -1,10 +1,11 @@
-// Package pace turns a stream's latency target into the time for which records gather (Pace), the size of
-// slices (Slices) and the number of slots (Slots). The ledger decides which slots the stream gets. The
-// package reads no clock.
+// Package pace derives three settings from a stream's latency target: how long to collect records for an epoch
+// (Pace), the size of slices (Slices) and the number of slots (Slots). The ledger decides which slots the stream
+// gets. The package reads no clock.
 //
-// An epoch of n records takes about a + b·n, so the longest interval that meets the target is the cheapest.
-// The linear model is from T. Das et al., Adaptive Stream Processing using Dynamic Batch Sizing, SoCC
-// 2014. Backing off at once after a missed target is from D. Crankshaw et al., Clipper, NSDI 2017.
+// An epoch of n records takes about a + b·n seconds. Each epoch pays the fixed cost a, so the cheapest interval
+// between epochs is the longest one that meets the target. The linear model is from T. Das et al., Adaptive Stream
+// Processing using Dynamic Batch Sizing, SoCC 2014. Backing off at once after a missed target is from D. Crankshaw
+// et al., Clipper, NSDI 2017.
 package pace
 
 import (
@@ -19,39 +20,44 @@ const (
 	// remember is how many seconds an unusually slow epoch is remembered. Epochs that close windows are rare, but
 	// must meet the target too.
 	remember = 30
-	// probe says how often the interval is halved: once in this many epochs. The difference in size reveals an
-	// epoch's fixed cost.
+	// probe is the number of epochs between probes. A probe is an epoch with half the usual interval. Comparing
+	// epochs of different sizes reveals their fixed cost.
 	probe = 4
-	// busy is the share of the time that processing may take.
+	// busy is the largest fraction of the time that may be spent on processing epochs.
 	busy = 0.8
-	// cheap is a share of a core. Once fixed costs take less than this share, a longer interval is not worthwhile.
+	// cheap is the fraction of a core below which the fixed costs of epochs are negligible. The interval is not
+	// lengthened beyond that point.
 	cheap = 0.05
-	// dear is the share of a core that fixed costs may take if the target can't be met.
+	// dear is the fraction of a core that may be spent on the fixed costs of epochs when the latency target can't
+	// be met.
 	dear = 0.5
-	// aim is the share of the target that is used. The rest covers model errors and delivery.
+	// aim is the fraction of the latency target that the interval is planned for. The rest is a margin for model
+	// errors and for delivering results.
 	aim = 0.75
-	// near is a share of the target. If the latency exceeds it, the interval is shortened at once.
+	// near is the fraction of the latency target above which the interval is shortened immediately.
 	near = 0.9
-	// aside is the largest share of the target that is reserved for slow epochs.
+	// aside is the largest fraction of the latency target that is reserved as a margin for unusually slow epochs.
 	aside = 0.25
-	// step limits the interval's relative change, unless the latency is near the target.
+	// step is the largest relative change of the interval per epoch. The limit doesn't apply when the latency is
+	// near the target.
 	step = 0.1
 )
 
-// Pace models the cost of epochs, and chooses the interval. Only Ceiling needs to be set.
+// Pace models the cost of epochs, and chooses how long each epoch collects records (the interval). Only Ceiling
+// needs to be set.
 type Pace struct {
 	// Ceiling is the latency target.
 	Ceiling time.Duration
 
 	epochs               int
 	weight, n, w, nn, nw float64 // least-squares sums over epochs; n is records and w is seconds
-	rate                 float64 // records a second
-	spread               float64 // how far slow epochs exceed the model, in seconds
+	rate                 float64 // the arrival rate, in records per second
+	spread               float64 // how much longer slow epochs take than the model predicts, in seconds
 	interval             float64 // in seconds; 0 before the first epoch
 	speed                float64 // the throughput of large epochs, in bytes a second
 }
 
-// The size limits of the first epoch and of later ones, in bytes.
+// The size limit of the first epoch, and the bounds on the size limit of later epochs, in bytes.
 const (
 	firstBytes = 1 << 20
 	minBytes   = 64 << 10
@@ -66,13 +72,13 @@ func (p *Pace) Most() int64 {
 	if p.speed == 0 {
 		return firstBytes
 	}
-	fixed, _ := p.Model() // smaller epochs don't reduce it
+	fixed, _ := p.Model() // a smaller epoch doesn't reduce the fixed cost
 	return max(minBytes, min(maxBytes, int64(p.speed*max(within.Seconds()/2, 2*fixed))))
 }
 
 // Epoch holds the measurements of one epoch.
 type Epoch struct {
-	// Records and Bytes are its size, and Gathered is how long its first record waited.
+	// Records and Bytes are the epoch's size. Gathered is how long its first record waited before the epoch began.
 	Records  int64
 	Bytes    int64
 	Gathered time.Duration
@@ -82,7 +88,7 @@ type Epoch struct {
 	Age time.Duration
 }
 
-// Learn takes an epoch into account.
+// Learn updates the model and the interval with the measurements of one epoch.
 func (p *Pace) Learn(e Epoch) {
 	n, w := float64(e.Records), e.Took.Seconds()
 	if now := float64(e.Bytes) / max(w, 1e-6); now > p.speed || e.Bytes >= min(p.Most(), firstBytes)/2 {
@@ -111,8 +117,8 @@ func (p *Pace) Learn(e Epoch) {
 	p.adjust(e.Age)
 }
 
-// Model returns the seconds per epoch and per record. It fits them by least squares, and recent epochs
-// weigh more.
+// Model returns the fixed cost per epoch and the cost per record, in seconds. Both come from a least-squares fit
+// in which recent epochs weigh more.
 func (p *Pace) Model() (epoch, record float64) {
 	if p.weight == 0 {
 		return 0, 0
@@ -128,13 +134,16 @@ func (p *Pace) Model() (epoch, record float64) {
 // adjust chooses the next interval, given the latency of the last epoch.
 func (p *Pace) adjust(age time.Duration) {
 	a, b := p.Model()
-	load := b * p.rate // as a share of one core
+	load := b * p.rate // the fraction of a core that the per-record costs use
 	longest := (aim*p.Ceiling.Seconds() - p.spread - a) / (1 + load)
 	shortest := a / max(busy-load, 0.01)
-	if longest < shortest { // the further the target is out of reach, the less CPU is spent on it
+	// The target can't be met. Lengthen the interval, so that less CPU is spent the further the target is out of
+	// reach.
+	if longest < shortest {
 		shortest = max(shortest, shortest*shortest/max(longest, 1e-9))
 	}
-	shortest = min(shortest, a/dear) // under a high load, enough records gather during the previous epoch
+	// Cap the interval, because under high load enough records arrive while the previous epoch is being processed.
+	shortest = min(shortest, a/dear)
 	want := max(shortest, min(longest, a/cheap), 0)
 	switch {
 	case p.interval == 0:
@@ -146,7 +155,7 @@ func (p *Pace) adjust(age time.Duration) {
 	}
 }
 
-// Interval returns how long the first record of an epoch waits for others.
+// Interval returns how long to collect more records after the first record of an epoch has arrived.
 func (p *Pace) Interval() time.Duration {
 	interval := p.interval
 	if p.epochs%probe == probe-1 {
@@ -155,8 +164,8 @@ func (p *Pace) Interval() time.Duration {
 	return time.Duration(interval * float64(time.Second))
 }
 
-// Cost returns how many cores a latency target takes at a rate of records per second, and whether it can
-// be met.
+// Cost estimates how many cores are needed to meet a latency target at the given rate, in records per second. It
+// also reports whether the target can be met.
 func (p *Pace) Cost(ceiling time.Duration, rate float64) (cores float64, held bool) {
 	a, b := p.Model()
 	load := b * rate

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// play simulates epochs that cost `each` per epoch plus `record` per record. It returns the Pace, and the share of
-// the epochs in the second half that missed the ceiling.
+// play simulates epochs with a fixed cost per epoch and a cost per record. It returns the Pace, and the fraction
+// of epochs that missed the latency target in the second half of the simulation.
 func play(t *testing.T, ceiling, each, record time.Duration, rate float64) (p *Pace, broken float64) {
 	t.Helper()
 	p = &Pace{Ceiling: ceiling}
@@ -24,7 +24,7 @@ func play(t *testing.T, ceiling, each, record time.Duration, rate float64) (p *P
 		if i > epochs/2 && age > ceiling {
 			broken += 2.0 / epochs
 		}
-		gathered = took // records have gathered during this epoch
+		gathered = took // the next epoch's records arrive while this epoch is processed
 	}
 	return p, broken
 }
@@ -109,7 +109,8 @@ func TestTargetHoldsSoonAfterTheRateTriples(t *testing.T) {
 	}
 }
 
-// A backlog looks like a very high rate.
+// A backlog looks like a very high arrival rate. That must not leave the interval too long once the backlog is
+// gone.
 func TestNoLongWaitAfterABacklog(t *testing.T) {
 	const took = 50 * time.Millisecond
 	p := &Pace{Ceiling: 200 * time.Millisecond}

@@ -6,24 +6,26 @@ import (
 )
 
 const (
-	// sliceShare is the share of the latency target that a slice takes.
+	// sliceShare is the fraction of the latency target that processing one slice should take.
 	sliceShare = 0.2
-	// backlogSlice is how long a slice takes during a backlog, in seconds.
+	// backlogSlice is how long processing one slice should take during a backlog, in seconds.
 	backlogSlice = 0.2
-	// backlogWork is the minimum ratio of the time for a slice's records to its fixed cost, during a backlog.
+	// backlogWork keeps slices efficient during a backlog: processing a slice's records must take at least this
+	// many times the slice's fixed cost.
 	backlogWork = 4
 	// growth limits the next slice to this multiple of the largest recent slice.
 	growth = 4
-	// varied is how much larger than the smallest recent slice the largest must be for the fixed cost to be
-	// estimated.
+	// varied is the minimum size ratio of the largest recent slice to the smallest. With less variation, the fixed
+	// cost can't be estimated.
 	varied = 1.5
 	// recentSlices is how many slices the model is fitted to.
 	recentSlices = 32
-	// mostFixed limits the fixed cost of steps that take one record at a time, in seconds. A call's time seldom
-	// depends on its record's size, so the model would mistake it for a fixed cost.
+	// mostFixed caps the estimated fixed cost, in seconds, for steps that are called once per record. A call's
+	// duration seldom depends on the record's size, so without a cap the model would count the whole call as fixed
+	// cost.
 	mostFixed = 0.05
-	// slowFirst is a time in seconds that is longer than a query takes to start. If a first slice of single-record
-	// calls takes this long, its cost counts as known.
+	// slowFirst is a duration in seconds that exceeds the startup time of a query. If steps are called once per
+	// record and the first slice takes this long, that single measurement is trusted.
 	slowFirst = 1
 )
 
@@ -32,27 +34,29 @@ const (
 type Slices struct {
 	// Target is the latency target.
 	Target time.Duration
-	// First is the size in bytes that a slice may have before anything is measured.
+	// First is the size limit of a slice, in bytes, until a slice has been measured.
 	First int64
 	// OneByOne means that each call of the steps gets one record.
 	OneByOne bool
 
 	count             int
 	recent            []timing
-	smallest, largest float64          // of the recent slices, in bytes
-	fixed, perByte    float64          // in seconds
+	smallest, largest float64          // the extreme sizes among the recent slices, in bytes
+	fixed, perByte    float64          // the estimated cost per slice and per byte, in seconds
 	commits           [2]time.Duration // the durations of the last two commits
 }
 
 // timing is the measurement of one slice.
 type timing struct{ bytes, seconds float64 }
 
-// Learn takes into account how long an executor worked on a slice.
+// Learn updates the model with the size of a slice and the time that an executor took for it.
 func (s *Slices) Learn(bytes int64, took time.Duration) {
 	if bytes <= 0 {
 		return
 	}
-	if s.count++; s.count == 2 || len(s.recent) == recentSlices { // drop the oldest timing; the very first one includes the steps' startup
+	// Drop the oldest timing when the list is full. Also drop the very first timing, which includes the steps'
+	// startup.
+	if s.count++; s.count == 2 || len(s.recent) == recentSlices {
 		s.recent = s.recent[1:]
 	}
 	s.recent = append(s.recent, timing{float64(bytes), took.Seconds()})
@@ -65,7 +69,9 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	}
 	if s.revealing() {
 		low, high := intercept(s.recent, mean)
-		s.fixed = max(min(s.fixed, high), low, 0) // change the estimate only by more than noise
+		// Keep the previous estimate unless it lies outside the confidence interval, so that noise doesn't change
+		// it.
+		s.fixed = max(min(s.fixed, high), low, 0)
 	}
 	if s.fixed = min(s.fixed, fastest); s.OneByOne {
 		s.fixed = min(s.fixed, mostFixed)
@@ -73,16 +79,16 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
 }
 
-// Committed records how long an epoch kept the keeper from sending slices. During a backlog a slice must last at
-// least as long, or the executors would be idle.
+// Committed records how long the keeper was busy with an epoch and could not send slices. During a backlog, a
+// slice must take at least that long to process, or the executors would run out of work.
 func (s *Slices) Committed(took time.Duration) { s.commits = [2]time.Duration{s.commits[1], took} }
 
 // revealing reports whether the recent slices vary enough in size to separate the fixed cost from the cost per
 // byte.
 func (s *Slices) revealing() bool { return len(s.recent) > 2 && s.largest >= varied*s.smallest }
 
-// intercept estimates the time of an empty slice by least squares. It returns the estimate minus and plus two
-// standard errors.
+// intercept estimates the processing time of an empty slice by least squares. It returns a confidence interval of
+// two standard errors on each side of the estimate.
 func intercept(timings []timing, mean timing) (low, high float64) {
 	var xx, xy, yy float64
 	for _, t := range timings {
@@ -102,7 +108,8 @@ func (s *Slices) Size(behind bool) int64 {
 	}
 	work := max(min(sliceShare*s.Target.Seconds(), within.Seconds())-s.fixed, s.fixed)
 	if behind {
-		commit := min(s.commits[0], s.commits[1], within) // one slow commit doesn't count
+		// Use the shorter of the last two commits, so that a single slow commit has no effect.
+		commit := min(s.commits[0], s.commits[1], within)
 		work = max(work, max(backlogSlice, commit.Seconds())-s.fixed, backlogWork*s.fixed)
 	}
 	size := min(work/s.perByte, max(growth*s.largest, float64(s.First)))
@@ -112,13 +119,14 @@ func (s *Slices) Size(behind bool) int64 {
 	return int64(max(min(size, maxBytes), 1))
 }
 
-// Enlarged returns the usual slice size plus the bytes that wait per slot, but at most the size for a backlog. No
-// slice is sent during a commit, so slices of a fixed size would leave executors idle while records wait.
+// Enlarged returns the usual slice size plus waiting, the number of unprocessed bytes per slot. The result is
+// capped at the slice size for a backlog. No slice is sent during a commit, so with a fixed size, executors would
+// sit idle while records wait.
 func (s *Slices) Enlarged(waiting int64) int64 {
 	return min(s.Size(false)+waiting, s.Size(true))
 }
 
-// Cost returns the seconds that a byte takes in a full slice; 0 until that is known.
+// Cost returns the processing time per byte of a full slice, in seconds. It returns 0 until that is known.
 func (s *Slices) Cost(behind bool) float64 {
 	if s.count < 2 && !s.Settled() {
 		return 0
@@ -126,7 +134,7 @@ func (s *Slices) Cost(behind bool) float64 {
 	return s.perByte + s.fixed/max(float64(s.Size(behind)), s.smallest)
 }
 
-// Settled reports whether larger slices would hardly lower the Cost.
+// Settled reports whether Cost has stabilized, so that larger slices would hardly lower it.
 func (s *Slices) Settled() bool {
 	if s.count < 2 {
 		return s.count == 1 && s.OneByOne && s.recent[0].seconds >= slowFirst
@@ -134,5 +142,5 @@ func (s *Slices) Settled() bool {
 	return (s.OneByOne || s.revealing()) && s.Size(false) < int64(growth*s.largest)
 }
 
-// LongestWait limits how long a record waits for its slice to fill.
+// LongestWait returns the longest time that a record may wait for its slice to fill.
 func (s *Slices) LongestWait() time.Duration { return time.Duration(sliceShare * float64(s.Target)) }

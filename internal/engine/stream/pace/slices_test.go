@@ -11,7 +11,7 @@ func TestSizeOfSlices(t *testing.T) {
 	for name, c := range map[string]struct {
 		fixed, record float64 // in seconds
 		behind        bool
-		least, most   int64 // records in the mean slice
+		least, most   int64 // the expected range of the mean number of records per slice
 	}{
 		"a slow function":                   {0, 0.004, false, 8, 11},
 		"a slow function behind a backlog":  {0, 0.02, true, 8, 14},
@@ -23,7 +23,7 @@ func TestSizeOfSlices(t *testing.T) {
 		if got := s.Size(c.behind); got != 1 {
 			t.Errorf("%s: the first slice has %d bytes", name, got)
 		}
-		s.Learn(recordBytes, 10*time.Second) // a model is loaded
+		s.Learn(recordBytes, 10*time.Second) // the first slice is slow, as when a function loads a model
 		for i := range 220 {
 			records := max(s.Size(c.behind)/recordBytes, 1)
 			s.Learn(records*recordBytes, seconds((c.fixed+c.record*float64(records))*(0.9+0.2*random.Float64())))

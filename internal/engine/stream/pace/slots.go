@@ -6,15 +6,15 @@ import (
 )
 
 const (
-	// utilization is the share of their time that slots should work. The rest absorbs bursts.
+	// utilization is the fraction of the time that slots should be busy. The spare time absorbs bursts.
 	utilization = 0.7
-	// clearWithin is the time in which a backlog should be gone.
+	// clearWithin is the target time for clearing a backlog.
 	clearWithin = 4 * time.Second
-	// shortBacklog is the backlog, in time of input, up to which a stream counts as keeping up, even if it misses
-	// its latency target.
+	// shortBacklog is the largest backlog with which a stream still counts as keeping up, even if it misses its
+	// latency target. A backlog is measured here by how long its input took to arrive.
 	shortBacklog = time.Second
-	// worthSending is the minimum cost per byte, in seconds, at which work is sent to other slots. It equals 50 ms
-	// per MB.
+	// worthSending is the processing cost, in seconds per byte, below which sending work to other slots doesn't
+	// pay off. It equals 50 ms per MB.
 	worthSending = 50e-9
 	// arrivalWindow is roughly the time over which the arrival rate is averaged.
 	arrivalWindow = 500 * time.Millisecond
@@ -23,24 +23,25 @@ const (
 	longestLeap = 32
 	// leastGain is the minimum speedup that a stream needs to keep added slots.
 	leastGain = 1.1
-	// leastStep is the smallest growth factor of the slots whose speedup can be told from noise.
+	// leastStep is the smallest factor by which the slot count must grow before a speedup can be distinguished
+	// from noise.
 	leastStep = 1.25
 	// shrinkAfter is how long slots must be spare before they are given up.
 	shrinkAfter = 30 * time.Second
-	// firstPause is how long growth pauses after added slots brought no speedup. The pause doubles each time, up
-	// to longestPause.
+	// firstPause is how long a stream stops asking for more slots after added slots brought no speedup. The pause
+	// doubles each time, up to longestPause.
 	firstPause   = 30 * time.Second
 	longestPause = 4 * time.Minute
-	// churn is the share of the slots that may come or go within one measurement.
+	// churn is the fraction by which the slot count may change before the measurement starts over.
 	churn = 0.1
-	// saturated is the share of busy time above which the executors count as always busy.
+	// saturated is the fraction of busy time above which the executors count as fully loaded.
 	saturated = 0.75
 )
 
-// Limit is the part that limits a stream's speed.
+// Limit identifies a stream's bottleneck.
 type Limit int
 
-// The limits. Source means that the stream keeps up.
+// The possible bottlenecks. Source means that the stream keeps up with its input.
 const (
 	Source Limit = iota
 	Steps
@@ -48,10 +49,10 @@ const (
 	Sink
 )
 
-// Work measures a stream over some time.
+// Work holds the measurements of a stream over a period of time.
 type Work struct {
 	Elapsed time.Duration
-	// Slices and Bytes count the answered input.
+	// Slices and Bytes count the input that executors have finished processing.
 	Slices, Bytes int64
 	// Steps is the time that executors spent on this input, summed over the slots. Keeper is the time spent on the
 	// state, and Sink is the time spent on commits.
@@ -69,37 +70,39 @@ type Sample struct {
 	Work
 	// Slots is the number of slots that run the steps now, including the keeper's.
 	Slots int
-	// Arrived is the bytes that reached the source meanwhile, and Backlog the bytes that wait now.
+	// Arrived is how many bytes reached the source since the previous sample. Backlog is how many bytes are
+	// waiting now.
 	Arrived, Backlog int64
 	// Behind means that a record has waited for longer than the latency target.
 	Behind bool
-	// Cost is the steps' seconds per byte.
+	// Cost is the time that the steps take per byte, in seconds.
 	Cost float64
-	// Settled means that Cost is measured well enough to calculate the slots from it.
+	// Settled means that Cost is reliable enough for calculating the number of slots.
 	Settled bool
 }
 
-// Slots decides how many slots a stream wants. It asks at once for the slots that the arrival rate needs. To clear
-// a backlog, it at most doubles the slots per step. It undoes a step that brings no speedup, as when a called
-// service is the bottleneck. Only Most needs to be set.
+// Slots decides how many slots a stream wants. It immediately asks for enough slots to match the arrival rate. To
+// clear a backlog, it adds slots in steps, and each step at most doubles their number. It undoes a step that
+// brings no speedup, for example because an external service is the bottleneck. Only Most needs to be set.
 type Slots struct {
-	// Most limits the slots.
+	// Most is the maximum number of slots.
 	Most int
 
 	wanted int
 	limit  Limit
-	rate   float64 // arriving bytes a second
+	rate   float64 // the arrival rate, in bytes per second
 
 	slots    int  // the number of slots when the measurement began
 	measured Work // the work done with these slots
 	trial    *trial
 
-	pause, paused time.Duration // the length of the last pause, and the time left of it
-	spare         time.Duration // for how long fewer slots would have been enough
-	peak          int           // the most slots needed in that time
+	pause, paused time.Duration // the length of the last pause in growth, and how much of it remains
+	spare         time.Duration // how long the stream has had more slots than it needs
+	peak          int           // the most slots that it needed while it had spare slots
 }
 
-// trial holds the state before a step whose gain is not known yet.
+// trial holds the measurements from before slots were added. They are the baseline for deciding whether the new
+// slots bring a speedup.
 type trial struct {
 	slots int
 	work  Work
@@ -109,13 +112,13 @@ type trial struct {
 // Wanted returns the number of slots that the stream wants, including the keeper's.
 func (c *Slots) Wanted() int { return max(c.wanted, 1) }
 
-// Limit returns the part that limits the stream's speed.
+// Limit returns the stream's current bottleneck.
 func (c *Slots) Limit() Limit { return c.limit }
 
-// Futile reports whether more slots were tried lately, and gained nothing.
+// Futile reports whether growth is paused because recently added slots brought too little speedup.
 func (c *Slots) Futile() bool { return c.paused > 0 }
 
-// Learn takes a sample into account.
+// Learn updates the wanted number of slots from a new sample.
 func (c *Slots) Learn(s Sample) {
 	if s.Elapsed <= 0 {
 		return
@@ -143,17 +146,19 @@ func (c *Slots) Learn(s Sample) {
 	}
 }
 
-// roughlyMeasured reports whether the speed is known well enough to see a clear gain.
+// roughlyMeasured reports whether the current measurement is long enough to detect a clear speedup.
 func (c *Slots) roughlyMeasured() bool {
 	return c.measured.Elapsed >= 300*time.Millisecond && c.measured.Slices >= 2*int64(c.slots)
 }
 
-// wellMeasured reports whether the speed is known well enough to conclude that there is no gain.
+// wellMeasured reports whether the current measurement is long enough to conclude that added slots bring no
+// speedup.
 func (c *Slots) wellMeasured() bool {
 	return c.measured.Elapsed >= 3*time.Second && c.measured.Slices >= 8*int64(c.slots)
 }
 
-// needed returns the slots for the arriving records and the backlog, if each slot adds the same speed.
+// needed returns how many slots it takes to keep up with arriving records and to clear the backlog. It assumes
+// that throughput grows linearly with the slots.
 func (c *Slots) needed(s Sample) int {
 	if s.Cost < worthSending {
 		return 1
@@ -165,7 +170,7 @@ func (c *Slots) needed(s Sample) int {
 	return int(max(min(math.Ceil(speed*s.Cost), float64(c.Most)), 1))
 }
 
-// working returns the seconds that the average slot spent in the steps.
+// working returns how many seconds each slot spent running the steps, on average.
 func (c *Slots) working() float64 { return c.measured.Steps.Seconds() / float64(c.slots) }
 
 // busiest returns the bottleneck during a backlog. A slow sink makes fewer but larger commits, and so may always
@@ -181,10 +186,11 @@ func (c *Slots) busiest() Limit {
 	return Keeper
 }
 
-// speed returns the bytes per second that the given slots could process. If the keeper or the sink is the
-// bottleneck, it uses the elapsed time. Otherwise it uses the steps' own time, which is more exact, because it
-// excludes unfinished slices and waits for input. The choice depends on the current limit, so that both sides of a
-// comparison use the same measure.
+// speed returns the bytes per second that the given number of slots could process.
+//
+// If the keeper or the sink is the bottleneck, it divides by the elapsed time. Otherwise it divides by the time
+// spent in the steps, which is more exact because it excludes unfinished slices and waits for input. The current
+// bottleneck selects the method even for an older Work, so that old and new speeds are comparable.
 func (c *Slots) speed(slots int, w Work) float64 {
 	if c.limit == Keeper || c.limit == Sink {
 		return float64(w.Bytes) / w.Elapsed.Seconds()
@@ -192,38 +198,39 @@ func (c *Slots) speed(slots int, w Work) float64 {
 	return float64(w.Bytes) * float64(slots) / max(w.Steps.Seconds(), 1e-9)
 }
 
-// keepsUp reports whether the stream is as fast as its input. A short backlog alone doesn't show that, because
-// every backlog begins short.
+// keepsUp reports whether the stream processes input as fast as it arrives. A short backlog alone is no proof,
+// because a growing backlog also starts out short.
 func (c *Slots) keepsUp(s Sample) bool {
 	isShort := float64(s.Backlog) < c.rate*shortBacklog.Seconds()
 	carried := float64(c.measured.Bytes) / c.measured.Elapsed.Seconds()
 	return !s.Behind || isShort && carried*leastGain >= c.rate
 }
 
-// judge ends the trial once its gain is known.
+// judge decides whether to keep recently added slots, once their speedup has been measured.
 func (c *Slots) judge(keepsUp bool) {
 	if c.trial == nil {
 		return
 	}
 	step, gain := float64(c.slots)/float64(c.trial.slots), c.speed(c.slots, c.measured)/c.speed(c.trial.slots, c.trial.work)
-	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted) // with only a few new slots, noise could look like a gain
+	// Wait for nearly all requested slots. With only a few new slots, noise could look like a speedup.
+	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted)
 	switch {
-	case step <= 1: // the new slots have not come yet, and the baseline must stay fresh
+	case step <= 1: // no new slots have arrived yet, so refresh the baseline
 		c.trial.slots, c.trial.work = c.slots, c.measured
 	case step < leastStep:
 	case gain >= (1+step)/2 && allCame, gain >= max(leastGain, step/2) && c.wellMeasured():
 		c.trial, c.pause = nil, 0
-	case keepsUp: // the slots may be why the stream keeps up
+	case keepsUp: // keep the new slots, which may be why the stream keeps up
 		c.trial = nil
 	case !c.wellMeasured():
-	case gain >= leastGain: // only some of the slots were of use
+	case gain >= leastGain: // only some of the new slots helped, so give up the rest
 		c.undo(int(math.Ceil(gain * leastStep * float64(c.trial.slots))))
 	default:
 		c.undo(c.trial.slots)
 	}
 }
 
-// undo ends the trial with fewer slots, and pauses the growth.
+// undo ends the trial, reduces the wanted slots to the given number, and pauses further growth.
 func (c *Slots) undo(slots int) {
 	c.pause = min(max(2*c.pause, firstPause), longestPause)
 	c.wanted, c.paused, c.trial = min(slots, c.wanted), c.pause, nil
@@ -240,8 +247,9 @@ func (c *Slots) grow(needed int, s Sample) {
 	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
 }
 
-// leap asks for the slots that the arrival rate needs, and up to twice as many if there is a backlog. It uses the
-// cost from before the trial, because an overloaded service gets slower with each added caller.
+// leap asks in one step for enough slots to match the arrival rate, and for up to twice as many if there is a
+// backlog. It calculates with the cost per byte from before slots were added, because an overloaded service gets
+// slower with each added caller.
 func (c *Slots) leap(needed int, s Sample) {
 	t := c.trial
 	if t == nil && c.measured.Slices > 0 {
@@ -256,7 +264,7 @@ func (c *Slots) leap(needed int, s Sample) {
 	}
 }
 
-// Raise asks for at least the given number of slots, without a trial.
+// Raise asks for at least the given number of slots, without measuring whether they bring a speedup.
 func (c *Slots) Raise(slots int) { c.wanted = max(c.wanted, min(slots, c.Most)) }
 
 // shrink gives up the slots that have been spare for shrinkAfter.

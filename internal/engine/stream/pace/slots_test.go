@@ -7,16 +7,16 @@ import (
 	"time"
 )
 
-// plant is a stream in virtual time. A record has 100 bytes, and takes a slot 20 ms.
+// plant simulates a stream in virtual time. Each record has 100 bytes and keeps one slot busy for 20 ms.
 type plant struct {
 	Slots
-	rate, backlog float64 // in records
-	cluster       int     // the slots that exist
+	rate, backlog float64 // arriving records per second, and waiting records
+	cluster       int     // the number of slots in the cluster
 	service       float64 // the called service's limit in records a second; 0 for no limit
-	sink          float64 // the same for the sink
+	sink          float64 // the sink's limit in records a second; 0 for no limit
 }
 
-// play returns the successive numbers of slots wanted.
+// play runs the simulation for the given time, and returns the successive slot counts that the stream asks for.
 func (p *plant) play(length time.Duration) (wanted []int) {
 	const tick = 100 * time.Millisecond
 	p.Most = cmp.Or(p.Most, 1000)
@@ -86,7 +86,8 @@ func TestCheapStepsStayOnTheKeeper(t *testing.T) {
 	}
 }
 
-// The slots are idle half of the time, and the busiest part changes. The second slot still doubles the speed.
+// A second slot doubles the speed. That counts as a speedup even though the slots are idle half of the time and
+// the bottleneck changes.
 func TestGainCountsWhenTheLimitChanges(t *testing.T) {
 	c := Slots{Most: 4}
 	for range 10 {
@@ -102,14 +103,16 @@ func TestGainCountsWhenTheLimitChanges(t *testing.T) {
 func TestNoiseIsNoGain(t *testing.T) {
 	p := plant{cluster: 4, service: 200, backlog: 1e6}
 	p.play(5 * time.Second)
-	p.cluster, p.service = 5, 230 // the first of four new slots arrives just when noise looks like a gain
+	// Only one of the four requested slots arrives. At the same time the service happens to get faster, which must
+	// not be taken for a speedup.
+	p.cluster, p.service = 5, 230
 	if got := p.play(time.Second); !slices.Equal(got, []int{8}) {
 		t.Errorf("the slots were %v, want 8", got)
 	}
 }
 
-// Slow commits make all results overdue. The stream is only as fast as its input, so its speed says nothing about
-// the slots.
+// Slow commits make all results overdue, although the stream keeps up with its input. Its speed is then limited by
+// the input, so the lack of a speedup is no reason to give up slots.
 func TestOverdueStreamKeepsItsSlots(t *testing.T) {
 	c := Slots{Most: 8}
 	for range 10 {

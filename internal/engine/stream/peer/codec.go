@@ -8,8 +8,8 @@ import (
 // ErrMalformed means that a message doesn't have the expected fields.
 var ErrMalformed = errors.New("the other worker sent a malformed message")
 
-// Codec writes fields to a message, or reads them from one. One function can thus describe both directions.
-// Writing changes no field.
+// Codec either writes fields to a message or reads them from a message, so a single function can define both the
+// encoding and the decoding. Encoding never modifies the fields.
 type Codec struct {
 	// Reads is true when decoding, and false when encoding.
 	Reads bool
@@ -17,14 +17,14 @@ type Codec struct {
 	err   error
 }
 
-// Encode returns the message that the function fields writes.
+// Encode calls fields with a writing Codec, and returns the resulting message.
 func Encode(fields func(*Codec)) (Message, error) {
 	c := &Codec{}
 	fields(c)
 	return c.parts, c.err
 }
 
-// Decode sets fields from a message.
+// Decode calls fields with a Codec that reads from m.
 func Decode(m Message, fields func(*Codec)) error {
 	c := &Codec{Reads: true, parts: m}
 	if fields(c); len(c.parts) > 0 {
@@ -63,8 +63,8 @@ func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	}
 }
 
-// If reads or writes a flag that says whether other fields follow. It returns the flag; when writing, that is
-// condition.
+// If reads or writes a flag that says whether optional fields follow, and returns the flag. When writing, the
+// flag's value is the argument condition.
 func If(c *Codec, condition bool) bool {
 	n := 0
 	if condition {

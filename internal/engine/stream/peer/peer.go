@@ -16,13 +16,14 @@ import (
 const (
 	// maxBytes limits the size of a message. Each part counts as its length plus partBytes.
 	maxBytes, partBytes = 1 << 30, 256
-	// bufferBytes is the size of the buffers. It also limits the memory that is allocated for a part before its
-	// bytes arrive.
+	// bufferBytes is the size of the read and write buffers. It also limits how much memory is allocated for a
+	// message part before the part's bytes arrive.
 	bufferBytes = 32 << 10
-	// pingEvery is the time between signs of life.
+	// pingEvery is the time between pings.
 	pingEvery = 500 * time.Millisecond
-	// silentPings is how many ping periods may pass without a byte from the other end. Counting periods, rather
-	// than measuring time, excludes the time in which this process itself was frozen.
+	// silentPings is how many ping periods may pass without a byte from the other end before the connection fails.
+	// Periods are counted instead of measuring time, so that a freeze of this process is not blamed on the other
+	// end.
 	silentPings = 10
 )
 
@@ -44,7 +45,7 @@ type Conn struct {
 	tasks sync.WaitGroup
 
 	from  *bufio.Reader
-	quiet atomic.Int32 // periods since the last byte
+	quiet atomic.Int32 // the number of ping periods since a byte was last received
 
 	sending sync.Mutex
 	to      *bufio.Writer
@@ -78,7 +79,7 @@ func (c *Conn) periodically(do func()) {
 	}
 }
 
-// listener resets a counter at each read.
+// listener wraps the connection's reader, and resets Conn.quiet after each read.
 type listener struct {
 	from  io.Reader
 	quiet *atomic.Int32
@@ -90,10 +91,11 @@ func (l listener) Read(p []byte) (int, error) {
 	return l.from.Read(p)
 }
 
-// Context ends with the connection, and has the reason as its cause.
+// Context returns a context that is cancelled when the connection ends. The context's cause says why the
+// connection ended.
 func (c *Conn) Context() context.Context { return c.ctx }
 
-// Close ends the connection for a reason, which may be nil. It may be called several times.
+// Close ends the connection with the given reason, which may be nil. Calling Close more than once is safe.
 func (c *Conn) Close(reason error) {
 	c.fail(reason)
 	c.tasks.Wait()
@@ -106,7 +108,7 @@ func (c *Conn) Send(m Message) {
 	c.write(m)
 }
 
-// ping sends a sign of life, unless a message is being sent.
+// ping sends an empty message, unless another message is being sent.
 func (c *Conn) ping() {
 	if c.sending.TryLock() {
 		defer c.sending.Unlock()
@@ -129,7 +131,8 @@ func (c *Conn) writeNumber(n int) {
 	_, _ = c.to.Write(binary.AppendUvarint(c.to.AvailableBuffer(), uint64(n)))
 }
 
-// Receive returns the next message that has parts, or the reason why the connection has ended.
+// Receive returns the next message, skipping pings. If the connection has ended, it returns the reason as an
+// error.
 func (c *Conn) Receive() (m Message, err error) {
 	for len(m) == 0 {
 		if m, err = read(c.from); err != nil {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// MaxOpen is how many slices a remote executor may have: one runs while the next is on its way. The keeper's own
-// executor may have only one slice. Queue.Lanes overrides both limits.
+// MaxOpen is how many slices may be assigned to a remote executor at once: one slice runs while the next is in
+// transit. The keeper's own executor gets only one slice at a time. Queue.Lanes overrides both limits.
 const MaxOpen = 2
 
 // ExecutorID identifies an executor in one queue. It is never 0.
@@ -14,19 +14,21 @@ type ExecutorID uint64
 
 type executor[T any] struct {
 	id   ExecutorID
-	own  bool        // it runs on the keeper's slot
-	left bool        // it gets no more slices
-	open []*Entry[T] // the slices it must still answer, even if another executor was faster
+	own  bool // the executor runs on the keeper's slot
+	left bool // Leave was called, so the executor gets no more slices
+	// open lists the slices that this executor has not answered yet, including slices that another executor has
+	// finished first.
+	open []*Entry[T]
 }
 
 // run is one execution of a slice on one executor.
 type run struct {
 	by  ExecutorID
 	own bool
-	due time.Time // when it becomes a straggler
+	due time.Time // when the run starts to count as a straggler
 }
 
-// Join adds an executor. Own means that it runs on the keeper's slot.
+// Join adds an executor. Set own if the executor runs on the keeper's slot.
 func (q *Queue[T]) Join(own bool) ExecutorID {
 	q.joined++
 	q.executors = append(q.executors, &executor[T]{id: q.joined, own: own})
@@ -49,7 +51,8 @@ func (q *Queue[T]) Drained() bool {
 	return len(q.entries) == 0 && !slices.ContainsFunc(q.executors, func(x *executor[T]) bool { return x.own && len(x.open) > 0 })
 }
 
-// Leave gives an executor no more slices. Each of its open slices still needs an Answer or a Return.
+// Leave stops assigning slices to an executor. The caller must still call Answer or Return for each slice that the
+// executor has.
 func (q *Queue[T]) Leave(id ExecutorID) {
 	q.update(id, func(x *executor[T]) { x.left = true })
 }
@@ -64,7 +67,8 @@ func (q *Queue[T]) Return(id ExecutorID, name Name) {
 	})
 }
 
-// update changes an executor, and forgets the executor once it has left and has no open slices.
+// update applies a change to an executor. It then removes the executor if it has left and has no unanswered
+// slices.
 func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
 	i := slices.IndexFunc(q.executors, func(x *executor[T]) bool { return x.id == id })
 	if i < 0 {
@@ -82,7 +86,7 @@ type Assignment[T any] struct {
 	Slice *Entry[T]
 }
 
-// Assign gives executors the slices that need a run, oldest first.
+// Assign assigns the slices that need to run to executors, oldest slice first.
 func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 	q.judge()
 	s := q.survey()
@@ -107,7 +111,9 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 		if x == nil {
 			continue
 		}
-		if len(e.runs) == 0 { // a straggler's second run keeps the first run's number and purpose
+		// Only a fresh run gets a new run number and Try. A speculative copy of a straggler shares both with the
+		// original run.
+		if len(e.runs) == 0 {
 			q.runs++
 			e.Try, e.run = try, q.runs
 		}
@@ -127,7 +133,7 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 
 func (q *Queue[T]) straggles(r run, now time.Time) bool { return q.Speculate && !now.Before(r.due) }
 
-// choose returns the executor with the fewest open slices that may run a slice, or nil.
+// choose returns the least loaded executor that is allowed to run e, or nil if there is none.
 func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
 	open := 0
 	for _, x := range q.executors {
@@ -143,7 +149,7 @@ func (q *Queue[T]) choose(e *Entry[T], now time.Time) (best *executor[T]) {
 	return best
 }
 
-// accepts reports whether an executor has room, and no straggler.
+// accepts reports whether an executor has room for another slice and is not stuck on a straggler.
 func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 	switch {
 	case x.left:
@@ -156,16 +162,18 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })
 }
 
-// mayRepeat limits a slice to two runs at once. Both may be on a frozen worker, so the keeper's slot may
-// add a third.
+// mayRepeat reports whether x may start another run of e. A slice normally has at most two runs at once. Both may
+// be on a frozen worker, so the keeper's own executor may add a third.
 func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
-	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) { // the replies to two runs of one slice would be indistinguishable
+	// A remote executor must not run the same slice twice, because its two replies would be indistinguishable.
+	if !x.own && slices.ContainsFunc(e.runs, func(r run) bool { return r.by == x.id }) {
 		return false
 	}
 	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
 }
 
-// Due returns the next time after now at which a probe is due, or a slice becomes a straggler; zero if there is none.
+// Due returns the next time at which a probe is due or a slice becomes a straggler. It returns the zero time if
+// neither lies in the future.
 func (q *Queue[T]) Due(now time.Time) (next time.Time) {
 	if _, at := q.nextProbe(q.survey()); at.After(now) {
 		next = at

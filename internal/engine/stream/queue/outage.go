@@ -6,13 +6,14 @@ import (
 	"time"
 )
 
-// A failed call doesn't show whether the record is bad or the called service is down. So the queue holds the
-// record, and no later answer is applied. These rules decide what follows:
+// When a call fails, either the record is bad or the called service is down. Until it knows which, the queue
+// holds the record back and applies no later answers. It finds out by these rules:
 //
 //   - A held record gets its last try after a call of the same step has succeeded in a later run.
 //   - If a held record succeeds, there was an outage. The failures of the other held records then don't count.
-//   - After Several failures in a row, only probes run, one at a time. Some probes try later records, because
-//     the held records may all be bad. Others try held records, because no later record may arrive.
+//   - After several failures in a row (see Several), only test runs, called probes, are started, one at a time.
+//     Some probes try later records, because the held records may all be bad. Other probes try held records,
+//     because a later record may never arrive.
 //
 // Runs are numbered in the order in which they start.
 
@@ -23,9 +24,9 @@ const (
 	mostStreak = 1000
 	// The pause before a probe is a quarter of the time since the probing began, within these bounds.
 	shortestPause, longestPause = time.Millisecond, 5 * time.Second
-	// repeatAfter is the shortest pause before a probe with a held record.
+	// repeatAfter is the shortest pause before a probe that retries a held record.
 	repeatAfter = time.Second
-	// MaxSteps is the number of steps that a Steps can tell apart.
+	// MaxSteps is the number of steps that fit into a Steps bit set.
 	MaxSteps = 64
 )
 
@@ -36,9 +37,9 @@ type Steps uint64
 type Try int
 
 const (
-	// Usual is a normal run. It ends at the first record whose calls all fail.
+	// Usual is a normal run. It stops at the first record for which a call and all its retries fail.
 	Usual Try = iota
-	// Probe is like Usual, and tests whether calls succeed again.
+	// Probe is a run that tests whether an outage is over. Otherwise it behaves like Usual.
 	Probe
 	// Last is a held record's final try. If the record fails again, it is bad.
 	Last
@@ -47,55 +48,58 @@ const (
 // failure describes the failed calls of an entry that holds a single record.
 type failure struct {
 	step int
-	// first is the number of the run in which the record first failed. began is the number of the run that led to
-	// the current hold.
+	// first is the number of the run in which the record first failed. began is the number of the run whose
+	// failure caused the record to be held this time.
 	first, began uint64
-	// known is the latest run that had started when the hold began. Only later runs are sure to have started after
-	// the failure.
+	// known is the highest run number at the moment when the record was held. Only runs with a higher number are
+	// sure to have started after the failure.
 	known uint64
-	// tried is the record's latest run.
+	// tried is the number of the latest run that tried the record.
 	tried uint64
-	// held means that the record waits for another call to succeed. due means that it waits for its last try.
+	// held means that the record is waiting for another record's call to succeed. due means that the record is
+	// waiting for its last try.
 	held, due bool
 }
 
-// probing is a queue's memory of failures.
+// probing is the state with which a queue detects outages and schedules probes.
 type probing struct {
-	succeeded [MaxSteps]uint64 // the latest run in which a call of each step has succeeded
-	// streak counts the consecutive records that were just set aside. Probing starts that many failures later than
-	// usual, so that each success can settle a growing part of a long series of bad records.
+	succeeded [MaxSteps]uint64 // for each step, the number of the latest run with a successful call
+	// streak counts the consecutive records that were just set aside as bad. It is added to the number of failures
+	// after which probing starts. In a long series of bad records, each successful call thus confirms more of them
+	// as bad than the previous one did.
 	streak int
 
-	since    time.Time // when the wait for a success began; zero if no record is held
-	began    time.Time // the time of the latest success, or of a later failure outside a probe
-	probed   time.Time // like began, but also updated when a probe ends
+	since    time.Time // when the queue began to wait for a successful call; zero if no record is held
+	began    time.Time // the time of the latest successful call, or of a later failed run that was not a probe
+	probed   time.Time // like the field began, but also updated when a probe ends
 	repeated bool      // the latest probe tried a held record
 }
 
-// Outage describes the held records.
+// Outage describes the records that are held back because their calls failed.
 type Outage struct {
-	// Since is when the wait for a success began.
+	// Since is when the queue began to wait for a successful call.
 	Since time.Time
-	// Records is how many records wait for a success. InARow is how many of them have failed since the latest
-	// success.
+	// Records is how many records are held until a call succeeds. InARow is how many of them have failed since the
+	// latest successful call.
 	Records, InARow int
-	// Proven means that the step of the oldest held record has had a successful call at some time.
+	// Proven means that the step that failed on the oldest held record has had at least one successful call.
 	Proven bool
-	// Exhausted means that nothing runs, and that no later record is left to try.
+	// Exhausted means that no slice is running, and that there is no later record left to try.
 	Exhausted bool
-	// Full means that no further input fits.
+	// Full means that the queue has no room for more input.
 	Full bool
 }
 
-// survey is an Outage with the candidates for a probe.
+// survey extends Outage with the entries that the next probe could run.
 type survey[T any] struct {
 	Outage
-	stalest *Entry[T] // the held record whose latest run is oldest
-	newest  *Entry[T] // the last slice that needs a run and is not held
+	stalest *Entry[T] // the held record that was tried least recently
+	newest  *Entry[T] // the newest slice that is waiting to run and is not held
 	probes  bool      // a probe is running
 }
 
-// Outage describes the held records. It returns the zero value if no record waits for a success.
+// Outage describes the records that are held back because their calls failed. It returns the zero value if there
+// are none.
 func (q *Queue[T]) Outage() Outage { return q.survey().Outage }
 
 func (q *Queue[T]) survey() (s survey[T]) {
@@ -134,12 +138,13 @@ func (s *survey[T]) addHeld(e *Entry[T], succeeded uint64) {
 	}
 }
 
-// onlyProbes reports whether usual runs must wait.
+// onlyProbes reports whether so many records have failed in a row that normal runs are suspended.
 func (q *Queue[T]) onlyProbes(s survey[T]) bool { return s.InARow >= Several+q.streak }
 
-// nextProbe returns the entry to probe next and the time to do so. The time is zero if no probe is planned. The
-// entry is nil if the waiting input must be cut first, because the newest record is the least likely to be bad in
-// the same way as the held records.
+// nextProbe returns the entry to probe next and the time to do so. The time is zero if no probe is planned.
+//
+// A nil entry with a nonzero time means that the caller should first cut a new slice for the probe. New input is
+// preferred because it is the least likely to have the same defect as the held records.
 func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	if s.Records == 0 || s.probes {
 		return nil, at
@@ -150,15 +155,16 @@ func (q *Queue[T]) nextProbe(s survey[T]) (e *Entry[T], at time.Time) {
 	switch heldFirst := pause >= repeatAfter && !q.repeated; {
 	case !laterWait, heldFirst:
 		return s.stalest, q.probed.Add(max(pause, repeatAfter))
-	case mayCut && (s.newest == nil || s.newest.Try != Probe): // see Cut
+	case mayCut && (s.newest == nil || s.newest.Try != Probe): // Cut marks a slice that was added only for a probe
 		return nil, q.probed.Add(pause)
 	}
 	return s.newest, q.probed.Add(pause)
 }
 
-// judge finds the held records that are due for their last try. Normally that takes a success in a run that
-// started after the failure. If nothing is left to probe with, a run that overlapped the failure is enough.
-// Otherwise the last results of a burst would wait for the next burst.
+// judge marks the held records that are due for their last try. Normally a record is due once a call has succeeded
+// in a run that started after the record failed. If nothing is left to probe with, a success in a run that
+// overlapped the failure is enough. Without this exception, the last results of a burst of input would be delayed
+// until the next burst.
 func (q *Queue[T]) judge() {
 	s := q.survey()
 	if s.Records == 0 {
@@ -201,38 +207,42 @@ func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 			continue
 		}
 		q.restartWait(now)
-		if recovered { // there was an outage, so the other record's failure doesn't count
+		// A held record has succeeded, so there was an outage. Forget the other record's failure.
+		if recovered {
 			other.held, other.due = false, false
 		}
 	}
 }
 
-// restartWait measures the wait, and the pauses between probes, from now.
+// restartWait restarts the timers for the wait for a successful call and for the pauses between probes.
 func (p *probing) restartWait(now time.Time) { p.since, p.began, p.probed = now, now, now }
 
-// IsBad reports whether the failure of an entry's run is final. Otherwise the caller must Hold the record.
+// IsBad reports whether a failed run was the record's last try, which makes the record bad. If it returns false,
+// the caller must pass the record to Hold.
 func (e *Entry[T]) IsBad() bool { return e.Try == Last && e.due }
 
-// Hurries reports whether an entry's run should not retry failed calls. That holds for a probe, and during a
-// series of bad records, where the pauses before retries would add up.
+// Hurries reports whether an entry should run without retrying failed calls. This is true for a probe. It is also
+// true during a series of bad records, where the pauses before retries would add up.
 func (q *Queue[T]) Hurries(e *Entry[T]) bool { return e.Try == Probe || q.streak >= Several }
 
 // Proven reports whether a step has ever had a successful call.
 func (q *Queue[T]) Proven(step int) bool { return q.succeeded[step] > 0 }
 
-// Part is some of the records of a slice.
+// Part holds some of the records of a slice.
 type Part[T any] struct {
 	Value T
 	Bytes int64
 }
 
-// Hold divides an entry that Answer has just returned, because a step has failed on one of its records. The failed
-// record becomes a held entry, and the records after it become entries that need a run. The original entry keeps
-// the records before the failed record. It is removed unless keep is true.
+// Hold splits a slice because a step has failed on one of its records. Call it for an entry that Answer has just
+// returned. The failed record becomes a held entry, and the records after it become new entries that still have to
+// run. The original entry keeps the records before the failed one, and is removed from the queue unless keep is
+// true.
 func (q *Queue[T]) Hold(e *Entry[T], keep bool, step int, now time.Time, record Part[T], after ...Part[T]) {
 	var added []*Entry[T]
 	for _, p := range append([]Part[T]{record}, after...) {
-		q.last.Number++ // a late answer for the whole slice must not count
+		// Give each part a new name, so that a late answer for the whole slice is not accepted for a part.
+		q.last.Number++
 		added = append(added, &Entry[T]{Name: q.last, Bound: e.Bound, Value: p.Value, bytes: p.Bytes, expected: e.expected})
 		e.bytes -= p.Bytes
 	}

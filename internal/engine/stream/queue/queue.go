@@ -22,36 +22,37 @@ const (
 type Name struct {
 	// Keeper is the keeper's random ID.
 	Keeper string
-	// Number counts the keeper's entries from 1.
+	// Number is the entry's sequence number within its keeper, starting at 1.
 	Number uint64
 }
 
 // Entry is a slice, or an order to close windows.
 type Entry[T any] struct {
 	Name Name
-	// Close means that the entry closes the windows that start before Bound. For a slice, Bound means that the
-	// rows of these windows are late.
+	// Close marks an entry that is not a slice, but closes the windows that start before Bound. In a slice, rows
+	// are late if their window starts before Bound.
 	Close bool
 	Bound clock.Micros
-	// Value belongs to the caller.
+	// Value is the caller's data. The queue doesn't look at it.
 	Value T
-	// Try is the purpose of its latest run.
+	// Try is the purpose of the entry's latest run.
 	Try Try
 
 	failure
-	run      uint64        // the number of that run
-	passed   bool          // a call has succeeded in that run
+	run      uint64        // the number of the latest run
+	passed   bool          // a call has succeeded in the latest run
 	done     bool          // the entry has its answer, or needs none
 	bytes    int64         // the size of the input and the answer
 	expected time.Duration // the expected duration of one run
-	runs     []run         // the runs that have not answered yet
+	runs     []run         // the runs that have not returned an answer yet
 }
 
 // Queue holds entries in the order in which they were added.
 type Queue[T any] struct {
-	// Speculate means that a slice is also run a second time when it takes twice its expected time.
+	// Speculate enables speculative execution: a slice gets a second run when it takes twice as long as expected.
 	Speculate bool
-	// Lanes, if above 1, is how many slices run at once. Each executor then runs any number of them.
+	// Lanes, if above 1, limits how many slices run at once across all executors. It replaces the limit per
+	// executor.
 	Lanes int
 	// NoPrefetch means that no slice is queued at an executor, where it could get stuck behind a slow slice.
 	NoPrefetch bool
@@ -59,7 +60,7 @@ type Queue[T any] struct {
 	More bool
 
 	probing
-	runs      uint64 // how many have started
+	runs      uint64 // the number of runs started so far
 	last      Name
 	bound     clock.Micros
 	entries   []*Entry[T]
@@ -79,7 +80,7 @@ func (q *Queue[T]) Len() int { return len(q.entries) }
 // All returns the entries, oldest first.
 func (q *Queue[T]) All() iter.Seq[*Entry[T]] { return slices.Values(q.entries) }
 
-// Unstarted returns the bytes of the slices that wait for a run.
+// Unstarted returns the total size in bytes of the slices that are waiting to run.
 func (q *Queue[T]) Unstarted() (bytes int64) {
 	for _, e := range q.entries {
 		if !e.done && len(e.runs) == 0 {
@@ -89,10 +90,11 @@ func (q *Queue[T]) Unstarted() (bytes int64) {
 	return bytes
 }
 
-// Bound returns the bound of the last close, or clock.Never.
+// Bound returns the highest bound that was passed to Close, or clock.Never if Close was never called.
 func (q *Queue[T]) Bound() clock.Micros { return q.bound }
 
-// Room reports whether another slice fits, and could go to an executor. Call Assign first.
+// Room reports whether the queue has room for another slice, and an executor is free to take it. Call Assign
+// first.
 func (q *Queue[T]) Room(now time.Time) bool {
 	if q.bytes >= MaxBytes || q.choose(&Entry[T]{}, now) == nil {
 		return false
@@ -108,7 +110,9 @@ func (q *Queue[T]) Room(now time.Time) bool {
 // Cut adds a slice with the given size in bytes and expected run time.
 func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
 	e := &Entry[T]{Value: value, bytes: bytes, expected: expected}
-	if len(q.entries) >= MaxEntries { // only a probe's slice may exceed the limit, because only a probe can end a wait
+	// The queue is full, so this slice was admitted only as a probe. Without a probe, held records could block the
+	// queue forever.
+	if len(q.entries) >= MaxEntries {
 		e.Try = Probe
 	}
 	return q.add(e)
@@ -141,7 +145,7 @@ func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
 	return e
 }
 
-// Ready returns how many of the oldest entries can be applied.
+// Ready returns how many entries at the front of the queue are finished and can be applied.
 func (q *Queue[T]) Ready() (n int) {
 	for n < len(q.entries) && q.entries[n].done {
 		n++

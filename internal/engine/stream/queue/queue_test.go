@@ -8,7 +8,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 )
 
-// assigns checks the assignments at the given second. Each is written as the slice's value and the executor's ID.
+// assigns calls Assign at the given second and checks the result. In the expected string, "a1" means that slice
+// "a" goes to executor 1.
 func assigns(t *testing.T, q *Queue[string], second int64, want string) {
 	t.Helper()
 	got := ""
@@ -48,7 +49,7 @@ func TestOnlyAReturnedSliceRunsAgain(t *testing.T) {
 	q.Leave(remote)
 	q.Return(remote, c.Name)
 	assigns(t, q, 100, "")
-	q.Answer(own, a.Name, MaxBytes) // the oldest slice runs even in a full queue
+	q.Answer(own, a.Name, MaxBytes) // fill the queue; the returned slice must still be assigned
 	assigns(t, q, 100, "c1")
 }
 
@@ -72,7 +73,7 @@ func TestStragglers(t *testing.T) {
 	for _, value := range []string{"b", "c", "d", "e"} {
 		q.Cut(value, 1, time.Second)
 	}
-	assigns(t, q, 4, "b3c4d3") // the first two executors still owe an answer
+	assigns(t, q, 4, "b3c4d3") // executors 1 and 2 get nothing, being still busy with "a"
 }
 
 func TestLimits(t *testing.T) {

@@ -10,19 +10,19 @@ type Backfill struct {
 	Past, Live Source
 }
 
-// filled names a pseudo-fragment without records. Its position becomes 1 when Past has ended, so that a restart
-// doesn't read files that came later.
+// filled is the name of a pseudo-fragment that has no records. Its position becomes 1 when the source Past has
+// been read to the end. A restarted stream then skips Past, and so ignores files that were added to it later.
 const filled = "backfill"
 
-// Sample returns the start of Past.
+// Sample returns a sample of the finite source, b.Past.
 func (b *Backfill) Sample(ctx context.Context) ([]byte, string, error) { return b.Past.Sample(ctx) }
 
-// Since applies only to Live.
+// Since returns the start positions of the live source. The finite source is always read in full.
 func (b *Backfill) Since(ctx context.Context, at time.Time) (Positions, error) {
 	return b.Live.Since(ctx, at)
 }
 
-// Run reads Past, unless that has ended before, and then Live.
+// Run reads b.Past and then b.Live. It skips b.Past if an earlier run has finished it.
 func (b *Backfill) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	if from[filled] == 0 {
 		if err := b.Past.Run(ctx, text, from, to); err != nil {

@@ -6,13 +6,12 @@ import (
 	"time"
 )
 
-// Backlog is the input of a fragment that is not processed yet.
+// Backlog describes the unprocessed input of one fragment.
 type Backlog struct {
 	Fragment string
 	// Size is in bytes or messages.
 	Size int64
-	// Quiet is the time since which the fragment has had nothing to read. It is zero if the fragment has unread
-	// input.
+	// Quiet is when the fragment ran out of input. It is zero if the fragment has unread input.
 	Quiet time.Time
 }
 
@@ -27,8 +26,8 @@ func (b *Buffer) setUnread(fragment string, size int64) {
 	}
 }
 
-// Backlogs returns the backlogs of at most `most` fragments. The fragment named by first comes first, followed by
-// the fragments with the largest backlog.
+// Backlogs returns the backlogs of up to `most` fragments, largest first. As an exception, the fragment named by
+// the argument `first` always leads the list.
 func (b *Buffer) Backlogs(first string, most int) (list []Backlog) {
 	b.lock.Lock()
 	defer b.lock.Unlock()

@@ -24,24 +24,25 @@ type Piece struct {
 	From, To int64
 	// Columns are the fragment's column names, if they differ from the input's.
 	Columns []string
-	// Text of the records, each ended by a newline.
+	// Text holds the records, each followed by a newline.
 	Text []byte
-	// Ends has the end of each message, if positions don't count bytes.
+	// Ends holds the end of each message, for sources such as Kafka whose positions are not byte offsets.
 	Ends []End
 	// Came is when the first record was produced, as far as that is known.
 	Came time.Time
-	// Written is roughly when the records reached the source. The default is Came.
+	// Written is roughly when the records reached the source. If it is zero, Buffer.Put sets it to the value of
+	// Came.
 	Written time.Time
 }
 
 // size returns the number of bytes.
 func (p *Piece) size() int64 { return int64(len(p.Text)) }
 
-// End is the end of a message, which is one record.
+// End describes where a message ends within a piece. Each message is one record.
 type End = reader.Message
 
-// Cut splits a piece after n bytes, which must be the end of a record. A message is never split, because no
-// position lies inside it; it goes into the head.
+// Cut splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
+// message goes into the head, because no position can point into a message.
 func (p Piece) Cut(n int) (head, tail Piece) {
 	head, tail = p, p
 	head.To = p.From + int64(n)
@@ -56,9 +57,9 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 	return head, tail
 }
 
-// fitting returns the length of the leading records that fit into `most` bytes, but at least the length of the
-// first record. It never ends inside a message, where no position exists. Without a dialect, it returns the whole
-// length.
+// fitting returns the length of the longest prefix of whole records that fits into `most` bytes. The prefix always
+// includes the first record, and never splits a message. If dialect is nil, fitting returns the length of the
+// whole piece.
 func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
 	if dialect == nil || int64(len(p.Text)) <= most {
 		return len(p.Text)
@@ -93,18 +94,19 @@ func (p Piece) until(at int64) (head, tail Piece) {
 	return head, tail
 }
 
-// Positions has the position of the next record in each fragment.
+// Positions maps each fragment to the position of its next record.
 type Positions map[string]int64
 
 // Source is an input that never ends.
 type Source interface {
-	// Sample waits for the first record, and returns the start of the input and its file's name, if
-	// any. Run still delivers these records.
+	// Sample waits for the first record. It returns the start of the input, and the name of the sampled file if
+	// there is one. Sampling consumes nothing: Run still delivers these records.
 	Sample(ctx context.Context) (text []byte, name string, err error)
-	// Since returns the positions of the first records after a time, as far as they are known.
+	// Since returns the position of each fragment's first record after the given time, as far as the source can
+	// tell.
 	Since(ctx context.Context, at time.Time) (Positions, error)
-	// Run delivers records from the positions on, until ctx or the input ends. A fragment without a
-	// position is read from its start.
+	// Run delivers records to the buffer, starting at the given positions, until ctx or the input ends. A fragment
+	// without a position is read from its start.
 	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
 }
 
@@ -115,31 +117,32 @@ const maxBuffer = 8 << 20
 type Buffer struct {
 	// Most is how many bytes may wait before the source blocks.
 	Most int64
-	// Dialect lets Take split a piece that is too large; nil keeps pieces whole.
+	// Dialect is used by Take to find record boundaries in a piece that is too large. If it is nil, Take doesn't
+	// split such pieces.
 	Dialect *reader.Dialect
 
 	lock      sync.Mutex
 	pieces    []Piece
 	bytes     int64
-	envelopes int64                // the size of the envelopes, which also counts against Most
-	fragments map[string]time.Time // since when each has had nothing to read; zero if it has input
-	rested    map[string]time.Time // when each last had nothing to read
-	heard     time.Time            // see Hear
-	unread    map[string]int64     // see setUnread
+	envelopes int64                // the size of the messages' metadata, which also counts toward the limit Most
+	fragments map[string]time.Time // when each fragment ran out of input; zero if it has input
+	rested    map[string]time.Time // when Rest was last called for each fragment
+	heard     time.Time            // when the source last confirmed which fragments are empty; see Hear
+	unread    map[string]int64     // each fragment's unread input, in bytes or messages
 	lost      Lost
 	listed    map[string]bool // the fragments whose files exist
 	rotated   map[string]bool // see markRotated
 	forgotten []string        // fragments whose positions the source may drop
-	starved   bool            // none of the waiting pieces is wanted, so one more may be added
+	starved   bool            // Take could use none of the pieces, so Put may add one even if the buffer is full
 	ended     bool
 	err       error
-	news      chan struct{} // a piece was added, or the input has ended
-	room      chan struct{} // something was taken
+	news      chan struct{} // signalled when a piece is added or the input ends
+	room      chan struct{} // signalled when Take may have made room
 
-	names map[string]string // of the files, by fragment
+	names map[string]string // the file name of each fragment
 	known Known
 
-	processed Positions // see trackProcessed
+	processed Positions // the positions to commit to a Kafka consumer group
 	writes    bool      // SetProcessed was called
 
 	flow    flow
@@ -177,7 +180,8 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 func (b *Buffer) put(p Piece) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.fragments[p.Fragment] = time.Time{} // also while the piece waits for room
+	// Mark the fragment as having input, even if the piece must still wait for room.
+	b.fragments[p.Fragment] = time.Time{}
 	if b.bytes > 0 && b.bytes+b.envelopes+p.size() > b.Most && !b.starved {
 		return false
 	}
@@ -185,7 +189,9 @@ func (b *Buffer) put(p Piece) bool {
 		b.starved = false
 		signal(b.news)
 	}
-	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) { // a message that was copied from elsewhere still has its old timestamp
+	// The records can't have arrived before the fragment was last seen empty. Their timestamp may still be older,
+	// if they were copied from elsewhere.
+	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) {
 		p.Written = b.rested[p.Fragment]
 	}
 	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
@@ -204,13 +210,14 @@ func (b *Buffer) put(p Piece) bool {
 // atOnce is how far apart in time the records of one piece may be.
 const atOnce = 10 * time.Millisecond
 
-// joins reports whether next continues p, and both fit into one piece.
+// joins reports whether the piece next directly follows p, and whether the two are small enough and close enough
+// in time to merge.
 func (p *Piece) joins(next *Piece) bool {
 	const large = 1 << 20
 	return p.Fragment == next.Fragment && p.To == next.From && len(p.Text)+len(next.Text) <= large && next.Came.Sub(p.Came) < atOnce
 }
 
-// Expect announces a fragment that will be read.
+// Expect marks a fragment as having input that the source is about to read.
 func (b *Buffer) Expect(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -224,12 +231,13 @@ func (b *Buffer) SetName(fragment, name string) {
 	b.names[fragment] = name
 }
 
-// Name returns a fragment's name for messages. A partition or a pipe is its own name.
+// Name returns the name by which a fragment is shown to the user. For a partition or a pipe, this comes from the
+// fragment's ID.
 func (b *Buffer) Name(fragment string) string {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	if _, isPartition := b.processed[fragment]; isPartition {
-		return path.Dir(fragment) // see kafka.Key
+		return path.Dir(fragment) // strip the topic's ID; see kafka.Key
 	}
 	return cmp.Or(b.names[fragment], fragment)
 }
@@ -243,11 +251,12 @@ func (b *Buffer) Rest(fragment string) {
 	}
 }
 
-// Outage is the time without an answer after which a source counts as out of reach.
+// Outage is how long a source may go without answering before it counts as unreachable.
 const Outage = 2 * time.Second
 
-// Hear records that the resting fragments still had nothing to read at the given time. A source that can become
-// unreachable calls Hear before its first call of Rest, and then after each answer.
+// Hear records that the source was reachable at the given time, and that the fragments passed to Rest were still
+// empty. A source that can become unreachable must call Hear before its first call to Rest, and again after each
+// answer from its server.
 func (b *Buffer) Hear(at time.Time) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -255,24 +264,24 @@ func (b *Buffer) Hear(at time.Time) {
 }
 
 // Heard returns the time that was last passed to Hear. If Hear was never called, it returns the current time,
-// since the fragments of a finite source rest for good.
+// because a finite source's fragments stay empty once they are read.
 func (b *Buffer) Heard() time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	return cmp.Or(b.heard, time.Now())
 }
 
-// Lost are records that the steps never get.
+// Lost describes input records that never reach the stream's steps.
 type Lost struct {
-	// Missed counts the records that were gone before they were read.
+	// Missed counts the records that were deleted before they were read.
 	Missed int64
-	// Bad are the starts of the records that are too long.
+	// Bad holds the beginning of each record that was too long.
 	Bad []*processor.BadRecord
 	// Notes are sentences for the job's log.
 	Notes []string
 }
 
-// maxNotes is how many notes may wait.
+// maxNotes is the maximum number of notes kept in Lost.Notes.
 const maxNotes = 100
 
 func (b *Buffer) note(sentence string) {
@@ -283,14 +292,14 @@ func (b *Buffer) note(sentence string) {
 	}
 }
 
-// Miss counts records that were gone before they were read.
+// Miss counts records that were deleted before they were read.
 func (b *Buffer) Miss(records int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.lost.Missed += records
 }
 
-// SetAside takes a record that is too long.
+// SetAside reports a record that was dropped because it is too long.
 func (b *Buffer) SetAside(bad *processor.BadRecord) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -324,7 +333,8 @@ func signal(c chan struct{}) {
 // News is signalled when a piece is added, and at the end.
 func (b *Buffer) News() <-chan struct{} { return b.news }
 
-// Waiting returns how many bytes wait, when the oldest came, and whether the input has ended.
+// Waiting returns the number of buffered bytes, the time at which the oldest piece was produced, and whether the
+// input has ended.
 func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -334,8 +344,8 @@ func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error)
 	return b.bytes, since, b.ended, b.err
 }
 
-// Take removes and returns the next pieces that arrived before the given time, up to about `most` bytes. If until
-// is not nil, Take stops at these positions.
+// Take removes and returns the next pieces that arrived before the given time, up to about `most` bytes. If the
+// argument `until` is not nil, Take returns no records beyond its positions.
 func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -375,8 +385,8 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	return together(taken)
 }
 
-// TakeEmpty removes and returns the pieces if none of them has a record. Such pieces only advance positions, for
-// example past a tombstone or the end of a transaction.
+// TakeEmpty removes and returns all buffered pieces, provided that none of them contains a record. Such pieces
+// only advance positions, for example past a tombstone or the end of a transaction.
 func (b *Buffer) TakeEmpty() (taken []Piece) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -394,19 +404,20 @@ func together(pieces []Piece) (joined []Piece) {
 			joined[i].extend(p)
 			continue
 		}
-		p.Text, p.Ends = slices.Clip(p.Text), slices.Clip(p.Ends) // other pieces may share their memory
+		// Clip the slices, so that appending to them can't overwrite another piece that shares their memory.
+		p.Text, p.Ends = slices.Clip(p.Text), slices.Clip(p.Ends)
 		last[p.Fragment], joined = len(joined), append(joined, p)
 	}
 	return joined
 }
 
-// extend appends the piece that follows p.
+// extend appends the records of the following piece to p.
 func (p *Piece) extend(next Piece) {
 	p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
 }
 
-// Fragments returns the time since which each fragment has had nothing to read. The time is zero for a fragment
-// with unread input.
+// Fragments returns the time at which each fragment ran out of input. The time is zero for a fragment with unread
+// input.
 func (b *Buffer) Fragments() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// A record whose producer's clock runs ahead is not delayed, and doesn't delay other records.
+// A record with a timestamp in the future is not delayed, and doesn't delay other records.
 func TestAClockThatRunsAhead(t *testing.T) {
 	b := sources.NewBuffer()
 	for name, ahead := range map[string]time.Duration{"a": time.Hour, "b": 0, "c": time.Hour} {
@@ -29,7 +29,7 @@ func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 	put := make(chan error, 1)
 	go func() {
 		var err error
-		for i := range int64(20) { // more than there is room for
+		for i := range int64(20) { // put more pieces than the buffer can hold
 			if from := i * int64(len(text)); err == nil {
 				err = b.Put(t.Context(), sources.Piece{Fragment: "other", From: from, To: from + int64(len(text)), Text: text})
 			}
@@ -50,8 +50,8 @@ func TestThereIsRoomForWhatIsWanted(t *testing.T) {
 	}
 }
 
-// Taking records up to a position ends after a whole message, however many lines it has. That also works in a
-// range whose messages were all deleted.
+// Take never splits a message when it stops at a position, even a message of several lines. It also handles a
+// range of offsets whose messages were all deleted.
 func TestMessagesStayWhole(t *testing.T) {
 	b := sources.NewBuffer()
 	for _, p := range []sources.Piece{

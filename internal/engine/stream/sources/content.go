@@ -14,7 +14,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// errNoText means that a file can't be followed.
+// errNoText means that a file can't be followed because it is not plain text.
 var errNoText = errors.New("it is compressed or binary")
 
 // content reads a file, and decompresses it if the input is finite.
@@ -22,10 +22,11 @@ type content struct {
 	*os.File
 	unpack   func() (io.ReadCloser, error) // nil if the file is not compressed
 	unpacked io.ReadCloser
-	at       int64 // the position in unpacked
+	at       int64 // the current offset in the decompressed data
 }
 
-// size returns how far a listed file can be read. For a compressed file that is unknown.
+// size returns the number of bytes that can be read from a listed file. For a compressed file the number is
+// unknown, and size returns math.MaxInt64.
 func (c *content) size(listed *workpb.Fragment) int64 {
 	if c.unpack != nil {
 		return math.MaxInt64
@@ -60,7 +61,8 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	return text[:got], err
 }
 
-// holeEnd returns the position of the first byte that is not NUL: see cutter.passHole.
+// holeEnd returns the offset of the file's first byte that is not NUL. See cutter.passHole for why a file may
+// start with NUL bytes.
 func (c *content) holeEnd() (at int64, _ error) {
 	for size := int64(1); ; size = chunkBytes {
 		text, err := c.read(at, size)
@@ -84,7 +86,8 @@ func (c *content) Close() error {
 	return c.File.Close()
 }
 
-// open opens a file and returns its key. It returns nil if the file is gone, or has no whole line yet.
+// open opens a file and returns it with its key (see identify). The content is nil if the file is gone or has no
+// complete line yet.
 func (f *Files) open(of *workpb.Fragment) (opened *content, key string, err error) {
 	file, err := f.Roots.Open(of.GetPath())
 	if errors.Is(err, os.ErrNotExist) {
@@ -112,8 +115,8 @@ func (f *Files) open(of *workpb.Fragment) (opened *content, key string, err erro
 	return opened, key, nil
 }
 
-// identify returns a file's key, which is made of its inode and its first line. The key is empty until the
-// file has a whole line, unless the input is finite.
+// identify returns the key that identifies a file across renames, which is made of its inode and its first line.
+// The key is empty while the file has no complete line, unless the input is finite.
 func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 	info, err := file.Stat()
 	if err != nil {

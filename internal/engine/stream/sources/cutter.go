@@ -14,42 +14,43 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// quietFor is how long a record of several lines waits for its next line. It is shorter than the
-// default time after which a silent fragment stops holding windows open.
+// quietFor is how long to wait for another line before a multi-line record counts as complete. It is shorter than
+// the default idle timeout, so the record is delivered before its window can close.
 const quietFor = 2 * time.Second
 
 // Text describes the text of an input.
 type Text struct {
 	reader.Dialect
-	// Columns are the names that a header is expected to have; none if there is no header.
+	// Columns are the column names that the header is expected to have. It is empty if the input has no header.
 	Columns []string
-	// Envelope names the columns that End.Envelope must have.
+	// Envelope lists the columns of message metadata that the source must put into End.Envelope.
 	Envelope []string
-	// Growing has the columns of a stream that can take more. A source whose schemas need more ends with *NeedsColumns.
+	// Growing holds the stream's current columns if the stream may add columns. When a message's schema needs more
+	// columns, the source stops with a *NeedsColumns error.
 	Growing []*workpb.Column
 }
 
-// tooLong returns the start of a record that is too long.
+// tooLong returns a BadRecord that holds the beginning of an oversized record.
 func (t *Text) tooLong(name string, at int64, record []byte) *processor.BadRecord {
 	reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", t.MaxRecord)
 	return format.NewBadRecord(name, at, record[:min(len(record), protocol.MaxBadRecordBytes)], reason)
 }
 
-// cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,
-// or at position 0, where it drops the preamble and the header.
+// cutter buffers a fragment's text, and cuts it after the last complete record. The text must start at a record
+// boundary or at position 0. At position 0, the cutter drops the preamble and the header.
 type cutter struct {
 	text     Text
 	id, name string    // see Piece.Fragment
 	columns  []string  // see Piece.Columns
-	at       int64     // position of rest
-	hole     int64     // see passHole
+	at       int64     // the position of the first byte in c.rest
+	hole     int64     // the end of the file's leading NUL bytes; see passHole
 	rest     []byte    // the start of the next record
-	modified time.Time // of a file; zero for a pipe
+	modified time.Time // the file's modification time; zero for a pipe
 	to       *Buffer
 	long     *processor.BadRecord // the record that is being dropped because it is too long
 }
 
-// put sends complete records to the buffer. They must be the latest result of add or last.
+// put sends complete records to the buffer. The records must come from the most recent call to c.add or c.last.
 func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 	if len(records) == 0 {
 		return nil
@@ -74,10 +75,11 @@ func (c *cutter) add(more []byte) (records []byte, from int64) {
 	return nil, c.at
 }
 
-// take returns the first n bytes of the rest, which the caller may keep, and their position.
+// take removes the first n bytes from c.rest, and returns them with their position. The caller may keep the bytes.
 func (c *cutter) take(n int) (text []byte, from int64) {
 	text, from = c.rest[:n:n], c.at
-	if c.at += int64(n); n > 0 { // the rest must not keep the records' memory alive
+	// Copy the remaining bytes, so that c.rest doesn't keep the returned records' memory alive.
+	if c.at += int64(n); n > 0 {
 		c.rest = bytes.Clone(c.rest[n:])
 	}
 	return text, from
@@ -94,7 +96,7 @@ func (c *cutter) passHole() {
 
 func withoutHole(start []byte) []byte { return bytes.TrimLeft(start, "\x00") }
 
-// passHead drops what precedes the first record, and reports whether that is done.
+// passHead drops the preamble and the header. It returns false if they have not fully arrived yet.
 func (c *cutter) passHead(last bool) bool {
 	if c.at > 0 {
 		return true
@@ -104,8 +106,8 @@ func (c *cutter) passHead(last bool) bool {
 	return size >= 0
 }
 
-// pass drops the text that has arrived so far of a record that is too long, and reports whether the record has
-// ended. It ignores quotes, because an unclosed quote may be why the record is too long.
+// pass discards the buffered text of an oversized record, and reports whether it has reached the record's end. It
+// ignores quotes, because an unclosed quote may be why the record is too long.
 func (c *cutter) pass() (ended bool) {
 	unquoted := c.text.Dialect
 	unquoted.Quote = 0
@@ -114,7 +116,9 @@ func (c *cutter) pass() (ended bool) {
 		c.to.SetAside(c.long)
 		c.long = nil
 	} else if size = bytes.LastIndexByte(c.rest, c.text.Newline()); size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
-		size = len(c.rest) // otherwise keep the last line, which may begin the next record
+		// Drop everything if there is no line break, or if the last line is itself too long. In all other cases
+		// the last line is kept, because it may begin the next record.
+		size = len(c.rest)
 	}
 	c.take(size)
 	return ended
@@ -125,7 +129,8 @@ func (c *cutter) holding() bool {
 	return c.text.RecordStart != nil && bytes.HasSuffix(c.rest, []byte{'\n'})
 }
 
-// last returns the rest as records, when the input has ended or has been quiet.
+// last returns all remaining text as records. It is called when the input has ended or has been silent for a
+// while.
 func (c *cutter) last() (records []byte, from int64) {
 	if c.long != nil {
 		c.to.SetAside(c.long)

@@ -2,8 +2,8 @@ package sources
 
 import "strings"
 
-// list records the fragments whose files exist. It returns the fragments that were forgotten
-// since the last call.
+// list records which fragments still have a file. It returns the fragments that were passed to Forget since the
+// last call.
 func (b *Buffer) list(existing map[string]bool) (forgotten []string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -11,8 +11,8 @@ func (b *Buffer) list(existing map[string]bool) (forgotten []string) {
 	return forgotten
 }
 
-// Deleted returns the fragments whose files no longer exist. If the source lists no file at all, known is false,
-// because its disk may just be unmounted.
+// Deleted returns the fragments whose files no longer exist. If the source found no file at all, the result
+// `known` is false, because the disk may merely be unmounted.
 func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -27,7 +27,7 @@ func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 // isFile reports whether a fragment is a file. The names of partitions and pipes contain a slash.
 func isFile(fragment string) bool { return fragment != filled && !strings.Contains(fragment, "/") }
 
-// Forget frees what the buffer and the source keep for a deleted file.
+// Forget frees the state that the buffer and the source keep for a deleted file.
 func (b *Buffer) Forget(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()

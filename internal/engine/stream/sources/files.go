@@ -21,10 +21,10 @@ import (
 const (
 	// listEvery is how often the files are listed.
 	listEvery = time.Second
-	// listAgain is how often a listing is tried if files are renamed during it.
+	// listAgain is the maximum number of attempts to list the files, when files are renamed during the listing.
 	listAgain = 10
-	// settled is how old a file must be for its size and time to prove that it is unchanged. Some disks store
-	// times only in seconds.
+	// settled is how old a file must be before an unchanged size and modification time prove that its content is
+	// unchanged. Some file systems store times only in seconds.
 	settled = 3 * time.Second
 	// lookEvery is how often open files are polled.
 	lookEvery = 20 * time.Millisecond
@@ -36,24 +36,26 @@ const (
 	mostOpen = 100
 	// idBytes is how much of a file's first line is part of its key.
 	idBytes = 256
-	// headBytes is how far a header is searched for.
+	// headBytes is how many bytes at the start of a file are searched for the header.
 	headBytes = 64 << 10
-	// lastBytes is how much text is read twice, to notice that a file was overwritten.
+	// lastBytes is how many bytes of the previous read are read again and compared, to detect an overwritten file.
 	lastBytes = 64
 )
 
-// Files follows the growing and new files that a job names. It tracks a file by its key, and asks package fileid
-// about each new key. A renamed file continues, and a file with other content is read from its start.
+// Files is a source that follows a job's files as they grow, including files that appear later. It tracks each
+// file by a key (see identify). When a new key appears, package fileid checks whether the file was read before.
+// Reading continues where it stopped in a renamed file, and starts from the beginning in a file with different
+// content.
 type Files struct {
 	Source *pb.Source
 	Roots  *roots.Roots
-	// Ends means that the input ends with the files' current content.
+	// Ends makes the input finite: it ends once the files' current content has been read.
 	Ends bool
-	// AcceptsInputs allows an input that has none of the known files.
+	// AcceptsInputs lets the stream continue even if an input contains none of the files that were read before.
 	AcceptsInputs bool
 }
 
-// list returns the existing files. A pattern may match none yet.
+// list returns the existing files. A pattern that matches no file yet is not an error.
 func (f *Files) list(ctx context.Context) (all []*workpb.Fragment, err error) {
 	for _, name := range f.Source.GetFiles() {
 		of := proto.CloneOf(f.Source)
@@ -127,8 +129,9 @@ func (f *Files) start(fragment *workpb.Fragment) ([]byte, error) {
 	}
 }
 
-// Since returns the end position of each file that has not changed since the given time, so that its content is
-// skipped. The position is the end of the last whole line. If the time is now, all files are included.
+// Since returns positions that skip the content of each file that has not changed since the given time. Each
+// position is the end of the file's last complete line. If the given time is the present, the content of all files
+// is skipped.
 func (f *Files) Since(ctx context.Context, at time.Time) (Positions, error) {
 	list, err := f.list(ctx)
 	positions := Positions{}
@@ -189,7 +192,8 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			listed, r.started = now, true
 		}
 		grown, err := r.read(ctx)
-		if err == nil && !f.Ends { // a file server may hang
+		// A file server may hang, so the files count as idle only up to the last successful read.
+		if err == nil && !f.Ends {
 			to.Hear(now)
 		}
 		switch {

@@ -10,7 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A listed file may become a named pipe or a link before it is opened.
+// A file is refused if it is replaced by a named pipe or a link between listing and opening.
 func TestSwappedFilesAreRefused(t *testing.T) {
 	root := t.TempDir()
 	pipe, link, secret := filepath.Join(root, "pipe"), filepath.Join(root, "link"), filepath.Join(t.TempDir(), "secret")

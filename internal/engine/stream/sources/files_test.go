@@ -18,7 +18,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// following reads a folder that a test changes.
+// following runs a Files source on a folder that the test modifies.
 type following struct {
 	*testing.T
 	folder string
@@ -33,7 +33,7 @@ func follow(t *testing.T, folder string, from Positions) *following {
 	return followKnown(t, folder, from, Known{})
 }
 
-// again continues after stop.
+// again starts a new source that continues where the stopped source left off.
 func (f *following) again() *following { return followKnown(f.T, f.folder, f.at, f.buffer.Known(f.at)) }
 
 func followKnown(t *testing.T, folder string, from Positions, known Known) *following {
@@ -190,8 +190,8 @@ func TestFilesAreFollowed(t *testing.T) {
 	g.again().gives("x")
 }
 
-// A file that replaces another file and begins with the same line is read from its start, whether or not the
-// stream was running meanwhile.
+// When a file is replaced by one with the same first line, the new file is read from its start. This holds whether
+// or not the stream was running at the time.
 func TestFilesThatBeginAlike(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.csv", 0, "id\n1\n2\n")
@@ -212,7 +212,7 @@ func TestFilesThatBeginAlike(t *testing.T) {
 	g.gives("id", "1000000", "2000000", "3000000")
 }
 
-// A new file that reuses the inode of a removed file is not mistaken for its continuation.
+// A new file may reuse the inode of a removed file. It is not mistaken for a continuation of the removed file.
 func TestFilesInThePlaceOfOthers(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.1", 0, "id\n1\n2\n")

@@ -2,19 +2,19 @@ package sources
 
 import "time"
 
-// measureEvery is how often a source is asked where its fragments end.
+// measureEvery is how often a source checks the current end position of its fragments.
 const measureEvery = 250 * time.Millisecond
 
-// flow describes the input that a source has not read yet. The rate of reading can't stand in for the arrival
-// rate, because under backpressure it only shows the speed of the job.
+// flow measures how much input arrives at a source, whether or not it has been read. The read rate is no
+// substitute for the arrival rate, because under backpressure it only shows the speed of the job.
 type flow struct {
-	measured bool    // the source reports arrivals; otherwise input counts as arrived when read
-	arrived  float64 // bytes
+	measured bool    // the source calls Buffer.arrive; if false, input is counted when it is read
+	arrived  float64 // the total number of bytes that have arrived
 	unit     float64 // bytes per position: 1 in files, and the mean size of recent messages in topics
 }
 
-// Flow returns two sizes in bytes, which are estimates for topics. Arrived is how much the input has grown since
-// the reading began. Backlog is the input that is unread, or waits in the buffer.
+// Flow returns how many bytes have arrived since reading began, and the size of the backlog in bytes. The backlog
+// is the input that is unread or still in the buffer. For topics, both numbers are estimates.
 func (b *Buffer) Flow() (arrived, backlog int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -34,14 +34,15 @@ func (b *Buffer) arrive(positions int64) {
 	b.flow.arrived += float64(positions) * b.flow.unit
 }
 
-// setUnit sets the bytes per position. A source that calls it must report arrivals.
+// setUnit sets how many bytes one position stands for. A source that calls it must also call arrive whenever its
+// input grows.
 func (b *Buffer) setUnit(bytes float64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.flow.measured, b.flow.unit = true, bytes
 }
 
-// measure reports the growth of the open files.
+// measure tells the buffer how much the open files have grown.
 func (r *tailer) measure() {
 	for _, t := range r.order {
 		if t.file == nil {
@@ -53,7 +54,7 @@ func (r *tailer) measure() {
 	}
 }
 
-// measure reports the file's current size.
+// measure takes the file's current size, and tells the buffer how much the file has grown and how much is unread.
 func (t *tail) measure(size int64) {
 	if t.compressed() {
 		return

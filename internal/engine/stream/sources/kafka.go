@@ -34,27 +34,29 @@ const (
 	pieceBytes = 1 << 20
 )
 
-// Kafka follows topics. Positions come from checkpoints; a consumer group only gets a copy of them.
+// Kafka is a source that follows Kafka topics. Its start offsets come from the stream's checkpoints. Offsets are
+// also committed to a consumer group, if there is one, but are never read from it.
 type Kafka struct {
 	Of *pb.Kafka
 	// Network holds the allowed addresses.
 	Network *network.Rules
 	// JSON means that messages may be JSON, so the sample puts each message on one line.
 	JSON bool
-	// SkipGaps continues after unread messages were deleted.
+	// SkipGaps lets the stream continue, instead of failing, if messages were deleted before they were read.
 	SkipGaps bool
-	// Ends means that the input ends with the existing messages.
+	// Ends makes the input finite: it ends after the messages that exist at the start.
 	Ends bool
-	// AcceptsInputs allows the stream to continue with other topics.
+	// AcceptsInputs lets the stream continue even if its topics differ from the topics in its saved positions.
 	AcceptsInputs bool
 	// Newest takes the sample from the end of each partition, for a stream that skips old messages.
 	Newest bool
 }
 
-// newestMessages is how many of each partition's last messages are in the sample, with Kafka.Newest.
+// newestMessages is how many messages are sampled from the end of each partition if Kafka.Newest is set.
 const newestMessages = 100
 
-// Sample waits for the first messages of the topics. It reads all partitions, also in a job that shares a topic.
+// Sample waits for the first messages of the topics, and returns them. It samples all partitions, even if the job
+// reads only some of them.
 func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	from := kgo.NewOffset().AtStart()
 	if k.Newest {
@@ -70,7 +72,7 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	if err != nil {
 		return nil, "", err
 	}
-	if k.Of.GetRegistry() != "" { // the schemas give the columns
+	if k.Of.GetRegistry() != "" { // no sample is needed, because the registry's schemas define the columns
 		return nil, "", nil
 	}
 	if k.Ends && !slices.ContainsFunc(list, func(p *workpb.Partition) bool { return p.From < p.To }) {
@@ -136,8 +138,10 @@ func failed(fetches kgo.Fetches) error {
 	return nil
 }
 
-// Run follows the topics, including partitions that are added later. With a consumer group it ends the buffer
-// itself and returns only when ctx ends, because the last records are processed after they are read.
+// Run follows the topics, including partitions that are added later.
+//
+// With a consumer group, Run calls Buffer.End itself when reading stops, and returns only when ctx ends. It has to
+// keep committing offsets in that time, because the last records are still being processed.
 func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	if err := kafka.Offsets(from).CheckTopics(k.Of.GetTopics()); err != nil && !k.AcceptsInputs {
 		return err
@@ -211,18 +215,18 @@ type consumer struct {
 	ids    map[string]string // the topics' IDs at the start
 	heard  Positions         // the last known end offsets; used only by watch
 
-	bytes, offsets float64 // of recent pieces
+	bytes, offsets float64 // decaying sums over recent pieces, for the mean message size
 
 	text    Text
-	scratch []byte           // for an envelope
+	scratch []byte           // a reusable buffer for encoding a message's metadata
 	decoder *kafka.Decoder   // nil without a registry
 	fitting []*schema.Schema // schemas that need no new columns, newest first
 
 	delivered sync.Map // for each partition, the offset after the last buffered message
 }
 
-// watch keeps asking the brokers whether the partitions have unread messages. An empty fetch looks the same as a
-// broker that is down, so a partition counts as idle only if such an answer confirms it.
+// watch keeps asking the brokers for the partitions' end offsets. A partition counts as idle only if its end
+// offset shows that no message is unread. An empty fetch proves nothing, because the broker may be down.
 func (r *consumer) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		asked := time.Now()
@@ -236,8 +240,8 @@ func (r *consumer) watch(ctx context.Context) {
 	}
 }
 
-// hear handles an answer with the end offsets of all partitions. After an outage the partitions' idle time starts
-// again, because the producers have yet to catch up.
+// hear updates the buffer with the end offsets that the brokers have reported. After an outage it resets the
+// partitions' idle time, because the producers have yet to catch up.
 func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 	outage := asked.Sub(r.to.Heard()) > Outage
 	ends.Each(func(end kadm.ListedOffset) {
@@ -260,7 +264,7 @@ func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 	r.to.Hear(asked)
 }
 
-// ended reports whether the messages that existed at the start are read.
+// ended reports whether the consumer has read all messages that existed when it started.
 func (r *consumer) ended() bool {
 	for name, end := range r.ends {
 		if r.at[name] < end {
@@ -314,7 +318,7 @@ func (r *consumer) look(ctx context.Context) error {
 	return nil
 }
 
-// begin finds the first position of a partition, and announces it to the buffer.
+// begin finds the offset at which to start reading a partition, and announces the partition to the buffer.
 func (r *consumer) begin(p *workpb.Partition) error {
 	if err := r.checkID(p.Topic, p.TopicId); err != nil {
 		return err
@@ -337,8 +341,8 @@ func (r *consumer) begin(p *workpb.Partition) error {
 	return nil
 }
 
-// checkID fails if a topic was deleted and recreated, which ends the consumer. The next consumer detects the
-// recreation from the stream's positions.
+// checkID returns an error if a topic was deleted and recreated. The error stops this consumer. The next consumer
+// then sees that the topic ID differs from the ID in the saved positions.
 func (r *consumer) checkID(topic, id string) error {
 	if id != r.ids[topic] {
 		return fmt.Errorf("the topic %s was made again", topic)
@@ -346,7 +350,8 @@ func (r *consumer) checkID(topic, id string) error {
 	return nil
 }
 
-// checkIDs refuses fetched messages if their topic was recreated before the client's first fetch.
+// checkIDs calls checkID for each fetched topic. This catches a topic that was recreated before the client's first
+// fetch.
 func (r *consumer) checkIDs(fetches kgo.Fetches) (err error) {
 	fetches.EachTopic(func(t kgo.FetchTopic) {
 		if t.TopicID != [16]byte{} {
@@ -356,7 +361,7 @@ func (r *consumer) checkIDs(fetches kgo.Fetches) (err error) {
 	return err
 }
 
-// key returns a partition's fragment.
+// key returns the fragment ID of a partition.
 func (r *consumer) key(topic string, number int32) string {
 	return kafka.Key(&workpb.Partition{Topic: topic, Number: number, TopicId: r.ids[topic]})
 }
@@ -385,8 +390,8 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 	return err
 }
 
-// deliver turns a partition's first messages into a piece, and returns the remaining messages. If a message can't
-// be added, it still delivers the messages before it.
+// deliver combines the leading messages of a fetch into one piece, puts it into the buffer, and returns the
+// remaining messages. If a message causes an error, the messages before it are still delivered.
 func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Record) (rest []*kgo.Record, err error) {
 	first := messages[0]
 	piece := Piece{Fragment: name, Name: kafka.Name(first.Topic, first.Partition), From: r.at[name], Came: first.Timestamp}
@@ -394,7 +399,8 @@ func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Rec
 	for ; n < len(messages) && size < pieceBytes && messages[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
 		size += len(messages[n].Value) + len("\n")
 	}
-	if r.decoder != nil { // decoded text is longer than the values, so estimate it from earlier messages
+	// Decoded text is longer than the raw message values, so estimate its size from earlier messages.
+	if r.decoder != nil {
 		size = min(n*int(1.1*r.bytes/max(r.offsets, 1)), pieceBytes)
 	}
 	piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)

@@ -17,11 +17,11 @@ const (
 	groupEvery = time.Second
 	// renewEvery is how often unchanged offsets are committed again, so that Kafka doesn't expire them.
 	renewEvery = time.Minute
-	// lastCommitWait is how long a stream that ends waits for the group to take its offsets.
+	// lastCommitWait is the timeout for the final offset commit when a stream ends.
 	lastCommitWait = 3 * time.Second
 )
 
-// SetProcessed notes that the records before some positions are processed.
+// SetProcessed records that all records before the given positions have been processed.
 func (b *Buffer) SetProcessed(positions Positions) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -31,15 +31,15 @@ func (b *Buffer) SetProcessed(positions Positions) {
 	b.writes = true
 }
 
-// trackProcessed starts to track the processed position of a fragment, beginning at from.
+// trackProcessed starts to track how far a fragment has been processed, with the given initial position.
 func (b *Buffer) trackProcessed(fragment string, from int64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.processed[fragment] = from
 }
 
-// processedPositions returns the processed positions. It returns nil before the first call of SetProcessed,
-// because the job may only be preparing to replace another job.
+// processedPositions returns how far each partition has been processed. It returns nil until SetProcessed is first
+// called. Before then, this job may only be preparing to replace another job, and must not commit offsets.
 func (b *Buffer) processedPositions() Positions {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -49,7 +49,8 @@ func (b *Buffer) processedPositions() Positions {
 	return maps.Clone(b.processed)
 }
 
-// group copies the processed positions to a consumer group, for lag monitors. Its failures don't stop the job.
+// group commits the processed positions to a Kafka consumer group, so that monitoring tools can show the lag. A
+// failed commit doesn't stop the job.
 type group struct {
 	name   string
 	admin  *kadm.Client

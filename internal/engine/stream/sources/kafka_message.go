@@ -11,19 +11,20 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// NeedsColumns is the error that ends a source before a message whose schema doesn't fit the columns in
-// Text.Growing.
+// NeedsColumns is the error that a source returns when a message's schema doesn't fit the columns in Text.Growing.
+// The source stops before that message.
 type NeedsColumns struct {
-	// Columns are the new columns, which also hold that schema's values.
+	// Columns are the stream's columns, extended to fit the message's schema.
 	Columns []*workpb.Column
 }
 
 func (*NeedsColumns) Error() string { return "a schema has new columns" }
 
-// maxFitting is how many schemas a consumer remembers as fitting its columns.
+// maxFitting limits the cache of schemas that are known to need no new columns.
 const maxFitting = 1000
 
-// checkColumns returns a *NeedsColumns if the stream has to grow for a schema, which may be nil.
+// checkColumns returns a *NeedsColumns if the schema s doesn't fit the stream's current columns. A nil schema
+// always fits.
 func (r *consumer) checkColumns(s *schema.Schema) error {
 	if s == nil || r.text.Growing == nil || slices.Contains(r.fitting, s) {
 		return nil
@@ -58,7 +59,7 @@ func (r *consumer) add(ctx context.Context, p *Piece, m *kgo.Record) error {
 	return nil
 }
 
-// envelopeBytes returns the size of a piece's envelopes.
+// envelopeBytes returns the total size of the message metadata (End.Envelope) in a piece.
 func (p *Piece) envelopeBytes() (n int64) {
 	for _, end := range p.Ends {
 		n += int64(len(end.Envelope))

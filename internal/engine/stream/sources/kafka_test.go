@@ -23,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// topic is the topic t with two partitions, in virtual time.
+// topic is a test fixture: a Kafka topic named "t" with two partitions, in virtual time.
 type topic struct {
 	*testing.T
 	source *Kafka

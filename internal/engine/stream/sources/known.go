@@ -21,25 +21,26 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Known describes the files of a stream's fragments, so that package fileid finds them again, also in a copy of
-// their folder. It is stored wherever positions are.
+// Known describes the files that a stream has read, so that package fileid can recognize them later, even in a
+// copy of their folder. It is always stored together with the stream's positions.
 type Known struct {
 	Inputs []*bookmarkpb.InputFolder `json:",omitempty"`
 	Files  map[string]KnownFile      `json:",omitempty"` // by fragment
 }
 
-// KnownFile has the fields of a bookmarkpb.KnownFile and its fingerprint. Path becomes empty once another file has
-// taken the path.
+// KnownFile holds the fields of a bookmarkpb.KnownFile, including the fingerprint. Path is cleared when another
+// file takes over that path.
 type KnownFile struct {
 	Path        string
 	Bytes       int64
 	Start, Ends uint64
 	Gone        bool `json:",omitempty"`
-	// Key is set once the fragment is continued by a file with a different key.
+	// Key is the key of the fragment's current file. It is set only if a file with a different key has replaced
+	// the original file.
 	Key string `json:",omitempty"`
 }
 
-// key returns the latest key of the fragment id.
+// key returns the key of the file that most recently held the fragment with the given ID.
 func (f KnownFile) key(id string) string {
 	first, _, _ := strings.Cut(id, "~")
 	return cmp.Or(f.Key, first)
@@ -49,13 +50,13 @@ func (f KnownFile) fingerprint() *bookmarkpb.Fingerprint {
 	return &bookmarkpb.Fingerprint{Bytes: f.Bytes, Start: f.Start, Ends: f.Ends}
 }
 
-// Recall sets the known files, before the source runs.
+// Recall restores the files that are known from an earlier run. Call it before the source runs.
 func (b *Buffer) Recall(known Known) {
 	b.known.Inputs = known.Inputs
 	maps.Copy(b.known.Files, known.Files)
 }
 
-// Known describes the files that have a position.
+// Known describes the files that have a nonzero position in the given map.
 func (b *Buffer) Known(among Positions) Known {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -77,8 +78,8 @@ func (b *Buffer) knownFile(id string) KnownFile {
 	return b.known.Files[id]
 }
 
-// setPaths records the paths of a listing atomically, so that no mark has the same path twice. The function moved
-// may be nil.
+// setPaths records the files' current paths after a listing. It updates all paths atomically, so that a progress
+// mark never has two files with the same path. The optional function moved maps an old path to its current path.
 func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(string) string) {
 	paths, taken, keys := map[string]string{}, map[string]bool{}, map[string]bool{}
 	for _, t := range tails {
@@ -99,7 +100,7 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 		if taken[f.Path] {
 			f.Path = ""
 		}
-		if keys[f.key(id)] { // the file was overwritten, so it can't come back
+		if keys[f.key(id)] { // the file was overwritten, so clear the fingerprint to prevent a later match
 			f.Ends = 0
 		}
 		b.known.Files[id] = f
@@ -116,7 +117,8 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 	}
 }
 
-// unremembered returns how many bytes a new fingerprint should cover, or 0 if the current fingerprint is enough.
+// unremembered returns how many bytes the file's next fingerprint should cover, or 0 if the stored fingerprint is
+// up to date.
 func (t *tail) unremembered() int64 {
 	switch known := t.to.knownFile(t.id).Bytes; {
 	case t.compressed() && t.of.GetSizeBytes() != known:
@@ -127,14 +129,15 @@ func (t *tail) unremembered() int64 {
 	return 0
 }
 
-// remember takes the fingerprint of the whole records that were read, or of all of a compressed file.
+// remember updates the file's stored fingerprint. The fingerprint covers the complete records that were read so
+// far, or the whole file if it is compressed.
 func (t *tail) remember(file io.ReaderAt) error {
 	n := t.unremembered()
 	if n == 0 {
 		return nil
 	}
 	read, err := fileid.Take(file, n, false)
-	if err == io.EOF { // the next read notices the truncation
+	if err == io.EOF { // the file was truncated; the next read handles that
 		return nil
 	} else if err != nil {
 		return err
@@ -147,7 +150,7 @@ func (t *tail) remember(file io.ReaderAt) error {
 	return nil
 }
 
-// arrival is a listed file whose key this process doesn't follow yet.
+// arrival is a file that a listing has found, and that this process doesn't follow yet.
 type arrival struct {
 	of   *workpb.Fragment
 	key  string
@@ -170,8 +173,9 @@ func (r *tailer) openArrival(a arrival) (fileid.Content, error) {
 	return nil, err
 }
 
-// admit begins to follow new files. A file that begins with the content of a known fragment continues that
-// fragment. Any other file gets a new fragment. It returns fileid.Comparison.Moved, or nil.
+// admit starts to follow newly listed files. If a file begins with the content of a known fragment, it continues
+// that fragment. Any other file becomes a new fragment. The returned function maps old paths to current paths (see
+// fileid.Comparison.Moved), and may be nil.
 func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []arrival) (moved func(string) string, _ error) {
 	if len(arrivals) == 0 && r.started {
 		return nil, nil
@@ -207,11 +211,12 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 	return compared.Moved, nil
 }
 
-// noteReplacedParts warns about each folder that has new part files, and none of the known ones. That is what
-// another job's output looks like after an overwrite, or after a run that carries totals.
+// noteReplacedParts warns about each folder in which new "part-" files have replaced all the known ones. This
+// happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
 func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, continued []string) {
 	isPart := func(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
-	hasNew, remains := map[string]string{}, map[string]bool{} // by the folder's path; hasNew has its name for the user
+	// Both maps are keyed by the folder's path. The values of hasNew are the folder names to show to the user.
+	hasNew, remains := map[string]string{}, map[string]bool{}
 	for i, a := range arrivals {
 		if path := inputs.Path(a.of); isPart(path) && continued[i] == "" {
 			hasNew[location.Dir(path)] = location.Dir(a.of.GetName())
@@ -235,8 +240,9 @@ func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, co
 	}
 }
 
-// freeFragments returns the known files that an arrival may continue. It excludes a log that was renamed out of
-// the pattern and is still open, even if the log's successor begins with the same lines.
+// freeFragments returns the known fragments that a newly listed file may continue. A log file is excluded if it is
+// still open after being renamed to a name outside the pattern. So its successor becomes a new fragment, even if
+// both files begin with the same lines.
 func (r *tailer) freeFragments() Known {
 	free := r.to.allKnown()
 	maps.DeleteFunc(free.Files, func(_ string, f KnownFile) bool { return f.Ends == 0 })
@@ -248,8 +254,8 @@ func (r *tailer) freeFragments() Known {
 	return free
 }
 
-// compare matches arrivals with known files, whose IDs are indexes into ids. It looks for renames only in the
-// first listing, because afterwards the files' keys reveal every rename.
+// compare matches newly listed files with known files. In the result, a known file's ID is an index into the slice
+// ids. Only the first listing is checked for renames, because later a renamed file is recognized by its key.
 func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []arrival, free Known, ids []string) (*fileid.Comparison, error) {
 	known := &bookmarkpb.KnownFiles{}
 	if !r.started {
@@ -274,8 +280,8 @@ func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []
 	return compared, err
 }
 
-// findReturned finds the arrivals that had left the pattern and have come back under another name. It stores their
-// fragments in continued.
+// findReturned finds files that were renamed to a name outside the pattern and now match it again under another
+// name. If arrivals[i] is such a file, it stores the file's fragment ID in continued[i].
 func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string) error {
 	byKey := map[string]string{}
 	for id, f := range free.Files {
@@ -300,7 +306,7 @@ func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string
 	return nil
 }
 
-// release stops following the old files of fragments that new files now continue.
+// release stops following the old files of the given fragments, because new files have taken over these fragments.
 func (r *tailer) release(ids []string) {
 	r.order = slices.DeleteFunc(r.order, func(t *tail) bool {
 		isContinued := t.gone && slices.Contains(ids, t.id)
@@ -311,9 +317,12 @@ func (r *tailer) release(ids []string) {
 	})
 }
 
-// beginArrival starts to follow a file as the fragment id, or as a new fragment if id is empty.
+// beginArrival starts to follow a newly listed file. The file continues the fragment with the given ID, or becomes
+// a new fragment if the ID is empty.
 func (r *tailer) beginArrival(a arrival, id string) error {
-	if isPassedOver := r.from[a.key] > 0 && r.to.knownFile(a.key).Bytes == 0; id == "" && isPassedOver { // see Files.Since
+	// Files.Since stores a position under the key of each file that it skips. Use the key as the ID, so that this
+	// position applies.
+	if isPassedOver := r.from[a.key] > 0 && r.to.knownFile(a.key).Bytes == 0; id == "" && isPassedOver {
 		id = a.key
 	} else if id == "" {
 		id = r.newID(a.key)
@@ -330,8 +339,8 @@ func (r *tailer) beginArrival(a arrival, id string) error {
 	return t.remember(file)
 }
 
-// newID names a new fragment after its file's key. So a job and its replacement, which read side by side, choose
-// the same name.
+// newID returns an unused fragment ID that is derived from a file's key. The ID is deterministic, so a job and its
+// replacement choose the same ID while they read side by side.
 func (r *tailer) newID(key string) string {
 	id := key
 	for n := 1; r.from[id] > 0 || r.to.knownFile(id).Bytes > 0; n++ {

@@ -66,7 +66,7 @@ func TestCompressedLogsContinueTheirOriginals(t *testing.T) {
 	f.writeGzip("0.gz", "header\n4\n") // a new file with the same header
 	f.runAgain("3", "4")
 
-	f.writeGzip("b.1.gz", "header\n2\n") // copytruncate
+	f.writeGzip("b.1.gz", "header\n2\n") // rotate b as logrotate's copytruncate does
 	f.write("b", os.O_TRUNC, "header\n5\n")
 	f.runAgain("5")
 	f.rename("b.1.gz", "b.2.gz")
@@ -92,7 +92,7 @@ func TestFilesWithTheLinesOfAFollowedOne(t *testing.T) {
 		f := follow(t, t.TempDir(), nil)
 		f.write("app.log", 0, "a\n")
 		f.gives("a")
-		f.write("longer", 0, "a\nb\n") // as rsync does it
+		f.write("longer", 0, "a\nb\n") // replace the log with a longer copy, as rsync does
 		f.rename("longer", "app.log")
 		f.gives("b")
 		f.rename("app.log", "rotated")

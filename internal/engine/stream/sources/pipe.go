@@ -16,7 +16,7 @@ const pipeName = "/dev/stdin"
 type Pipe struct {
 	chunks chan chunk
 	head   []byte // the text that Sample has read
-	ended  error  // the error or io.EOF that Sample has met
+	ended  error  // the error that Sample got from the reader, which may be io.EOF
 }
 
 type chunk struct {
@@ -24,7 +24,8 @@ type chunk struct {
 	err  error
 }
 
-// NewPipe starts reading. The reader stops only with the input or the process.
+// NewPipe starts a goroutine that reads the pipe. The goroutine can't be stopped; it runs until the input ends or
+// the process exits.
 func NewPipe(from io.Reader) *Pipe {
 	p := &Pipe{chunks: make(chan chunk)}
 	go func() {
@@ -47,7 +48,8 @@ const (
 	sampleFor = 100 * time.Millisecond
 )
 
-// Sample waits briefly for more than one line, because the first may be a header.
+// Sample returns the start of the input. After the first line it waits briefly for more, because that line may be
+// a header.
 func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 	var enough <-chan time.Time
 	for p.ended == nil && len(p.head) < sampled {
@@ -72,7 +74,7 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 // Since returns no positions: a pipe is always read whole.
 func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil, nil }
 
-// whole returns a copy of a text's whole lines.
+// whole returns a copy of the text without its incomplete last line.
 func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
 
 // Run delivers the pipe's records. It can be called only once.
@@ -110,7 +112,9 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 			case <-quiet:
 				next, waits = chunk{err: put(c.last())}, false
 			case <-time.After(hearEvery):
-				to.Hear(asked) // not time.Now: the process may have been suspended while text arrived
+				// Pass the time from before the wait, not time.Now. The process may have been suspended since
+				// then, while text arrived.
+				to.Hear(asked)
 			case <-ctx.Done():
 				return context.Cause(ctx)
 			}
@@ -118,5 +122,5 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 	}
 }
 
-// hearEvery is how often a silent pipe is confirmed to be empty.
+// hearEvery is how often Pipe.Run tells the buffer that a silent pipe is still empty.
 const hearEvery = 100 * time.Millisecond

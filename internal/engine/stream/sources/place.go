@@ -6,8 +6,9 @@ import (
 	"syscall"
 )
 
-// place identifies a file under any name, by its inode. It adds the creation time if that is known,
-// because inodes are reused and device numbers change.
+// place returns a string that identifies a file regardless of its name. It combines the inode with the creation
+// time, because inodes are reused. If the creation time is unknown, it uses the device number, which is less
+// stable.
 func place(info os.FileInfo, birth int64) string {
 	s := info.Sys().(*syscall.Stat_t)
 	if birth != 0 {
@@ -16,7 +17,7 @@ func place(info os.FileInfo, birth int64) string {
 	return fmt.Sprintf("%x-%x", uint64(s.Dev), s.Ino)
 }
 
-// hasName reports whether an open file is still in some folder.
+// hasName reports whether an open file still has a directory entry, that is, has not been deleted.
 func hasName(file *os.File) bool {
 	info, err := file.Stat()
 	return err == nil && info.Sys().(*syscall.Stat_t).Nlink > 0

@@ -87,7 +87,8 @@ func TestKafkaGap(t *testing.T) {
 	}
 	defer client.Close()
 	admin := kadm.NewClient(client)
-	keep := map[string]*string{"retention.ms": new("-1")} // the messages are from 1970
+	// Turn off retention, because the test's messages have timestamps from 1970.
+	keep := map[string]*string{"retention.ms": new("-1")}
 	created, err := admin.CreateTopic(t.Context(), 1, 1, keep, "t")
 	if err != nil {
 		t.Fatal(err)

@@ -24,7 +24,7 @@ type tailer struct {
 	text  Text
 	from  Positions
 	to    *Buffer
-	known map[string]*tail // by their keys
+	known map[string]*tail // the followed files, by key
 	order []*tail          // in the order of discovery
 	open  int              // how many files are open
 	paths map[string]entry // the last listing
@@ -38,25 +38,25 @@ type entry struct {
 	key            string
 }
 
-// tail is a file and how far it was read.
+// tail is a followed file and its read position.
 type tail struct {
 	cutter
-	key      string           // see identify
-	of       *workpb.Fragment // as it was listed
-	file     *content         // nil while it is closed
-	size     int64            // when it was listed
+	key      string           // identifies the file across renames; see identify
+	of       *workpb.Fragment // the file's entry in the listing
+	file     *content         // nil while the file is closed
+	size     int64            // the file's size in the last listing
 	largest  int64            // the largest size that was seen
 	read     int64            // bytes read
 	before   []byte           // the last bytes that were read; empty if the input is finite
 	grew     time.Time
-	gone     bool // it is no longer listed
+	gone     bool // the file was missing from the last listing
 	replaced bool // a file with the same key has replaced it
 
 	formerPath string // the file's path before any log rotation
 	truncated  bool   // see noteTruncated
 }
 
-// lookUntilSteady repeats look until no file is renamed while it runs.
+// lookUntilSteady calls r.look, and retries if a file was renamed during the call.
 func (r *tailer) lookUntilSteady(ctx context.Context) (err error) {
 	for range listAgain {
 		if err = r.look(ctx); !errors.Is(err, errRenamed) {
@@ -122,7 +122,8 @@ func (r *tailer) look(ctx context.Context) error {
 	return err
 }
 
-// revisit compares a followed file with its listing. A file that was overwritten becomes a new fragment.
+// revisit checks an already followed file against a new listing. If the file was overwritten, it becomes a new
+// fragment.
 func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err error) {
 	size, follows := file.size(listed), true
 	if size == t.read && listed.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
@@ -143,7 +144,8 @@ func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err e
 // update takes a file's name and size from a listing.
 func (r *tailer) update(t *tail, listed *workpb.Fragment, size int64) {
 	t.of, t.size, t.modified = listed, size, time.Unix(0, listed.GetModifiedUnixNanos())
-	if !r.started { // the first listing finds a backlog, not arrivals
+	// Data that exists at the first listing is a backlog, so don't count it toward the arrival rate.
+	if !r.started {
 		t.largest = listed.GetSizeBytes()
 	}
 	t.measure(size)
@@ -154,7 +156,9 @@ func (r *tailer) update(t *tail, listed *workpb.Fragment, size int64) {
 func (r *tailer) reportExisting() {
 	existing := map[string]bool{}
 	for _, t := range r.order {
-		if !t.gone || t.file != nil { // A file that was renamed out of the pattern may still grow.
+		// A file that no longer matches the pattern counts as existing while it is open, because it may still
+		// grow.
+		if !t.gone || t.file != nil {
 			existing[t.id] = true
 		}
 	}
@@ -177,13 +181,13 @@ func (r *tailer) restMissing() {
 	}
 }
 
-// add begins to follow a file as the fragment id, at that fragment's position.
+// add starts to follow a file as the fragment with the given ID. Reading starts at that fragment's saved position.
 func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 	at := r.from[id]
 	t := &tail{key: key, read: at, cutter: cutter{text: r.text, id: id, at: at, name: listed.GetName(), to: r.to}, grew: time.Now()}
 	t.formerPath = formerPath(listed.GetPath())
 	if at > 0 && !r.files.Ends {
-		t.before = []byte{r.text.Newline()} // a position follows a line end
+		t.before = []byte{r.text.Newline()} // a saved position always follows a newline, so expect one there
 	}
 	r.known[key], r.order = t, append(r.order, t)
 	r.to.SetName(id, t.name)
@@ -227,7 +231,8 @@ func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 	return grown, nil
 }
 
-// reopen opens a file that has grown, or that is worth watching. Otherwise t.file stays nil.
+// reopen opens a closed file if it has grown, or if it may still grow and fewer than mostOpen files are open.
+// Otherwise t.file stays nil.
 func (r *tailer) reopen(t *tail) error {
 	if t.size <= t.read && (t.gone || r.files.Ends || r.open >= mostOpen) {
 		r.to.Rest(t.id)
@@ -237,7 +242,8 @@ func (r *tailer) reopen(t *tail) error {
 	if err != nil && !errors.Is(err, errNoText) {
 		return err
 	}
-	if t.file = file; key != t.key { // another file has its name now; the next listing finds it
+	// Another file now has this name. Leave it for the next listing to find.
+	if t.file = file; key != t.key {
 		t.abandon()
 		r.to.Rest(t.id)
 		return nil
@@ -300,8 +306,9 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 	return true, t.put(ctx, records, from)
 }
 
-// more reads the next chunk, and reports whether it follows the text that was read before. A file that was
-// overwritten with the same header keeps its key.
+// more reads the next chunk of a file. It also reports whether the bytes just before the chunk are unchanged since
+// the last read. This detects a file that was overwritten with the same first line, and therefore still has the
+// same key.
 func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	size := t.size
 	if info, err := file.Stat(); err == nil && file.unpack == nil {
@@ -337,7 +344,7 @@ func (t *tail) names(of *pb.Source) error {
 		return nil
 	}
 	start, err := t.file.read(0, headBytes)
-	if err != nil || len(withoutHole(start)) < len(start) { // the header is gone
+	if err != nil || len(withoutHole(start)) < len(start) { // leading NUL bytes mean that truncation has removed the header
 		return err
 	}
 	_, header := t.text.Head(start, false)

@@ -35,7 +35,8 @@ func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
 	}
 }
 
-// A writer without O_APPEND goes on at its old offset, so NUL bytes precede its next line.
+// After a truncation, a writer without O_APPEND continues at its old offset. The NUL bytes before its next line
+// are not a record.
 func TestTheHoleOfATruncatedFileIsNoRecord(t *testing.T) {
 	for _, size := range []int{2, 2 * chunkBytes} {
 		synctest.Test(t, func(t *testing.T) {
@@ -65,7 +66,7 @@ func TestAFileGrowsUnderBackpressure(t *testing.T) {
 			f.write("app.log", os.O_APPEND, text)
 			<-time.After(2 * listEvery)
 		}
-		// The backlog lacks the chunk that waits for room.
+		// The backlog doesn't include the chunk that has been read but is still waiting for room in the buffer.
 		if arrived, backlog := f.buffer.Flow(); arrived != chunks*chunkBytes || backlog != arrived-chunkBytes {
 			t.Errorf("%d bytes arrived and %d wait, of %d", arrived, backlog, chunks*chunkBytes)
 		}

@@ -21,7 +21,8 @@ import (
 
 const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
 
-// IsMember reports whether this process is part of a Fleet. Its TestMain must then run the command line.
+// IsMember reports whether this process was started by a Fleet. If so, TestMain must run the millrace command line
+// instead of the tests.
 func IsMember() bool { return os.Getenv(actAsMillrace) != "" }
 
 // Fleet is a coordinator and workers, each in its own process. It is not safe for concurrent use.
@@ -40,8 +41,8 @@ type Fleet struct {
 	started int
 }
 
-// Start starts a coordinator with the given flags, and workers with one slot each. The workers may also use the
-// folder root. All processes end with the test.
+// Start starts a coordinator with the given flags, and workers with one slot each. The workers may access both
+// Fleet.Dir and the given root folder. All processes end with the test.
 func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	f := &Fleet{t: t, Dir: t.TempDir(), root: root}
 	said := f.start([]string{"listen", "gossip"}, append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...)
@@ -58,8 +59,8 @@ func Start(t *testing.T, workers int, root string, flags ...string) *Fleet {
 	return f
 }
 
-// start starts a process, and waits until it has printed a line "NAME VALUE" for each name in said. It returns the
-// values by name.
+// start starts a process, and waits until it has printed a line "NAME VALUE" for each of the given names. It
+// returns the values by name.
 func (f *Fleet) start(said []string, args ...string) map[string]string {
 	self, err := os.Executable()
 	if err != nil {
@@ -126,7 +127,7 @@ func (f *Fleet) Find(name string) int {
 }
 
 // StrikeMerger kills a worker during one of a job's merges, unless the job ends first. Merges are short, so it
-// freezes the worker, and checks that the merge is still unfinished.
+// first freezes the worker, and kills it only if the merge is still unfinished.
 func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 	for {
 		if at := f.merger(ctx, id); at >= 0 {
@@ -146,7 +147,8 @@ func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 
 // merger returns the index of a worker that runs a merge of a job, or -1.
 func (f *Fleet) merger(ctx context.Context, id string) int {
-	running, _ := rpc.Running(ctx, f.Client, id) // after an error, the caller's next call fails too
+	// Ignore the error, because the caller's next call then fails too.
+	running, _ := rpc.Running(ctx, f.Client, id)
 	for _, batch := range running {
 		if batch.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE && !batch.GetWaiting() {
 			return f.Find(batch.GetWorker())

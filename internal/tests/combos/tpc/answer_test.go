@@ -34,7 +34,7 @@ func rowsOf(batch arrow.RecordBatch) []row {
 	return rows
 }
 
-// equal ignores the last digits of floats, which depend on the order of additions.
+// equal compares two rows. It ignores the last digits of floats, which depend on the order of additions.
 func (r row) equal(other row) bool {
 	return slices.EqualFunc(r, other, func(a, b any) bool {
 		x, isFloat := a.(float64)
@@ -46,8 +46,8 @@ func (r row) equal(other row) bool {
 // answer describes all correct results of a query.
 type answer struct {
 	columns []string // names and types
-	// ties has the rows without LIMIT and OFFSET, in groups that ORDER BY can't tell apart. The rows
-	// of a group may come in any order, and a LIMIT may keep any of them.
+	// ties has the query's rows before LIMIT and OFFSET are applied. Rows that ORDER BY ranks equally form one
+	// group. The rows of a group may come in any order, and a LIMIT may keep any of them.
 	ties [][]row
 	// The result consists of the rows in the range [first, end), numbered across all groups.
 	first, end int
@@ -58,8 +58,8 @@ var (
 	lastOrder  = regexp.MustCompile(`(?is).*ORDER\s+BY(.*)`)
 )
 
-// ask gets a query's answer from DuckDB. It runs the query twice, and breaks ties in opposite
-// directions. A group of ties ends where both runs have returned the same rows.
+// ask gets a query's answer from DuckDB. To find the groups of tied rows, it runs the query twice, breaking ties
+// in opposite directions. A group ends at each position up to which both runs have returned the same set of rows.
 func ask(ctx context.Context, db *duckdb.DB, query string) (*answer, error) {
 	columns, err := db.Describe(ctx, query)
 	if err != nil {

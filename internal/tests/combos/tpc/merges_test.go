@@ -17,7 +17,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// TestKilledMerges runs queries of TPC-H on processes, until several workers have died during merges.
+// TestKilledMerges runs TPC-H queries on a cluster of separate processes, until several workers have been killed
+// during merges.
 func TestKilledMerges(t *testing.T) {
 	if !*all {
 		t.Skip("SKIPPED: it runs in make tpc")

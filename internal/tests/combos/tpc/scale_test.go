@@ -22,15 +22,15 @@ const (
 	largeBytes = 32 << 20
 )
 
-// sampleScales are the scale factors at which the stages run.
+// sampleScales are the two small TPC-H scale factors at which the stages actually run.
 var sampleScales = [2]float64{0.01, 0.03}
 
-// tablesOfTPCH starts with the largest table.
+// tablesOfTPCH lists the tables of TPC-H, largest first.
 var tablesOfTPCH = []string{"lineitem", "orders", "partsupp", "customer", "part", "supplier", "nation", "region"}
 
-// TestPlansAtScale checks that in TPC-H, the tables that a batch reads in full always fit into a slot's memory.
-// The sizes are independent of the planner's estimates: each stage runs over two samples, and its output is
-// extrapolated.
+// TestPlansAtScale checks the plans for TPC-H at a large scale. Tables that each batch reads in full must fit into
+// a slot's memory. The test doesn't rely on the planner's size estimates: it runs each stage over two small
+// samples, and extrapolates the output's size.
 func TestPlansAtScale(t *testing.T) {
 	longtest.Skip(t)
 	m := &model{sizes: map[string]map[string]int64{}}
@@ -50,14 +50,15 @@ func TestPlansAtScale(t *testing.T) {
 	}
 }
 
-// model finds the sizes of tables and outputs at the full scale.
+// model estimates the sizes of tables and stage outputs at the full scale, by extrapolating from two samples.
 type model struct {
 	samples [2]*duckdb.DB
 	sizes   map[string]map[string]int64 // in bytes, by table and column
-	stages  []*derive.Stage             // of the latest plan
+	stages  []*derive.Stage             // the stages of the latest plan
 }
 
-// check runs a query's stages, and plans again after each large measured output, as a job does.
+// check runs a query's stages on the samples. Like a real job, it plans again whenever a measured output turns out
+// to be large.
 func (m *model) check(t *testing.T, query string, manyFiles bool) {
 	fleet := derive.Fleet{Slots: fleetSlots, MemoryBytes: slotBytes, Partitions: 1 << 14, Large: largeBytes, Measures: true, Prefix: "__t"}
 	plan := m.planner(t, query, manyFiles)
@@ -80,8 +81,8 @@ func (m *model) check(t *testing.T, query string, manyFiles bool) {
 	}
 }
 
-// planner returns a function that plans a query. The largest table is its input. With many files, only a scan
-// can read a large table.
+// planner returns a function that plans a query. The query's largest table becomes the job's input. If manyFiles
+// is true, the large tables can only be scanned in batches, and never read whole.
 func (m *model) planner(t *testing.T, query string, manyFiles bool) func(derive.Fleet) []*derive.Stage {
 	names := slices.DeleteFunc(slices.Clone(tablesOfTPCH), func(name string) bool { return !mentions(query, name) })
 	var tables []*derive.Relation
@@ -140,7 +141,7 @@ func (m *model) output(stage *derive.Stage) string {
 	return fmt.Sprint("stage", slices.Index(m.stages, stage)+1)
 }
 
-// parts returns the tables of the samples that hold a relation's rows.
+// parts returns the names of the tables in the sample databases that hold a relation's rows.
 func (m *model) parts(r *derive.Relation) (tables []string) {
 	if len(r.Stages) == 0 {
 		return []string{r.Name}
@@ -164,9 +165,9 @@ func (m *model) bytes(r *derive.Relation, query string) (sum int64) {
 	return sum
 }
 
-// measure extrapolates the sizes of a table's columns. If the table grows from the small sample to the large
-// sample and has no LIMIT, its size is proportional to the scale factor. Otherwise each batch is assumed to write
-// as much as the large sample has.
+// measure extrapolates the sizes of a table's columns to the full scale. If the table grows from the small sample
+// to the large sample and has no LIMIT, its size is taken to be proportional to the scale factor. Otherwise each
+// batch is assumed to write as much as the table holds in the large sample.
 func (m *model) measure(t *testing.T, table string, batches int, limited bool) {
 	columns, items := m.columns(t, table), []string{"count(*)"}
 	for _, c := range columns {

@@ -11,14 +11,16 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// If DuckDB doesn't reveal a query's scans, the query still gives the right answer, but it fetches all of its
-// remote files.
+// The planner must be able to tell which parts of its tables each query scans. Otherwise the query still gives the
+// right answer, but it fetches its remote files in full.
 func TestScansOfQueriesOverABucket(t *testing.T) {
 	if longtest.Skip(t); !duckdb.Built {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	for name, generator := range map[string]string{"tpch": "CALL dbgen(sf = 0)", "tpcds": "CALL dsdgen(sf = 0)"} {
-		planner := &sql.Planner{DB: openDuckDB(t)} // a locked instance can't load the generator
+		// Use an unlocked DuckDB instance, because a locked instance can't load the extension that generates the
+		// tables.
+		planner := &sql.Planner{DB: openDuckDB(t)}
 		queries, step := fromExtension(t, planner.DB, name, generator), &workpb.SqlStep{Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}}}
 		tables, _ := planner.Rows(t.Context(), "SHOW TABLES")
 		for _, row := range tables {

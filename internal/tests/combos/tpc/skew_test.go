@@ -47,7 +47,8 @@ func TestSkewedKeysGiveEvenBatches(t *testing.T) {
 		}
 		slices.Sort(got.sizes)
 		t.Log(got.sizes)
-		if len(got.sizes) != batches || got.sizes[batches-1] > 2*got.sizes[batches/2-1] { // a scan has one batch more
+		// The count also shows that the last stage reads an exchange, because a scan would have one more batch.
+		if len(got.sizes) != batches || got.sizes[batches-1] > 2*got.sizes[batches/2-1] {
 			t.Errorf("%s: the batches have %v rows", query, got.sizes)
 		}
 	}

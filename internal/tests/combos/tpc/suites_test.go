@@ -33,7 +33,9 @@ var (
 var suites = []suite{
 	{"tpch", "parquet", generateTPCH, 22, largeOfTPCH, 22},
 	{"tpch-csv", "csv", generateTPCH, 22, largeOfTPCH, 22},
-	{"tpcds", "parquet", generateTPCDS, 99, largeOfTPCDS, 98}, // query 91 splits customer_demographics, which has more rows at this scale
+	// The minimum is 98 of 99, because query 91 splits customer_demographics instead, which has more rows at this
+	// scale.
+	{"tpcds", "parquet", generateTPCDS, 99, largeOfTPCDS, 98},
 	{"clicks", "parquet", generateClicks, 43, []string{"hits"}, 43},
 }
 
@@ -44,8 +46,8 @@ func generateTPCH(t *testing.T, db *duckdb.DB) []string {
 
 func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	queries := fromExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
-	// Shrink date_dim, which has 200 years at every scale, and which nearly every job loads. No other table refers
-	// to the deleted years.
+	// Shrink date_dim, because it covers 200 years at every scale and nearly every job loads it. No other table
+	// refers to the deleted years.
 	execute(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
 	for number, pairs := range widerFilters {
 		for pair := range slices.Chunk(pairs, 2) {
@@ -58,7 +60,8 @@ func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	return queries
 }
 
-// widerFilters has pairs of old and new text for the TPC-DS queries that find nothing in small data.
+// widerFilters loosens the filters of the TPC-DS queries that would find nothing in small data. It maps a query's
+// number to pairs of old and new text.
 var widerFilters = map[int][]string{
 	4:  {"dyear = 2001+1", "dyear >= 2001", "dyear = 2001", "dyear < 2001"},
 	8:  {"count(*) > 10", "count(*) > 1", "SUBSTRING(s_zip, 1, 2) =", "SUBSTRING(s_zip, 1, 2) <"},
@@ -114,8 +117,8 @@ func generateClicks(t *testing.T, db *duckdb.DB) []string {
 	return statements[1:]
 }
 
-// export writes all tables to files, and redefines them as the content of those files. It
-// returns each table's pattern.
+// export writes all tables to files, and redefines each table in DuckDB to read from its files. It returns the
+// file pattern of each table.
 func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
 	root, patterns := t.TempDir(), map[string]string{}
 	for _, name := range column(t, db, "SELECT table_name FROM duckdb_tables()") {
@@ -130,7 +133,7 @@ func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
 		patterns[name] = filepath.Join(folder, "*."+s.format)
 		execute(t, db, fmt.Sprintf("COPY %[1]s TO %[2]s (%[3]s); DROP TABLE %[1]s", name, duckdb.QuoteString(folder), options))
 		kind := "VIEW"
-		if s.format == "csv" { // parse the text only once
+		if s.format == "csv" { // load CSV into a table, so that the text is parsed only once
 			kind = "TABLE"
 		}
 		execute(t, db, fmt.Sprintf("CREATE %s %s AS FROM %s", kind, name, duckdb.QuoteString(patterns[name])))

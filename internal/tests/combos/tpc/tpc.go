@@ -14,7 +14,7 @@ import (
 	"strings"
 )
 
-// duckDBVersion is the version of the linked library. An extension loads only into its own version.
+// duckDBVersion is the version of the linked DuckDB library. An extension must be built for exactly this version.
 const duckDBVersion = "1.5.5"
 
 // Load returns the statement that loads an extension, such as tpch, from its Python package.

@@ -37,11 +37,12 @@ var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
 
 var everyWay = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
 
-// usualPartitions is the number of partitions without -all. The test's statistics count the plans with this number
-// of partitions.
+// usualPartitions is the number of partitions without -all. Only plans with this number of partitions count toward
+// the test's statistics.
 const usualPartitions = 3
 
-// forcedPartitions are the numbers of partitions that forced plans use in turn. Each batch costs about the same.
+// forcedPartitions are the partition counts that forceWays cycles through. They are small, because every batch
+// adds about the same cost.
 var forcedPartitions = []int{3, 2, 7, 2, 3}
 
 // jobTimeout ends a job that hangs. The slowest job takes a few seconds.
@@ -63,12 +64,13 @@ type trial struct {
 	suite
 	db       *duckdb.DB
 	client   *api.Client
-	patterns map[string]string // of each table's files
+	patterns map[string]string // the file pattern of each table
 
 	lock          sync.Mutex // guards the counts
 	planned, ways int
-	chained       int // queries that exchange the result of a join for another join
-	// The queries that read their largest table, or any large table, without splitting it.
+	chained       int // the number of queries in which one join's result is exchanged for another join
+	// largestWhole lists the queries that read their largest table without splitting it into batches. anyWhole
+	// lists the queries that read any large table that way.
 	largestWhole, anyWhole []int
 }
 
@@ -79,7 +81,7 @@ func (s suite) test(t *testing.T, partitions []int) {
 		t.Fatalf("%d queries, want %d", len(queries), s.queries)
 	}
 	r.patterns, r.client = s.export(t, r.db), startCluster(t, 2, nil)
-	t.Cleanup(func() { r.summarize(t) }) // after the parallel queries
+	t.Cleanup(func() { r.summarize(t) }) // use Cleanup, so that the summary follows the parallel subtests
 	for i, query := range queries {
 		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
 			r.testQuery(t, i+1, strings.TrimRight(query, "; \n"), partitions)
@@ -109,7 +111,8 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 	if want.isEmpty() {
 		t.Error("the answer is empty, so it proves nothing: change the query's constants")
 	}
-	t.Parallel() // r.db serves one query at a time
+	// Run in parallel only from here on, because r.db serves one query at a time.
+	t.Parallel()
 	for _, n := range partitions {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
 			got, err := r.run(t.Context(), r.client, query, n)
@@ -135,7 +138,8 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 // forceWays reruns a query until each of its SELECTs has been run with each of its valid strategies.
 func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 	force, jobs := new(derive.Force), 0
-	client := startCluster(t, 1, force) // each further slot would load the small tables again
+	// Use one slot, because each further slot would load the small tables again.
+	client := startCluster(t, 1, force)
 	for ; jobs == 0 || force.Next(); jobs++ {
 		got, err := r.run(t.Context(), client, query, forcedPartitions[jobs%len(forcedPartitions)])
 		if err == nil {
@@ -175,7 +179,7 @@ func (r *trial) count(number int, query string, plan *workpb.Plan) {
 	}
 }
 
-// chainsJoins reports whether a join of exchanged tables reads the keyed output of another.
+// chainsJoins reports whether a plan has a hash-partitioned join that reads the output of another such join.
 func chainsJoins(stages []*workpb.StagePlan) bool {
 	joined := func(s *workpb.StagePlan) []*workpb.Read {
 		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.Read) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
@@ -193,7 +197,7 @@ func chainsJoins(stages []*workpb.StagePlan) bool {
 type result struct {
 	columns []string // names and types
 	rows    []row
-	sizes   []int // the rows of each batch
+	sizes   []int // the number of rows in each batch
 	plan    *workpb.Plan
 }
 

@@ -1,8 +1,9 @@
-// Package box confines the programs of jobs on a shared worker: their environment, files and memory. It uses
-// bubblewrap and control groups where they are available. It doesn't decide which programs may run.
+// Package box confines the programs that jobs run on a shared worker. It restricts their environment, files
+// and memory, using bubblewrap and control groups where these are available. It doesn't decide which programs
+// may run.
 //
-// A program can read the system's folders and the operator's extra paths. It can use the data
-// roots like the worker, and has its job's uploads, its user's cache and its own /tmp.
+// A program can read the system's folders and any extra paths that the operator allows. It has the same access
+// to the data roots as the worker. It also gets its job's uploads, its user's cache folder and a private /tmp.
 // It sees only its own processes.
 package box
 
@@ -32,15 +33,16 @@ var Sandboxes = []string{Auto, On, Off}
 
 // Config configures a Box.
 type Config struct {
-	// Sandbox is Auto, On or Off; Auto when empty.
+	// Sandbox is Auto, On or Off. An empty string means Auto.
 	Sandbox string
 	// Env lists additional variables that programs inherit from the worker, and that jobs may set.
 	Env Names
 	// Read lists additional folders, files and devices that programs may read.
 	Read []string
-	// Programs lists the files and folders of allowed programs. Programs may read them if they exist.
+	// Programs lists the files and folders of the programs that the operator allows. Each of these paths that
+	// exists is readable in the sandbox.
 	Programs []string
-	// Cache is the parent of the users' cache folders; empty for none.
+	// Cache is the folder that contains each user's cache folder. If it is empty, programs have no cache.
 	Cache string
 	// Secrets are files that are hidden from programs, even inside a visible folder.
 	Secrets []string
@@ -48,7 +50,8 @@ type Config struct {
 	Roots []string
 	// ReadOnly lists the Roots that programs may only read.
 	ReadOnly []string
-	// Group is the control group that a supervisor's DivideGroup returned, or empty.
+	// Group is the path of the control group that the worker's supervisor prepared with DivideGroup. It may be
+	// empty.
 	Group string
 	// Temp is the worker's folder for temporary files.
 	Temp string
@@ -63,7 +66,7 @@ type Box struct {
 	seen   []string // the folders that programs see
 	system []string // bwrap's arguments for namespaces and system folders
 	data   []string // bwrap's arguments for data roots, Read and Secrets
-	cache  string   // one user's cache folder; see For
+	cache  string   // the cache folder of the user that was passed to For
 	groups groups
 }
 
@@ -128,7 +131,7 @@ func (b *Box) openSandbox() (err error) {
 	return nil
 }
 
-// try runs a program in the sandbox.
+// try tests the sandbox by running a program in it.
 func (b *Box) try() error {
 	cell, err := b.Cell(0)
 	if err != nil {
@@ -159,7 +162,8 @@ func inside(folder, path string) bool {
 	return folder == path || strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/")
 }
 
-// withResolved returns a path, made absolute, and its resolved form if that differs.
+// withResolved returns the absolute form of a path. If resolving symbolic links gives a different path, it returns
+// both paths.
 func withResolved(path string) []string {
 	if path == "" {
 		return nil

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// systemFolders are the folders that programs need. /run and /var are excluded, except for the DNS settings,
-// because they hold the sockets and data of other services.
+// systemFolders are the folders that programs need. /run and /var are left out, because they hold the sockets and
+// data of other services. The only exception is the folder with the DNS settings.
 var systemFolders = []string{
 	"/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/snap", "/etc", "/sys", "/run/systemd/resolve",
 }
@@ -20,7 +20,7 @@ var shared = []string{"/etc/ssl", "/etc/pki"}
 // settings is the usual folder for a worker's settings and secrets.
 const settings = "/etc/millrace"
 
-// arrange builds the arguments that all programs share.
+// arrange builds the bwrap arguments that are the same for all programs.
 func (b *Box) arrange() {
 	bind := map[string]string{} // bwrap's option for each root
 	for _, root := range b.Roots {
@@ -33,8 +33,9 @@ func (b *Box) arrange() {
 	}
 	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
 	b.seen = slices.Concat(systemFolders, roots)
-	// Don't use --die-with-parent: a program's exit would then kill children that are still writing. Instead, the
-	// sandbox ends with its init process, which is in the program's process group and has its mark.
+	// Don't use --die-with-parent: when a program exits, that option would kill its children while they are still
+	// writing. Instead, the sandbox ends when its init process is killed. That process is in the program's process
+	// group, and has the environment variable by which the worker finds the program's processes.
 	b.system = []string{"--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
 	if root { // keep only the capability to ignore file permissions
@@ -49,7 +50,7 @@ func (b *Box) arrange() {
 	if _, err := os.Stat("/proc/keys"); err == nil { // hide this file, which lists the names of the worker's keys
 		b.system = append(b.system, "--ro-bind", "/dev/null", "/proc/keys")
 	}
-	if root { // root could otherwise change kernel settings
+	if root { // mount these read-only, so that root can't change kernel settings
 		b.system = append(b.system, readable([]string{"/proc/sys", "/proc/sysrq-trigger"})...)
 	}
 	for _, root := range roots {
@@ -77,7 +78,7 @@ func (b *Box) arrange() {
 	}
 }
 
-// readable returns the arguments that mount the existing paths read-only.
+// readable returns the bwrap arguments that mount the given paths read-only. It skips paths that don't exist.
 func readable(paths []string) (arguments []string) {
 	for _, path := range paths {
 		info, err := os.Lstat(path)
@@ -96,8 +97,9 @@ func readable(paths []string) (arguments []string) {
 	return arguments
 }
 
-// hide returns the arguments that hide a path. For a file, they hide its whole folder, because a renewed key is
-// first written there under another name. If programs need that folder, only the file is hidden.
+// hide returns the bwrap arguments that hide a path. If the path is a file, its whole folder is hidden, because a
+// renewed key is first written to that folder under another name. If programs need the folder, only the file is
+// hidden.
 func (b *Box) hide(path string) []string {
 	info, err := os.Stat(path)
 	if err != nil || !b.sees(path) {

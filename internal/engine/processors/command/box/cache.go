@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/private"
 )
 
-// For returns the box for a user's programs. They get the user's cache folder, and the device files if
-// they have GPUs.
+// For returns the box for one user's programs. These programs get the user's cache folder. If gpus is not empty,
+// they also get the GPUs' device files.
 func (b *Box) For(user string, gpus []string) *Box {
 	if b == nil {
 		return nil
@@ -28,7 +28,8 @@ func (b *Box) For(user string, gpus []string) *Box {
 	return &own
 }
 
-// openCache makes the parent of the users' cache folders. If that fails, programs run without a cache.
+// openCache creates the folder that contains each user's cache folder. If that fails, programs run without a
+// cache.
 func (b *Box) openCache() {
 	if b.Cache == "" {
 		return
@@ -49,7 +50,7 @@ func (b *Box) openCache() {
 // NoCache is the warning for a cache folder that can't be used.
 const NoCache = "programs have no lasting cache, so each process downloads its models again; choose another --cache-dir"
 
-// linkCache links ~/.cache to the user's cache folder. The operator may have deleted that folder.
+// linkCache links ~/.cache to the user's cache folder. It recreates that folder if the operator has deleted it.
 func (c *Cell) linkCache() error {
 	if c.box.cache == "" {
 		return nil

@@ -12,10 +12,10 @@ import (
 type Cell struct {
 	box   *Box
 	own   string // the program's private folder
-	home  string // that folder's path in the sandbox
+	home  string // the path of the private folder inside the sandbox
 	group *group // nil without control groups
 
-	shared []string // see Share
+	shared []string // the extra folders that were passed to Share
 }
 
 // Cell makes a cell with a memory limit, in bytes; 0 means no limit.
@@ -40,7 +40,7 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	return c, nil
 }
 
-// Home returns the program's private folder, as the program sees it; empty if it has none.
+// Home returns the path at which the program sees its private folder, or "" if it has no such folder.
 func (c *Cell) Home() string {
 	if c == nil {
 		return ""
@@ -63,7 +63,7 @@ func (c *Cell) Sandboxed() bool { return c != nil && c.box.Sandboxed() }
 type Command struct {
 	Path      string
 	Argv, Env []string
-	// More are additional open files, whose descriptors follow standard error.
+	// More lists additional open files for the program. They get the descriptors 3, 4 and so on.
 	More []*os.File
 }
 
@@ -74,16 +74,17 @@ func (c *Command) Close() {
 	}
 }
 
-// pipe adds a file from which the command reads data.
+// pipe appends a pipe to More. The command can read the given data from that pipe.
 func (c *Command) pipe(data []byte) error {
 	out, in, err := os.Pipe()
 	if err != nil {
 		return err
 	}
 	c.More = append(c.More, out)
-	go func() { // the data may exceed the pipe's buffer
+	go func() { // write in the background, because the data may exceed the pipe's buffer
 		defer in.Close()
-		_, _ = in.Write(data) // fails only if the command does, which is reported elsewhere
+		// The write fails only if the command has failed, and that failure is reported elsewhere.
+		_, _ = in.Write(data)
 	}()
 	return nil
 }
@@ -92,7 +93,7 @@ func (c *Command) pipe(data []byte) error {
 // uploads, if any, and tables is the folder with the copies of the job's tables.
 func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Command, error) {
 	for _, text := range slices.Concat(argv, env, []string{path, folder, tables}) {
-		if strings.ContainsRune(text, 0) { // bwrap would read the rest as its own arguments
+		if strings.ContainsRune(text, 0) { // refuse NUL, because bwrap would take the text after it as more options
 			return nil, errors.New("an argument or an environment variable contains a NUL byte")
 		}
 	}
@@ -120,8 +121,9 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 }
 
 // splitEnv returns the environment for bwrap itself, and the bwrap arguments that set the program's environment.
-// bwrap gets only the variables that mark the process, because it would obey a job's LD_PRELOAD before the sandbox
-// exists. The arguments are sent through a pipe, because all users can read a command line.
+// bwrap itself gets only the MILLRACE_ variables, which identify the process. With the full environment, it would
+// obey a job's LD_PRELOAD before the sandbox exists. The caller sends the arguments through a pipe, because all
+// users can read a command line.
 func splitEnv(env []string) (own []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")
@@ -148,7 +150,8 @@ func (c *Cell) Group() *os.File {
 	return c.group.dir
 }
 
-// LimitsReached reports whether the program was killed for its memory use, or was refused a process.
+// LimitsReached reports whether the program was killed for exceeding its memory limit, and whether it failed to
+// start a process because of MaxProcesses.
 func (c *Cell) LimitsReached() (memory, processes bool) {
 	if c == nil || c.group == nil {
 		return false, false

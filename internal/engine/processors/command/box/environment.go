@@ -9,7 +9,7 @@ import (
 // Names lists environment variables. NAME* matches a prefix, and * matches every name.
 type Names []string
 
-// has reports whether a name matches.
+// has reports whether any entry of the list matches the name.
 func (n Names) has(name string) bool {
 	return slices.ContainsFunc(n, func(allowed string) bool {
 		start, many := strings.CutSuffix(allowed, "*")
@@ -17,11 +17,12 @@ func (n Names) has(name string) bool {
 	})
 }
 
-// The default allowlists. Any other variable may hold a secret, or make a program run another one.
+// These lists name the environment variables that are allowed by default. Any other variable may hold a secret, or
+// make a program run another program.
 var (
-	// harmless variables are inherited, and every job may set them.
+	// harmless lists variables that programs inherit from the worker, and that every job may set.
 	harmless = Names{"LANG", "LC_*", "TZ", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS", "RAYON_NUM_THREADS"}
-	// inherited variables come only from the worker.
+	// inherited lists variables that programs inherit from the worker, but that jobs may not set by default.
 	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR", "CUDA_DEVICE_ORDER"}
 )
 

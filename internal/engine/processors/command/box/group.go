@@ -20,8 +20,9 @@ const MaxProcesses = 1024
 // empty if programs have no limits.
 type groups string
 
-// DivideGroup prepares this process's control group for the groups of programs, and returns its path.
-// A supervisor calls it before it starts a worker, because no other process may be in that group.
+// DivideGroup prepares this process's control group to have a subgroup for each program, and returns the group's
+// path. A supervisor must call it before starting a worker, because it works only while the caller is the group's
+// only process.
 func DivideGroup() (string, error) {
 	text, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
@@ -36,8 +37,9 @@ func DivideGroup() (string, error) {
 	return "", errors.New("the system has no control groups of version 2")
 }
 
-// openGroups returns the group that a supervisor has divided, or else divides this process's own group. It removes
-// the empty groups that a crashed worker left behind.
+// openGroups returns the control group under which programs get their subgroups. That is the group `divided`, if a
+// supervisor has prepared one with DivideGroup. Otherwise openGroups prepares this process's own group. It also
+// removes the empty subgroups that a crashed worker left behind.
 func openGroups(divided string) (groups, error) {
 	if divided == "" {
 		path, err := DivideGroup()
@@ -74,7 +76,7 @@ func divide(path string, worker int) (groups, error) {
 	if err = write(below, "cgroup.procs", pid); err == nil {
 		err = write(path, "cgroup.subtree_control", "+memory +pids")
 	}
-	if err != nil { // the group contains other processes
+	if err != nil { // the group contains other processes, so undo the move
 		_ = write(path, "cgroup.procs", pid)
 		_ = syscall.Rmdir(below)
 		return "", err
@@ -93,7 +95,7 @@ type group struct {
 	memory int64 // the limit in bytes; 0 for none
 }
 
-// make makes a program's group.
+// make creates the control group for one program.
 func (g groups) make(memory int64) (*group, error) {
 	if g == "" {
 		return nil, nil
@@ -103,7 +105,7 @@ func (g groups) make(memory int64) (*group, error) {
 		return nil, fmt.Errorf("make a control group for a program: %w", err)
 	}
 	made := &group{path: path}
-	_ = write(path, "memory.swap.max", "0") // the file is missing without swap
+	_ = write(path, "memory.swap.max", "0") // ignore errors: a system without swap lacks this file
 	err = errors.Join(write(path, "memory.oom.group", "1"), write(path, "pids.max", strconv.Itoa(MaxProcesses)), made.setMemory(memory))
 	if err == nil {
 		made.dir, err = os.Open(path)

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// tree is a folder with the files that a control group has.
+// tree creates a folder that imitates the files of a control group.
 func tree(t *testing.T, controllers string) string {
 	t.Helper()
 	path := t.TempDir()
@@ -67,7 +67,8 @@ func TestGroups(t *testing.T) {
 			t.Errorf("%+v: %t, %t", c, killed, bounded)
 		}
 	}
-	os.RemoveAll(at) // a real group's files would vanish with it
+	// Remove the fake group's files by hand. In a real control group, the kernel removes them with the group.
+	os.RemoveAll(at)
 	if err := cell.Close(); err != nil {
 		t.Error(err)
 	}
@@ -81,7 +82,8 @@ func TestAGroupThatCantBeDivided(t *testing.T) {
 	if err := os.Remove(busy + "/cgroup.subtree_control"); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Mkdir(busy+"/cgroup.subtree_control", 0o755); err != nil { // a folder can't be written like a file
+	// Put a folder in the file's place, so that writing to it fails.
+	if err := os.Mkdir(busy+"/cgroup.subtree_control", 0o755); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := divide(busy, 77); err == nil || read(t, busy, "cgroup.procs") != "77" {

@@ -6,8 +6,9 @@ import (
 	"golang.org/x/net/bpf"
 )
 
-// keyringCalls has the number of the system call add_key for each AUDIT_ARCH value of Linux.
-// The next two numbers are request_key and keyctl. A 64-bit program can make 32-bit calls too.
+// keyringCalls lists the number of the system call add_key for each architecture, which Linux identifies by an
+// AUDIT_ARCH value. The next two system call numbers are request_key and keyctl. 32-bit architectures are listed
+// because a 64-bit program can make 32-bit calls too.
 var keyringCalls = []struct{ arch, addKey uint32 }{
 	{0xc000003e, 248}, // x86-64 and x32
 	{0x40000003, 286}, // i386
@@ -15,8 +16,8 @@ var keyringCalls = []struct{ arch, addKey uint32 }{
 	{0x40000028, 309}, // arm
 }
 
-// keyringFilter returns a seccomp program that disables the kernel's keyrings. Namespaces don't
-// separate them: a program could read the worker's Kerberos tickets, or the keys of other jobs.
+// keyringFilter returns a seccomp program that disables the kernel's keyrings. Namespaces don't isolate keyrings,
+// so without the filter a program could read the worker's Kerberos tickets, or the keys of other jobs.
 func keyringFilter() ([]byte, error) {
 	const (
 		numberOffset, archOffset = 0, 4 // in struct seccomp_data
@@ -26,7 +27,8 @@ func keyringFilter() ([]byte, error) {
 	)
 	var program []bpf.Instruction
 	for _, calls := range keyringCalls {
-		program = append(program, // each jump leads to the next architecture
+		// Each jump in this block skips to the checks for the next architecture.
+		program = append(program,
 			bpf.LoadAbsolute{Off: archOffset, Size: 4},
 			bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: calls.arch, SkipTrue: 5},
 			bpf.LoadAbsolute{Off: numberOffset, Size: 4},

@@ -1,5 +1,5 @@
-// Package gpu finds a machine's NVIDIA GPUs, by the names that CUDA_VISIBLE_DEVICES takes. It loads no
-// driver, and doesn't test whether a GPU works.
+// Package gpu finds a machine's NVIDIA GPUs, and names them as CUDA_VISIBLE_DEVICES does. It loads no driver, and
+// doesn't test whether a GPU works.
 package gpu
 
 import (
@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/needs"
 )
 
-// Variable tells a process which GPUs it may use.
+// Variable is the environment variable that tells a process which GPUs it may use.
 const Variable = "CUDA_VISIBLE_DEVICES"
 
 var deviceName = regexp.MustCompile(`^\w[\w/-]{0,99}$`)

@@ -11,13 +11,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// block is a record batch of a sorted stream, decoded.
+// block is one decoded record batch of a sorted stream.
 type block[V any] struct {
 	prefixes []uint64
 	offsets  []int32
 	data     []byte
 	values   []V
-	batch    arrow.RecordBatch // the other fields may share its memory
+	batch    arrow.RecordBatch // the block's other fields may point into this batch's memory
 }
 
 func newBlock[V any](batch arrow.RecordBatch, codec Codec[V]) (*block[V], error) {
@@ -79,7 +79,7 @@ func (s segment[V]) upTo(p place[V]) int {
 
 // stream reads ahead in one input of a merge.
 type stream[V any] struct {
-	blocks  chan *block[V] // closed at the end
+	blocks  chan *block[V] // closed when the input ends
 	current segment[V]     // the unmerged rows of the current block
 }
 

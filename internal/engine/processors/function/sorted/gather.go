@@ -78,7 +78,7 @@ func (g *Gather[V]) AddRecords(records processor.Records) error {
 	return nil
 }
 
-// Added counts the calls of Add.
+// Added returns the number of calls to Add so far.
 func (g *Gather[V]) Added() int64 { return g.added }
 
 // Err returns the first error.
@@ -118,7 +118,7 @@ func (g *Gather[V]) drain(o Options[V], out func(arrow.RecordBatch) error) error
 	return nil
 }
 
-// Finish writes all values, sorted by key. Only Close may follow.
+// Finish writes all values, sorted by key. Afterwards, the caller may only call Close.
 func (g *Gather[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) error) error {
 	if g.err != nil {
 		return g.err

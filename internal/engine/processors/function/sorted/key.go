@@ -30,7 +30,8 @@ func prefixOf(key string) uint64 {
 	case n == 0:
 		return 0
 	}
-	b := unsafe.Slice(p, n) // the first, the middle and the last of 1 to 3 bytes
+	// The key has 1 to 3 bytes here, so its first, middle and last byte cover all of it.
+	b := unsafe.Slice(p, n)
 	return uint64(b[0])<<56 | uint64(b[n>>1])<<(56-8*uint(n>>1)) | uint64(b[n-1])<<(64-8*uint(n))
 }
 
@@ -40,7 +41,7 @@ var (
 	shortSeed = [2]uint64{maphash.Bytes(longSeed, nil) | 1, maphash.Bytes(maphash.MakeSeed(), nil)}
 )
 
-// hashOf hashes a key whose prefix is known.
+// hashOf hashes a key. The prefix argument must be prefixOf(key).
 func hashOf(prefix uint64, key string) uint32 {
 	if len(key) > prefixBytes {
 		return uint32(maphash.String(longSeed, key))

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// minShare is the least number of rows per thread.
+// minShare is the minimum number of rows that a merge gives to each thread.
 const minShare = 4 << 10
 
 // Panic is a panic in a goroutine of a merge, most likely in the caller's Combine or Codec.
@@ -55,7 +55,8 @@ func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V],
 	return group.Wait()
 }
 
-// cascade merges too many inputs for one pass. It first merges groups of adjacent inputs to disk.
+// cascade handles a merge that has too many inputs for one pass. It first merges groups of adjacent inputs into
+// files on disk.
 func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	var merged []processor.Records
 	for group := range slices.Chunk(inputs, maxFanIn) {
@@ -71,8 +72,9 @@ func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V
 	return Merge(ctx, merged, o, out)
 }
 
-// merger merges in rounds. A round finds the smallest of the current blocks' last keys, and takes all rows up to
-// that key. This is safe because later blocks have only greater keys. Each thread merges one key range.
+// merger merges sorted streams in rounds. Each round looks at the last key of every stream's current block, picks
+// the smallest of these keys, and merges all rows up to it. This is safe because later blocks have only greater
+// keys. Within a round, each thread merges one key range.
 type merger[V any] struct {
 	options Options[V]
 	streams []*stream[V]
@@ -129,7 +131,7 @@ func (m *merger[V]) round() ([]*rows[V], error) {
 	return slices.Concat(results...), err
 }
 
-// take takes the rows of a round from the streams.
+// take removes the rows for the next round from the streams, and returns them.
 func (m *merger[V]) take() []segment[V] {
 	var bound place[V]
 	for _, s := range m.streams {
@@ -146,7 +148,8 @@ func (m *merger[V]) take() []segment[V] {
 	return segments
 }
 
-// share splits segments into key ranges. The boundaries come from the longest segment.
+// share splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
+// from the longest segment.
 func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
 	total, longest := 0, segments[0]
 	for _, s := range segments {

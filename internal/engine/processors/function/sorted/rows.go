@@ -10,20 +10,23 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// rows is a record batch under construction. The written batch takes over its memory.
+// rows is a record batch under construction. When it is written, the Arrow batch takes over its memory without a
+// copy.
 type rows[V any] struct {
 	offsets []int32
 	data    []byte
 	values  []V
 	weigh   func(V) int
-	weight  int // bytes that the values reference
+	weight  int // the size in bytes of the memory that the values point to
 }
 
-// newRows allocates room for count rows with keyBytes of keys, up to the limits of a batch.
+// newRows allocates room for count rows whose keys total keyBytes bytes. It allocates no more than one record
+// batch can hold.
 func newRows[V any](o Options[V], count, keyBytes int) *rows[V] {
 	count = min(count, batchRows)
 	return &rows[V]{
-		offsets: make([]int32, 1, count+1), data: make([]byte, 0, min(keyBytes, batchBytes+4<<10)), // the last key may exceed the limit
+		// Allocate 4 KiB extra, because the last key may take the batch beyond batchBytes.
+		offsets: make([]int32, 1, count+1), data: make([]byte, 0, min(keyBytes, batchBytes+4<<10)),
 		values: make([]V, 0, count), weigh: o.Codec.Weigh,
 	}
 }
@@ -42,7 +45,8 @@ func (r *rows[V]) finishRow(value V) {
 	}
 }
 
-// writer returns a function that writes rows to out as record batches in the output's form.
+// writer returns a function that converts rows to a record batch, and passes it to out. The batch has the columns
+// of o.Form if that is set.
 func (o Options[V]) writer(out func(arrow.RecordBatch) error) func(*rows[V]) error {
 	form := cmp.Or(o.Form, &Form[V]{
 		Key: arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}, Fields: o.Codec.Fields, Columns: o.Codec.Columns,

@@ -75,5 +75,5 @@ func (r run) read(yield func(arrow.RecordBatch, error) bool) error {
 	return stream.Err()
 }
 
-// remove deletes the run. If that fails, it is removed with its folder.
+// remove deletes the run's file. Errors are ignored, because the file's folder is removed later anyway.
 func (r run) remove() { _ = os.Remove(string(r)) }

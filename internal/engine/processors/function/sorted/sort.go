@@ -12,8 +12,9 @@ const smallBucket = 48
 // sort sorts the entries by key. The table must be reset before the next add.
 func (t *table[V]) sort() { t.radix(t.entries, 56) }
 
-// radix sorts entries whose prefixes are equal above the byte at shift. It is an in-place American flag sort
-// (McIlroy, Bostic and McIlroy, Engineering Radix Sort, 1993).
+// radix sorts entries by key, starting with the prefix byte at bit position shift. The higher prefix bytes must be
+// the same in all entries. It is an in-place American flag sort (McIlroy, Bostic and McIlroy, Engineering Radix
+// Sort, 1993).
 func (t *table[V]) radix(entries []entry[V], shift int) {
 	if len(entries) <= smallBucket || shift < 0 {
 		slices.SortFunc(entries, t.compare)

@@ -21,17 +21,17 @@ const (
 type Codec[V any] struct {
 	// Fields are the columns' names and types.
 	Fields []arrow.Field
-	// Columns makes the columns of values. It may share their memory.
+	// Columns converts values to columns. The columns may share memory with the values.
 	Columns func(values []V) ([]arrow.Array, error)
 	// Values decodes columns. The values may share the columns' memory if V is immutable.
 	Values func(columns []arrow.Array) ([]V, error)
-	// Weigh estimates the bytes that a value references; nil if V has no references.
+	// Weigh estimates the size in bytes of the memory that a value points to. It is nil if V contains no pointers.
 	Weigh func(value V) int
 }
 
 // Options configures a Gather or a Merge.
 type Options[V any] struct {
-	// Codec of the values.
+	// Codec converts the values to columns and back.
 	Codec Codec[V]
 	// Combine combines two values of one key. a comes earlier in the source than b.
 	Combine func(a, b V) V
@@ -41,7 +41,7 @@ type Options[V any] struct {
 	TempDir func() (string, error)
 	// Threads is the parallelism of a merge; 0 means 1. Each key is combined by one goroutine.
 	Threads int
-	// Form of the output; a sorted stream when nil.
+	// Form describes the output's columns. If it is nil, the output is a sorted stream.
 	Form *Form[V]
 }
 
@@ -50,13 +50,14 @@ type Form[V any] struct {
 	// Key is the key's column, and Fields are the value's columns.
 	Key    arrow.Field
 	Fields []arrow.Field
-	// Keys makes the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory.
+	// Keys builds the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory with the
+	// arguments.
 	Keys func(count int, offsets []int32, data []byte) arrow.Array
-	// Columns makes the columns of values. It may share their memory.
+	// Columns converts values to columns. The columns may share memory with the values.
 	Columns func(values []V) ([]arrow.Array, error)
 }
 
-// sortedForm returns the options for an output that is a sorted stream.
+// sortedForm returns a copy of the options in which the output is a sorted stream.
 func (o Options[V]) sortedForm() Options[V] {
 	o.Form = nil
 	return o

@@ -64,7 +64,8 @@ type pair[V any] struct {
 	value V
 }
 
-// collect reads record batches of the sorted form back.
+// collect returns an output function that decodes the record batches of a sorted stream, and appends their pairs
+// to *into.
 func collect[V any](t testing.TB, o Options[V], into *[]pair[V]) func(arrow.RecordBatch) error {
 	return func(batch arrow.RecordBatch) error {
 		b, err := newBlock(batch, o.Codec)
@@ -108,7 +109,8 @@ func model[V any](combine func(a, b V) V, pairs []pair[V]) []pair[V] {
 	return all
 }
 
-// awkward makes keys that share prefixes, differ in length only, or hold zeros.
+// awkward returns a random key that is hard to sort. Such keys share prefixes, differ only in length, or contain
+// zero bytes.
 func awkward(r *rand.Rand) string {
 	switch r.IntN(6) {
 	case 0:

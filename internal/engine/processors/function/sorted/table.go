@@ -13,8 +13,8 @@ const (
 	slotBytes = 8
 )
 
-// table is a hash table with one value per key. An entry holds its key's first 8 bytes, and the arena holds
-// the rest. Updating a key allocates nothing, and usually touches two cache lines.
+// table is a hash table with one value per key. An entry holds the first 8 bytes of its key, and the field arena
+// holds the remaining bytes. Updating a key allocates nothing, and usually touches two cache lines.
 type table[V any] struct {
 	// Each slot holds a hash in its upper half, and the entry's index plus one in its lower half. A slot of 0 is
 	// free. The number of slots is a power of two.
@@ -22,7 +22,7 @@ type table[V any] struct {
 	mask    uint32
 	entries []entry[V]
 	arena   []byte // the bytes of keys after their prefix
-	weight  int    // bytes that the values reference
+	weight  int    // the size in bytes of the memory that the values point to
 
 	combine func(a, b V) V
 	weigh   func(V) int
@@ -31,7 +31,7 @@ type table[V any] struct {
 // entry is a key and its value.
 type entry[V any] struct {
 	prefix uint64
-	rest   uint32 // the offset in the arena
+	rest   uint32 // the offset in table.arena of the key's remaining bytes
 	size   uint32 // the key's length
 	value  V
 }
@@ -167,7 +167,7 @@ func (t *table[V]) reset() {
 	t.entries, t.arena, t.weight = t.entries[:0], t.arena[:0], 0
 }
 
-// appendKey writes an entry's key.
+// appendKey appends an entry's full key to a buffer.
 func (t *table[V]) appendKey(to []byte, e *entry[V]) []byte {
 	if e.size >= prefixBytes {
 		to = binary.BigEndian.AppendUint64(to, e.prefix)

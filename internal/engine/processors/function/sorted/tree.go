@@ -8,7 +8,7 @@ import (
 // tree is a loser tree that merges segments (Knuth, The Art of Computer Programming 3, 5.4.1).
 type tree[V any] struct {
 	segments []segment[V]
-	heads    []uint64 // the prefix of each segment's first row
+	heads    []uint64 // the key prefix of each segment's first row
 	losers   []int32  // losers[0] is the winner
 }
 
@@ -33,7 +33,7 @@ func newTree[V any](segments []segment[V]) *tree[V] {
 	return t
 }
 
-// head caches the prefix of a segment's first row. An empty segment sorts last.
+// head caches the key prefix of segment i's first row. An empty segment sorts last.
 func (t *tree[V]) head(i int) {
 	s := &t.segments[i]
 	if s.from < s.to {
@@ -113,7 +113,7 @@ func (t *tree[V]) merge(o Options[V]) []*rows[V] {
 	}
 }
 
-// same reports whether the winner has the given key.
+// same reports whether the next row in merge order has the given key.
 func (t *tree[V]) same(prefix uint64, key []byte) bool {
 	w := t.losers[0]
 	if t.heads[w] != prefix {

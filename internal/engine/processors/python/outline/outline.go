@@ -17,7 +17,8 @@ import (
 //go:embed outline.py
 var Code string
 
-// printer prints a line for each text: its imports, a semicolon, and each name with its kind.
+// printer is a Python program that prints one line for each module text. The line has the module's imports, a
+// semicolon, and each global name with its Kind.
 const printer = `
 import sys
 for text in sys.stdin.buffer.read().split(b"\0"):
@@ -28,13 +29,13 @@ for text in sys.stdin.buffer.read().split(b"\0"):
         print()
 `
 
-// parseWithin limits a run of the parser.
+// parseWithin is the timeout for one run of the parser.
 const parseWithin = time.Minute
 
 // Kind says how a function is defined.
 type Kind string
 
-// The kinds that a module's own text can show.
+// These are the kinds of function that can be recognized from a module's source alone.
 const (
 	Plain Kind = "plain"
 	Async Kind = "async"
@@ -42,9 +43,10 @@ const (
 
 // Module is the outline of one file.
 type Module struct {
-	// Parsed is false after a syntax error, and if there is no Python.
+	// Parsed is false if the module has a syntax error, or if Python is not installed.
 	Parsed bool
-	// Imports has the top-level name of each absolute import, and the dots of each relative one.
+	// Imports lists the top-level package of each absolute import. For a relative import, it lists the leading
+	// dots.
 	Imports []string
 	// Names are the module's globals.
 	Names map[string]Kind
@@ -76,7 +78,7 @@ func All(texts []string) (modules []Module) {
 	return modules
 }
 
-// parse adds texts to known.
+// parse parses module texts, and stores their outlines in the cache `known`.
 func parse(texts []string) {
 	if len(texts) == 0 {
 		return

@@ -254,8 +254,8 @@ func (l *Ledger) expiryDue() {
 	l.expireAt(min(next, l.expireKeys()))
 }
 
-// pinned reports whether a job has set its own keep time, which exempts it from the limit KeepJobs. With a lone
-// worker, no job is pinned, because the store of a local run needs only its latest job.
+// pinned reports whether a job has set its own keep time, which exempts it from the limit KeepJobs. In a local run
+// (LoneWorker), no job is pinned, because its store needs only the latest job.
 func (l *Ledger) pinned(s *facts.Settings) bool {
 	return s.KeepFor.AsDuration() > 0 && !l.cfg.LoneWorker
 }

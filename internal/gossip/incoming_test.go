@@ -8,8 +8,8 @@ import (
 	"testing"
 )
 
-// Incoming connections are limited even for a caller without the key. The test reads from them as memberlist does
-// before it checks the key.
+// Incoming connections are limited even for a caller without the key. Memberlist reads from a connection first,
+// and checks the key later. The test imitates those reads.
 func TestIncomingStreamsAreLimited(t *testing.T) {
 	host := netip.MustParseAddr("127.0.0.1")
 	ports, err := bindPorts(netip.AddrPortFrom(host, 0))

@@ -21,8 +21,8 @@ import (
 const (
 	// othersWithin is how long the first host to check its data roots waits for the results of the other hosts.
 	othersWithin = 5 * time.Second
-	// A host looks for at most maxSigns given file names in a data root. Its own listing of the folder stops after
-	// maxNames entries.
+	// To compare a data root with this machine's, a host looks for up to maxSigns of this machine's files in it.
+	// The host also lists up to maxNames entries of the data root.
 	maxSigns, maxNames = 20, 1000
 )
 

@@ -49,7 +49,7 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 	return g.takeParts()
 }
 
-// takeParts adds the columns that each aggregate needs to the partial result.
+// takeParts extends the partial result with the columns that the aggregates need.
 func (g *grouping) takeParts() error {
 	if err := g.findValues(); err != nil {
 		return err

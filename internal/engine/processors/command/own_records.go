@@ -52,7 +52,7 @@ func csvStart(ctx context.Context, in processor.Input) (d *reader.Dialect, names
 	isLocal := part.Download == nil && part.Borrow == nil
 	switch ext := location.Ext(part.Name); {
 	case in.Format == pb.Format_FORMAT_CSV && part.Open != nil:
-		d, _ = format.DialectOf(in) // the step itself reports a wrong dialect
+		d, _ = format.DialectOf(in) // ignore the error, because the step reports it when it reads the input
 		return d, format.NamesOf(in.Columns), startOf(part.Open(ctx))
 	case in.Files && isLocal && (ext == ".csv" || ext == ".tsv"):
 		sample := reader.Sample{Text: startOf(part.File())}

@@ -53,6 +53,9 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
+// HasOwnBraces reports whether a command's {} probably belongs to the program, as in xargs -I {}.
+func HasOwnBraces(command string) bool { return ownBraces.MatchString(command) }
+
 // runsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
 // often the command runs. It returns nil if it finds no mistake.
 func runsHint(line string, runs jobspec.Runs) *pb.Note {

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/millrace/millrace/internal/note"
 )
@@ -139,13 +140,26 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 		t.Run(command, func(t *testing.T) {
 			w := newWorld(t, threeItems)
 			w.want(w.run("", "run", "--command", command, "a", "b", "-o", "out/", "--output-name", "{name}"), 1, "")
-			w.write("b", "still wrong\n")
+			repair := func(text string) { // the kernel's own timestamp may lag behind the job's end by a tick
+				w.write("b", text)
+				if err := os.Chtimes(filepath.Join(w.dir, "b"), time.Time{}, time.Now()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			repair("still wrong\n")
 			w.want(w.run("", "retry"), 1, "", "1 set aside again")
-			w.write("b", "ba\n")
+			repair("ba\n")
 			w.want(w.run("", "retry"), 0, "")
 			w.wantText("out/b", "ba\n")
 		})
 	}
+}
+
+func TestRetryRefusesAFileThatTheFailedRunHasChanged(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run --shell --command 'test {} = a -o -e fixed || { : >{}; exit 1; }' a b -o out/"), 1, "")
+	w.write("fixed", "")
+	w.want(w.line("retry"), 1, "", "has changed")
 }
 
 func TestFailedRunByTimeout(t *testing.T) {

@@ -115,7 +115,7 @@ func TestAMacroThatRoundsGetsANote(t *testing.T) {
 	for _, typ := range []string{"INT", "bigint", "DECIMAL(4,1)", "UINT8[]"} {
 		w.provoke([]string{"run", "CREATE MACRO m(n " + typ + ") AS n; SELECT m(NULL)"}, note.RoundedArgument)
 	}
-	w.lacksNote("run 'CREATE MACRO m(n INTERVAL, x DOUBLE) AS x; CREATE MACRO unused(n INT) AS n; SELECT m(NULL, 1.5)'", note.RoundedArgument)
+	w.lacksNote("run 'CREATE MACRO m(n INTERVAL, x DOUBLE) AS x; CREATE MACRO i(n INT) AS n; SELECT m(NULL, 1.5), i(2)'", note.RoundedArgument)
 }
 
 func TestUnitedNestedNumbersGetANote(t *testing.T) {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -87,6 +88,24 @@ func TestEachLineRunsADoubtfulHeader(t *testing.T) {
 	defer file.Close()
 	redirected.Stdin = file
 	w.want(w.finish(redirected), 0, urls)
+
+	numbered := w.command("run", "--each-line", "--command", "echo {1}") // the file's extension still makes it CSV
+	if _, err := file.Seek(0, io.SeekStart); err != nil {
+		t.Fatal(err)
+	}
+	numbered.Stdin = file
+	w.want(w.finish(numbered), 0, "http://a\nhttp://b\n")
+	w.want(w.run("a\n", "run", "--command", "xargs -I{} echo {}"), 2, "", "no input")
+	w.want(w.run("a\n", "run", "--command", "jq {line}"), 2, "", "no input")
+}
+
+// More files can remove the doubt about a header, and the bookmark must know the records by the same columns.
+func TestEachLineKeepsItsHeaderInIncrementalRuns(t *testing.T) {
+	w := newWorld(t, nil)
+	for _, value := range []string{"foo", "baz"} {
+		w.write(value+".csv", "src,dst\n"+value+",x\n")
+		w.want(w.runProgram("echo {1}", "*.csv", "--each-line", "--incremental", "--key", "k"), 0, value+"\n")
+	}
 }
 
 func TestFailedRunsAreSetAsideAndListed(t *testing.T) {

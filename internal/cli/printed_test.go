@@ -25,6 +25,13 @@ func TestASweepGivesOneTable(t *testing.T) {
 	w.wantContent("named/rows.csv", "k,v\n1.50,a\n")
 }
 
+func TestAProvenHeaderMayBeAValueOfTheInput(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "item,n\napples,3\ntotal,3\n", "b.csv": "item,n\napples,30\n"})
+	const program = `awk -F, '/apples/ {print "total"; print $2}'`
+	w.want(w.runProgram(program, "a.csv", "b.csv", "--command-output", "csv", "--sql", "SELECT sum(total) n FROM input"), 0, "n\n33\n")
+}
+
 func TestARecordOfTheInputIsNoHeader(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "name,city\nann,rome\nbob,oslo\n", "b.csv": "name,city\nann,rome\ncy,bern\n"})
 	const rows = "ann,rome\nbob,oslo\nann,rome\ncy,bern\n"

@@ -319,7 +319,7 @@ func (r *reporter) printWarnings(job *pb.Job) {
 // routineWarnings are about speed or memory, or recur in the runs of a healthy job. Under cron, each would cause a mail.
 var routineWarnings = []*note.Kind{
 	note.Restarted, note.UnboundedDistinct, note.LargeBroadcast, note.SharedConcurrency, note.UnplannedAsync, note.LimitWaits,
-	note.SkippedExisting, note.SkippedChanged, note.RenamedFiles, note.WaitingInput,
+	note.SkippedExisting, note.SkippedCompanions, note.SkippedChanged, note.RenamedFiles, note.WaitingInput,
 }
 
 // hides reports whether --quiet is set and hides a note. The flag never hides a sign that the result may be wrong.

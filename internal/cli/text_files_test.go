@@ -1,6 +1,10 @@
 package cli
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+)
 
 func TestAQueryGetsTheColumnsInALogOnlyIfItNamesThem(t *testing.T) {
 	needSQL(t)
@@ -47,6 +51,11 @@ func TestFilesThatDescribeTheDataAreSkipped(t *testing.T) {
 	w.want(w.run("", "run", "SELECT count(*) n FROM input", "logs"), 0, "n\n2\n")
 	w.want(w.run("", "run", "SELECT count(*) n FROM input", "in", "--format=files"), 0, "n\n2\n")
 
+	for _, name := range []string{"invoice_1", "notice", "license-4711"} {
+		w.write(name+".pdf", "%PDF\n")
+	}
+	w.want(w.run("", "run", "SELECT count(*) n FROM input", "*.pdf"), 0, "n\n3\n")
+
 	args := w.words("run --incremental --key k 'FROM input' in")
 	w.want(w.run("", args...), 0, "n\n1\n")
 	w.write("in/LICENSE", "Free\n")
@@ -70,4 +79,11 @@ func TestACompactedFolderNeedsItsMarker(t *testing.T) {
 			w.want(w.run("", "run", "SELECT sum(n) n FROM 'out'"), 0, "n\n3\n")
 		})
 	}
+}
+
+func TestATextFileInASubqueryGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"all.csv": "id,v\n1,a\n2,b\n", "ban.txt": "id,why\n1,x\n"})
+	w.provoke([]string{"run", "FROM 'all.csv' WHERE id NOT IN (SELECT id FROM 'ban.txt')"}, note.UnreadColumns)
+	w.want(w.run("", "run", "FROM 'all.csv' WHERE id NOT IN (SELECT id FROM read_csv('ban.txt'))"), 0, "id,v\n2,b\n")
 }

@@ -31,6 +31,8 @@ var (
 	GuessedCSV   = row("guessed_csv", Warning, "guessed that $file is CSV ($1, or $2)", asCSV, asLines)
 	GuessedLines = row("guessed_lines", Warning,
 		"guessed that $file is lines: they have $fields fields each, but no header ($1, or $2)", asLines, asCSV)
+	UnreadColumns = row("unread_columns", Warning,
+		"$file is read as lines, although it may have columns: to use these, name it in the query with read_$format(…)")
 	GuessedDelimiter = row("guessed_delimiter", Warning,
 		"guessed the delimiter $delimiter for $file ($1 fits too)", otherDelimiter)
 	GuessedOneColumn  = row("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", otherDelimiter)

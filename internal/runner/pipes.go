@@ -11,6 +11,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -89,7 +90,7 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 
 // drainPipes copies pipes to files in folder. It reads all pipes concurrently, because one program may
 // write to several. If standard input is redirected from a file, drainPipes creates a symbolic link to
-// that file instead of a copy. A program that runs for each line still gets a copy, because the file's
+// that file instead of a copy. A program that runs for each whole line still gets a copy, because the file's
 // extension must not make its runs differ from those for a pipe.
 func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
@@ -101,7 +102,7 @@ func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]st
 	for name, from := range pipes {
 		to := source.CopyPath(folder, name)
 		r.copies[to] = name
-		if file, ok := redirectedFile(r.Stdin); ok && from == stdinArg && !source.RunsEachLine(r.spec) {
+		if file, ok := redirectedFile(r.Stdin); ok && from == stdinArg && !runsWholeLines(r.spec) {
 			r.copies[file] = name
 			done <- errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Symlink(file, to))
 			continue
@@ -293,3 +294,11 @@ func readAll(ctx context.Context, from io.Reader) ([]byte, error) {
 		return data.Bytes(), err
 	}
 }
+
+// runsWholeLines reports whether a job's first step is a program that runs for each line, and uses no column.
+func runsWholeLines(spec *pb.JobSpec) bool {
+	return source.RunsEachLine(spec) && !numberedColumn.MatchString(spec.GetStages()[0].GetCommand())
+}
+
+// numberedColumn matches the start of a placeholder such as {1} or {2/}.
+var numberedColumn = regexp.MustCompile(`\{\d`)

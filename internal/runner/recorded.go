@@ -195,7 +195,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 // stored.
 func (c *recording) begin(ctx context.Context, config *embedded.Config) (err error) {
 	h := c.header
-	config.JobID, config.ReadsEdited = h.Job.GetId(), c.readsEdited()
+	config.JobID, config.ReadsEdited = h.Job.GetId(), c.readsEdited(ctx)
 	if c.store == nil {
 		return nil
 	}

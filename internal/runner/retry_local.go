@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Reopened is a local run that can be continued. To continue it, pass it to Run as Local.Retries.
@@ -328,13 +329,21 @@ func wasInterrupted(job *pb.Job) bool {
 }
 
 // readsEdited reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
-// it does so if each file is one item, because such a file has no output yet. An interrupted job is an exception,
-// because a program may have changed the file itself. So is an incremental job, whose bookmark has the old version.
-func (c *recording) readsEdited() bool {
-	if c.retry == nil {
+// it does so only if each file is one item, which then has no output yet, and if the user has edited a file since the
+// job ended. An earlier change may be damage by the failed program. An incremental job is excluded, because its
+// bookmark has the old version.
+func (c *recording) readsEdited(ctx context.Context) bool {
+	switch job := c.header.Job; {
+	case c.retry == nil:
 		return false
+	case c.local.IfChanged == Keep:
+		return true
+	case !takesWholeFiles(c.spec), c.spec.GetIncremental(), wasInterrupted(job):
+		return false
+	default:
+		ended := job.GetEnded().AsTime().UnixNano()
+		return slices.ContainsFunc(inputFiles(ctx, c.spec), func(f *workpb.Fragment) bool { return f.GetModifiedUnixNanos() > ended })
 	}
-	return c.local.IfChanged == Keep || takesWholeFiles(c.spec) && !c.spec.GetIncremental() && !wasInterrupted(c.header.Job)
 }
 
 // takesWholeFiles reports whether each file of a job's input is one run of a program, or one record.

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -144,7 +145,8 @@ func (f *Flags) takeStdin(spec *pb.JobSpec) {
 	if len(f.steps) > 0 {
 		command = spec.GetStages()[0].GetCommand()
 	}
-	hasPlaceholder := len(placeholder.In(command)) > 0 || placeholder.Names{"line"}.Uses(command, 0)
+	usesFirstColumn := make(placeholder.Names, 1).Uses(command, 0) // as {1}; a name in braces may be the program's own syntax
+	hasPlaceholder := (len(placeholder.In(command)) > 0 || usesFirstColumn) && !advice.HasOwnBraces(command)
 	if hasPlaceholder {
 		setField(spec.GetStages()[0].ProtoReflect(), "command_options.each_line", true)
 	}

@@ -130,7 +130,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 		p.createFolder()
 	}
 	d.Committed = true
-	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run should print just one line
+	p.plan.Notes = slices.DeleteFunc(slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is), note.SkippedCompanions.Is) // an idle run should print just one line
 	if kept := d.Head.GetKeptJobs(); len(kept) > 0 {
 		p.addNote(note.RecordsWait.New("job", lastOf(kept).GetJobId()))
 	}

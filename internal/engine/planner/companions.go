@@ -16,8 +16,8 @@ import (
 )
 
 // companionName matches the names of the documents and checksums that often come with a data set.
-var companionName = regexp.MustCompile(`(?i)^(read_?me|licen[cs]e|copying|notice|changelog|citation|(md5|sha\d+)sums?|checksums?)` +
-	`([_-]\w+)?(\.(txt|rst|html|pdf|cff))?$|\.(md|md5|sha256)$`)
+var companionName = regexp.MustCompile(`(?i)^((read_?me|licen[cs]e)([_-][a-z]+)?|copying|notice|changelog|citation|(md5|sha\d+)sums?|checksums?)` +
+	`(\.(txt|rst|html|pdf|cff))?$|\.(md|md5|sha256)$`)
 
 // withoutCompanions leaves out files such as README.txt, with a note, if the names of all other files show one
 // format with columns. It keeps all files of a program.
@@ -42,7 +42,12 @@ func (p *planner) withoutCompanions(src *pb.Source, files []*workpb.Fragment) []
 		}
 		rest = append(rest, f)
 	}
-	if len(companions) == 0 || len(rest) == 0 {
+	extensions := map[string]bool{}
+	for _, f := range rest {
+		extensions[location.Ext(f.GetPath())] = true
+	}
+	mayBeData := func(f *workpb.Fragment) bool { return extensions[location.Ext(f.GetPath())] } // such as notice.pdf among invoices
+	if len(companions) == 0 || len(rest) == 0 || slices.ContainsFunc(companions, mayBeData) {
 		return files
 	}
 	p.source.Note(note.SkippedCompanions.New("files", suchAs(len(companions), "file that describes the data", "files that describe the data"), "file", companions[0].GetName()))

@@ -3,6 +3,7 @@ package planner
 import (
 	"cmp"
 	"context"
+	"maps"
 	"regexp"
 	"slices"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -53,9 +55,31 @@ func (p *planner) runWithInner(ctx context.Context, inner map[string]pb.Format, 
 	again := p.again()
 	again.linesAs = inner
 	plan, err := again.run(ctx)
-	isLine := func(word string) bool { return sqlname.Equal(word, "line") }
-	if err != nil && ctx.Err() == nil && catalog.Mentions(p.spec, isLine) {
+	if err != nil && ctx.Err() == nil && p.mentionsLine() {
 		return nil, first
 	}
 	return plan, err
+}
+
+// noteUnreadColumns warns of a table that stays lines although it looks like JSON or CSV. In a subquery, a name that
+// the lines lack can mean a column of the outer table, so the query doesn't fail, and there is no second try.
+func (p *planner) noteUnreadColumns() {
+	inputs := slices.Collect(maps.Values(p.described))
+	if p.sniffed != nil {
+		inputs = append(inputs, p)
+	}
+	if len(inputs) < 2 || p.mentionsLine() {
+		return
+	}
+	slices.SortFunc(inputs, func(a, b *planner) int { return cmp.Compare(a.tableName, b.tableName) })
+	for _, files := range inputs {
+		if s := files.sniffed; s != nil && s.Format == pb.Format_FORMAT_LINES && s.Inner != pb.Format_FORMAT_UNSPECIFIED {
+			p.addNote(note.UnreadColumns.New("file", files.nameOf(0), "format", jobspec.ShortName(s.Inner)))
+		}
+	}
+}
+
+// mentionsLine reports whether a query names the column that lines have.
+func (p *planner) mentionsLine() bool {
+	return catalog.Mentions(p.spec, func(word string) bool { return sqlname.Equal(word, "line") })
 }

@@ -171,6 +171,9 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
 	err := p.make(ctx)
+	if err == nil {
+		p.noteUnreadColumns()
+	}
 	if errors.Is(err, errNothingNew) {
 		err = p.planNothing(ctx)
 	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // only for an incremental job, since a stream's keeper adds these notes

@@ -167,9 +167,11 @@ func (f *csvFiles) runsEachLine() bool {
 }
 
 // keepDoubtfulHeader makes a doubtful header a record if a program runs for each line. A run too many is easy to
-// see, but a missing run is not.
+// see, but a missing run is not. Two kinds of job keep the header: an incremental job, because later files may remove
+// the doubt, and a job whose --tag passes the names on to a later step.
 func (f *csvFiles) keepDoubtfulHeader(samples []reader.Sample, settled reader.Given) {
-	if f.table.Header && f.table.HeaderInDoubt && f.runsEachLine() {
+	needsNames := f.spec.GetIncremental() || len(f.spec.GetStages()) > 1 && f.spec.GetStages()[0].GetCommandOptions().GetTag()
+	if isDoubtful := f.table.Header && f.table.HeaderInDoubt; isDoubtful && f.runsEachLine() && !needsNames {
 		settled.Header, settled.HasHeader, f.given.Header, f.given.HasHeader = false, true, false, true
 		f.table = reader.DetectCSV(samples, settled)
 		f.table.HeaderInDoubt = true

@@ -205,7 +205,9 @@ func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) s
 	}
 	paths := map[bool][]string{}
 	for path, isHidden := range w.skipped {
-		paths[isHidden] = append(paths[isHidden], path)
+		if filepath.Base(path) != ".DS_Store" { // macOS puts this file into any folder, and it is never data
+			paths[isHidden] = append(paths[isHidden], path)
+		}
 	}
 	if some := paths[true]; len(some) > 0 {
 		tell(note.SkippedHidden.New("files", counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), "file", nameOf(slices.Min(some))))

@@ -47,6 +47,9 @@ type macro struct {
 // and may be empty.
 type parameter struct{ name, typ, fallback string }
 
+// castInteger matches a bound argument that is an integer literal, which no cast rounds.
+var castInteger = regexp.MustCompile(`^CAST\(-? ?\d+ AS `)
+
 // roundingType matches the names of the integer and decimal types. A cast to such a type may round a number.
 var roundingType = regexp.MustCompile(`(?i)^(u?(tiny|small|big|huge)?int(eger|\d*)|dec(imal)?|numeric|long|short|signed)\b`)
 

@@ -268,8 +268,8 @@ func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []ar
 		return "", t.refuse(name, "the arguments don't fit the macro: call it as %s", strings.Join(signatures, " or "))
 	case 1:
 		bound, _ := fitting[0].bind(arguments)
-		for _, p := range fitting[0].parameters {
-			if roundingType.MatchString(p.typ) {
+		for i, p := range fitting[0].parameters {
+			if roundingType.MatchString(p.typ) && !castInteger.MatchString(bound[i].sql) {
 				d.rounding = append(d.rounding, p.name+" "+p.typ)
 			}
 		}

@@ -26,7 +26,10 @@ checksum() {
 }
 
 # A piped script has no folder. The working directory may hold another user's files, so it is no default.
-[ -n "${1:-}" ] || [ -f "$0" ] || fail "name the folder or address of a release: sh -s FROM"
+case $0 in
+*.sh) ;;
+*) [ -n "${1:-}" ] || fail "name the folder or address of a release: sh -s FROM" ;;
+esac
 from=${1:-$(dirname "$0")}
 case $from in
 -*) fail "usage: [PREFIX=FOLDER] sh install.sh [FOLDER | https://ADDRESS]" ;;

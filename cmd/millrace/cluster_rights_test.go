@@ -4,6 +4,7 @@ package main_test
 
 import (
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 )
@@ -70,18 +71,22 @@ func TestDefaultPythonEnvironment(t *testing.T) {
 	python := realPython(t)
 	w := parallel(t, map[string]string{"a.txt": "a\n", "f.py": "def f(line): return line * 2\n"})
 	c := w.newCluster(0)
-	for worker, environments := range map[string][]string{"only": {"ml"}, "default": {"ml", "default"}, "several": {"ml", "web"}} {
-		args := []string{"--data-root", c.dir, "--label", "has=" + worker}
-		for _, name := range environments {
-			args = append(args, "--python-env", name+"="+python)
-		}
-		c.startProgram(millrace, worker, args...)
-		c.attached(worker)
-		if got := c.submit("-q", "--label", "has="+worker, "--python", "f.py:f", "a.txt"); worker == "several" {
-			c.fails(got, "environments ml, web", "--python-env NAME")
-		} else {
-			c.done(got, "line\naa\n")
-		}
+	c.startProgram(millrace, "w", "--data-root", c.dir, "--python-env", "ml="+python, "--python-env", "default="+python)
+	c.attached("w")
+	c.done(c.submit("-q", "--python", "f.py:f", "a.txt"), "line\naa\n")
+}
+
+// A worker starts Python outside the sandbox, so a job must not be able to put a module on the import path.
+func TestWorkerRefusesAWritableImportPath(t *testing.T) {
+	w := parallel(t, map[string]string{"data/project/m.py": ""})
+	setup := exec.Command("sh", "-ec", `"$0" -m venv --without-pip venv; echo "$PWD/data/project" >$(echo venv/lib/*/site-packages)/project.pth`, realPython(t))
+	setup.Dir = w.dir
+	if got := w.finish(setup); got.status != 0 {
+		t.Fatal(got.stderr)
+	}
+	got := w.run("worker", "--join", "127.0.0.1:1", "--data-root", w.dir+"/data", "--python-env", "ml="+w.dir+"/venv")
+	if got.status == 0 || !strings.Contains(got.stderr, "data/project") {
+		t.Errorf("%+v", got)
 	}
 }
 

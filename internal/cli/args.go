@@ -5,6 +5,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // The error messages for a command that needs a job ID and got none.
@@ -23,7 +25,7 @@ func exactlyOne(question string) cobra.PositionalArgs {
 		case 1:
 			return nil
 		}
-		return usage("%s takes one argument, but got %s%w", cmd.Name(), strings.Join(args, " "), seeHelp{cmd})
+		return usage("%s takes one argument, but got %s%w", cmd.Name(), withoutTokens(args...), seeHelp{cmd})
 	}
 }
 
@@ -56,3 +58,14 @@ func protectComments(args []string) []string {
 type seeHelp struct{ cmd *cobra.Command }
 
 func (s seeHelp) Error() string { return "\nSee: " + s.cmd.CommandPath() + " --help" }
+
+// withoutTokens joins arguments for an error message, and hides each token among them.
+func withoutTokens(args ...string) string {
+	shown := slices.Clone(args)
+	for i, arg := range shown {
+		if strings.HasPrefix(arg, identity.TokenPrefix) {
+			shown[i] = "TOKEN"
+		}
+	}
+	return strings.Join(shown, " ")
+}

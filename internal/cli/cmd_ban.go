@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -19,9 +18,9 @@ func (a *app) banCommand() *cobra.Command {
 refuse its certificates and tokens, until millrace admin unban lifts the ban.
 The person's jobs keep running unless you add --cancel.
 
-NAME is the name in a certificate or token, or the token itself, or its file.
-Banning a token also bans every worker that joined with it. Only operators can
-ban.`,
+NAME is the name in a certificate or token, or the token itself, or its file,
+as in ./anna.token. Banning a token also bans every worker that joined with it.
+Only operators can ban.`,
 		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
 	}
 	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
@@ -45,14 +44,16 @@ ban.`,
 	})
 }
 
-// bannedName returns the name in a token or in a token's file. It returns any other argument unchanged.
+// bannedName returns the name in a token or in a token's file. It returns any other argument unchanged. Only the
+// argument's form says whether it is a file, so that a file named like a person can't redirect a ban.
 func bannedName(arg string) (string, error) {
-	if info, err := os.Stat(arg); err == nil && !info.Mode().IsRegular() {
+	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserBytes
+	if isFile := strings.Contains(arg, "/") || strings.HasSuffix(arg, ".token"); !isToken && !isFile {
 		return arg, nil
 	}
-	text, _ := readToken(arg) // a name is usually no file
-	if !strings.HasPrefix(text, identity.TokenPrefix) || len(text) <= maxUserBytes {
-		return arg, nil
+	text, err := readToken(arg)
+	if err != nil {
+		return "", err
 	}
 	token, err := identity.ReadToken(text)
 	if err != nil {

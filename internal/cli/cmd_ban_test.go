@@ -75,4 +75,10 @@ func TestBanTakesATokenOrItsFile(t *testing.T) {
 	if _, err := bannedName(token[:100]); err == nil {
 		t.Error("a part of a token counts as a name")
 	}
+	if _, err := bannedName(w.dir + "/missing.token"); err == nil {
+		t.Error("a missing file counts as a name")
+	}
+	if got := w.run("", "admin", "token", token); strings.Contains(got.stderr+w.run("", "admin", "ban", token, token).stderr, token[20:60]) {
+		t.Error("an error shows the token")
+	}
 }

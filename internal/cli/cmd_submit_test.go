@@ -322,5 +322,7 @@ func TestSubmitTakesPathsThroughTheParentFolder(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--command", "cat", "deep/../in/*.txt"), 0, "a\n")
 	needSQL(t)
 	c.want(c.ask("submit", "--wait", "FROM read_text('link/../in/a.txt')"), 2, "", "symbolic link")
+	c.want(c.ask("submit", "--wait", "FROM read_text($$link/../in/a.txt$$)"), 2, "", "symbolic link")
+	c.want(c.ask("submit", "--wait", "--command", "cat", "l*/../in/a.txt"), 1, "", "`..`")
 	c.want(c.ask("submit", "--wait", "FROM t", "--table", "t=link/../in/a.txt"), 2, "", "symbolic link")
 }

@@ -37,7 +37,7 @@ same paths.
 
 Python functions need --python-env, or --allow-command python3. A job that
 chooses no environment gets the one named default, else python3 if that is
-allowed, else the only one. Keep environments outside the writable data roots.
+allowed. Keep environments outside the writable data roots.
 
 Batches run in a child process. If a job crashes it, or it exceeds --max-memory
 by a third (at least 768 MiB), the worker starts another within a second.

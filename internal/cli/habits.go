@@ -91,7 +91,7 @@ var flagHabits = []habit{
 }
 
 // noMarkdown is advice for a user who asks for a table in Markdown.
-const noMarkdown = "Millrace writes no Markdown; --output-format table draws a table that you can paste into a code block"
+const noMarkdown = "there is no Markdown output; --output-format table draws a table that you can paste into a code block"
 
 // withFlagNote attaches a note to the error for an unknown flag. The note stores the flag's name under the key
 // "flag". Other errors are returned unchanged.
@@ -181,7 +181,7 @@ func noSubcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	text := fmt.Sprintf("unknown command %q", args[0])
+	text := fmt.Sprintf("unknown command %q", withoutTokens(args[0]))
 	for _, h := range commandHabits {
 		if h.parent == cmd.Name() && slices.Contains(strings.Fields(h.typed), args[0]) {
 			return usage("%s: %s", text, h.advice)

@@ -27,14 +27,14 @@ var changesLiveJob = []string{"cancel", "pause", "resume", "update"}
 
 // idOf returns the ID of the job that a word stands for. The word is an ID, or the name or key of the user's jobs.
 // Of several such jobs, idOf takes the newest. A word in the form of an ID counts as a name only if this machine
-// has started a job of that name.
+// has started a job of that name, and no job has that ID.
 func (p *places) idOf(ctx context.Context, word string) (string, error) {
 	isID := anyID.MatchString(word)
 	if isID && p.hasRecord(ctx, word) {
 		return word, nil
 	}
 	jobs, receipts := p.recordsNamed(ctx, word)
-	if isID && len(jobs)+len(receipts) == 0 {
+	if isID && (len(jobs)+len(receipts) == 0 || p.clusterHas(ctx, word)) {
 		return word, nil
 	}
 	own, others, err := p.clusterJobsNamed(ctx, word, receipts)
@@ -59,6 +59,18 @@ func (p *places) hasRecord(ctx context.Context, id string) bool {
 	}
 	_, err := p.records.Find(ctx, id)
 	return !errors.Is(err, record.ErrNotFound)
+}
+
+// clusterHas reports whether the cluster answers, and has a job with this ID.
+func (p *places) clusterHas(ctx context.Context, id string) bool {
+	if p.store != "" {
+		return false
+	}
+	conn, err := p.cluster(ctx)
+	if err == nil {
+		_, err = conn.Get(ctx, id)
+	}
+	return err == nil
 }
 
 // hasName reports whether a word is a job's name, or the title that millrace list shows in place of a name.

@@ -1,6 +1,9 @@
 package cli
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 func TestANameOrKeyStandsForAJob(t *testing.T) {
 	c := newWorld(t, map[string]string{"a.txt": "a\n"}).cluster() // without a worker, jobs stay live
@@ -15,6 +18,11 @@ func TestANameOrKeyStandsForAJob(t *testing.T) {
 	c.want(c.ask("wait", "slow"), 1, "", "cancelled")
 	c.want(c.ask("delete", "slow"), 0, newer+" removed\n", "the newest of the 2 jobs")
 	c.want(c.ask("cancel", "daily-1"), 0, keyed+" cancelled\n")
+	fromElsewhere := c.client("submit", "--command", "cat", "a.txt") // it leaves no receipt on this machine
+	fromElsewhere.Env = append(fromElsewhere.Env, "XDG_STATE_HOME="+t.TempDir())
+	id := strings.TrimSpace(c.output(c.finish(fromElsewhere)))
+	submit("--name", id)
+	c.want(c.ask("cancel", id), 0, id+" cancelled\n")
 	c.want(c.ask("get", "slo"), 1, "", "there is no job slo")
 	c.want(c.ask("update", "slo", "--command", "cat", "a.txt"), 1, "", "there is no job slo")
 	c.want(c.ask("describe", "slow"), 1, "", "millrace get")

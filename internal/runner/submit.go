@@ -174,7 +174,7 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 }
 
 // parentInQuery matches a quoted text in a query that may be a path with `..`.
-var parentInQuery = regexp.MustCompile(`['"]([^'"\n]*/)?\.\./[^'"\n]*['"]`)
+var parentInQuery = regexp.MustCompile(`['"$]([^'"$\n]*/)?\.\./[^'"$\n]*['"$]`)
 
 // makePathsAbsolute resolves a job's relative paths against the working directory, because the workers
 // have a different working directory. It refuses `..` after a symbolic link, because workers shorten link/../x to x.
@@ -187,7 +187,7 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
 	for _, query := range jobspec.Queries(spec) {
 		for _, literal := range parentInQuery.FindAllString(*query, -1) {
-			entries = append(entries, strings.Trim(literal, `'"`))
+			entries = append(entries, strings.Trim(literal, `'"$`))
 		}
 	}
 	for _, entry := range entries {

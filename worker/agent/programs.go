@@ -103,10 +103,8 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 		return nil, err
 	}
 	name := function.GetOptions().GetEnvironment()
-	if name == "" && function.GetOptions().GetInterpreter() == "" {
-		if name, err = a.defaultPython(allowed); err != nil {
-			return nil, err
-		}
+	if name == "" && function.GetOptions().GetInterpreter() == "" && a.hasDefaultPython() {
+		name = defaultEnvironment
 	}
 	if name != "" {
 		env, ok := a.pythons[name]
@@ -124,19 +122,9 @@ func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonSte
 // defaultEnvironment is the name of the Python environment for functions that choose none.
 const defaultEnvironment = "default"
 
-// defaultPython returns the environment for a function that names neither an environment nor an interpreter. It
-// returns "" for the python3 on the worker's PATH.
-func (a *Agent) defaultPython(allowed command.Allowed) (string, error) {
-	switch names := slices.Sorted(maps.Keys(a.pythons)); {
-	case slices.Contains(names, defaultEnvironment):
-		return defaultEnvironment, nil
-	case len(names) == 0, allowed.Has(jobspec.PythonInterpreter(nil)):
-		return "", nil
-	case len(names) == 1:
-		return names[0], nil
-	default:
-		return "", processor.Unable("this worker has the Python environments %s: choose one with --python-env NAME (in Python, python_env=NAME)", strings.Join(names, ", "))
-	}
+func (a *Agent) hasDefaultPython() bool {
+	_, has := a.pythons[defaultEnvironment]
+	return has
 }
 
 // findPythons inspects the worker's Python environments. It runs their interpreters outside the sandbox, so jobs
@@ -147,6 +135,9 @@ func (a *Agent) findPythons() error {
 		err := a.config.Roots.CheckUnwritable(path)
 		if err == nil {
 			a.pythons[name], err = python.Inspect(path)
+		}
+		for _, folder := range a.pythons[name].ImportPath { // an editable install adds a folder outside the environment
+			err = cmp.Or(err, a.config.Roots.CheckUnwritable(folder))
 		}
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)

@@ -108,8 +108,8 @@ func (a *Agent) processors() []string {
 	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
 		list = append(list, "python:"+name, "python:"+name+"="+a.pythons[name].Version)
 	}
-	if len(a.pythons) > 0 && !a.offered().Has(jobspec.PythonInterpreter(nil)) {
-		list = append(list, jobspec.PythonProcessor(nil)) // for functions that choose no environment: see defaultPython
+	if a.hasDefaultPython() && !a.offered().Has(jobspec.PythonInterpreter(nil)) {
+		list = append(list, jobspec.PythonProcessor(nil)) // a function that chooses no environment requires this name
 	}
 	return list
 }

@@ -124,7 +124,9 @@ func Served(src *pb.Source, in *roots.Roots) error {
 // checkPlace checks the path or pattern of an entry against the data roots. The listing shortens a/../b to b before
 // it opens anything, so the check does the same. A client refuses a path whose meaning that would change.
 func checkPlace(place string, in *roots.Roots) error {
-	if filepath.IsAbs(place) {
+	// A wildcard may match a link, so `..` after a wildcard stays in the path, and is refused.
+	beforeParent := place[:max(strings.LastIndex(place, "/.."), 0)]
+	if filepath.IsAbs(place) && !strings.ContainsAny(beforeParent, "*?[{") {
 		place = filepath.Clean(place)
 	}
 	return in.Check(place)

@@ -20,6 +20,8 @@ type Environment struct {
 	Version string
 	// Paths are the folders and files that the interpreter needs in a sandbox.
 	Paths []string
+	// ImportPath is sys.path. The interpreter may run code from these folders whenever it starts.
+	ImportPath []string
 }
 
 const (
@@ -54,7 +56,7 @@ func Inspect(path string) (Environment, error) {
 			paths = append(paths, folder)
 		}
 	}
-	return Environment{Interpreter: path, Version: lines[0], Paths: paths}, nil
+	return Environment{Interpreter: path, Version: lines[0], Paths: paths, ImportPath: lines[4:]}, nil
 }
 
 // holdsOnlyPackages reports whether a folder on the import path is one that pip installs into. Any other folder,

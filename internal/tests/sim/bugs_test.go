@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -36,6 +37,9 @@ func plantedBugs(t *testing.T) (list []bug) {
 	return list
 }
 
+// trailingComment matches a comment after code. The edits leave such comments out, so rewording one breaks no edit.
+var trailingComment = regexp.MustCompile(`(\S) +// .*`)
+
 // plant writes a copy of the source file with the bug. It returns an overlay for the go command, which replaces
 // the original with that copy.
 func (b *bug) plant(t *testing.T) string {
@@ -43,6 +47,7 @@ func (b *bug) plant(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+	source = trailingComment.ReplaceAll(source, []byte("$1"))
 	if n := strings.Count(string(source), b.old); n != 1 {
 		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
 	}

@@ -81,6 +81,12 @@ func TestACompactedFolderNeedsItsMarker(t *testing.T) {
 	}
 }
 
+func TestAPatternOfColumnsGetsTheHintAboutTheHeader(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "AT,1,2\nDE,3,4\n"})
+	w.want(w.run("", "run", "SELECT COLUMNS('^20') FROM input", "a.csv"), 1, "", "--csv-header")
+}
+
 func TestATextFileInASubqueryGetsANote(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"all.csv": "id,v\n1,a\n2,b\n", "ban.txt": "id,why\n1,x\n"})

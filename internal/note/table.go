@@ -318,7 +318,7 @@ var (
 			"and an --output-name such as {dir}/{name}", otherFolder)
 	TypeChanged = row("type_changed", Notice,
 		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input alike, "+
-			"choose another $1, or use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
+			"choose another $1; or if the output is no table, use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
 	DateOrderChanged = row("date_order_changed", Error,
 		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
 			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",

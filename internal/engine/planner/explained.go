@@ -20,6 +20,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
+// missesColumn matches DuckDB's errors for a name, or a pattern in COLUMNS(…), that no column has.
+var missesColumn = regexp.MustCompile(`Referenced column|No matching columns found`)
+
 // explainRefusal extends the error of a query over text with what format detection has found. The added text
 // explains why a column is missing, or why a column's type is text.
 func (b *builder) explainRefusal(ctx context.Context, query string, err error) error {
@@ -29,7 +32,7 @@ func (b *builder) explainRefusal(ctx context.Context, query string, err error) e
 	}
 	reason := ""
 	switch message := refused.Message; {
-	case strings.Contains(message, "Referenced column") && b.flow.source:
+	case missesColumn.MatchString(message) && b.flow.source:
 		reason = b.explainMissing(ctx)
 	case strings.Contains(message, "VARCHAR") || strings.Contains(message, "JSON"):
 		reason = b.explainText(ctx, query)

@@ -100,6 +100,9 @@ func namesYears(names []string, columns [][]string) bool {
 		n, err := strconv.Atoi(strings.TrimSpace(value))
 		return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
 	}
+	if last := len(names) - 1; last > 0 && names[last] == "" && len(columns[last]) == 0 { // each line ends in a delimiter
+		names = names[:last]
+	}
 	first := slices.IndexFunc(names, isYear)
 	if first < 1 || first == len(names)-1 {
 		return false

@@ -144,6 +144,7 @@ func TestDetectHeader(t *testing.T) {
 		{"a,b\nc,d\n", "a, b, 1 good"},
 		{"state,2018\nNY,D+5\n", "state, 2018, 1 good"},
 		{"land,2024,2025\nAT,1,2", "land, 2024 BIGINT, 2025 BIGINT, 1 good"},
+		{"land,2024,2025,\nAT,1,2,", "land, 2024 BIGINT, 2025 BIGINT, column3, 1 good"},
 		{"DE,3,4\nAT,1,2", "column0, column1 BIGINT, column2 BIGINT, 2 good"},
 		{"Obama,2009,2017\nBush,2001,2009", "column0, column1 BIGINT, column2 BIGINT, 2 good"},
 		{"1.5,x\n2,y\n", "column0 DOUBLE, column1, 2 good"},

@@ -158,7 +158,7 @@ func refusedWritesChangeNothing(w *writer) {
 		"is partitioned by k":                  {"--append", "--partition-by", "id", row},
 		`has no column "s.y"`:                  {"--append", "SELECT 'a' AS k, {x: 1, y: 2} AS s"},
 		`lacks the column "k"`:                 {"--append", "SELECT 1 AS id"},
-		`"1.5"): if values may change, select`: {"--append", "SELECT 1.5 AS id, 'a' AS k"},
+		`"1.5"): a table keeps its types, so `: {"--append", "SELECT 1.5 AS id, 'a' AS k"},
 		"is parquet, but the output is":        {"--append", "--output-format", "parquet", row},
 	} {
 		w.refused(text, w.into("t", args...)...)

@@ -109,7 +109,8 @@ func newMember(own []arrow.Field, theirs []lake.Field) string {
 // offending value.
 func (f *fitter) misfit(i int, detail string) error {
 	name, wanted := f.columns[i].Name, format.FieldType(f.fitted.Field(i))
-	return processor.Fatal("the column %.60q is %.200s in the table %s, but %.200s in the result%s: if values may change, select CAST(%s AS %.200[2]s) AS %[6]s",
+	return processor.Fatal("the column %.60q is %.200s in the table %s, but %.200s in the result%s: a table keeps its types, so write a new table; "+
+		"or to round or cut the values, select CAST(%s AS %.200[2]s) AS %[6]s",
 		name, wanted, f.table.name, format.FieldType(f.own.Field(f.from[i])), detail, duckdb.QuoteName(name))
 }
 

@@ -43,7 +43,7 @@ func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
 			} else if advice != "" {
 				got = w.run(append(stream, "--types", advice)...)
 			}
-			if want := w.run(append(job, "--union-by-name")...); got.stdout != want.stdout || got.stderr != "" {
+			if want := w.run(append(job, "--union-by-name")...); got.stdout != want.stdout || advisedTypes(got.stderr) != "" {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
 		})

@@ -63,7 +63,8 @@ func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
 	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
 	w.env = b.Env()
 	b.PutAll(map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
-	stored := []string{"run", "--store", "progress", "--key", "k", "--slots", "1", "--retries", "0", "--command", "grep a {}", b.URL("in"), "-o", "out/"}
+	// The batches are lines, because a retry would accept a repaired file that is a whole run.
+	stored := []string{"run", "--store", "progress", "--key", "k", "--slots", "1", "--retries", "0", "--batch", "1", "--command", "grep a", b.URL("in"), "-o", "out/"}
 	w.fails(w.run(stored...))
 	w.done(w.run(printingNew("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
 	b.Put("in/2.txt", "a\n")

@@ -70,5 +70,12 @@ func (p *places) removeBookmark(ctx context.Context, id string) error {
 	if p.store != "" {
 		return fmt.Errorf("this --store has no bookmark %s: millrace list --bookmarks shows them", id)
 	}
-	return p.apply(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.RemoveBookmark(ctx, id) })
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return err
+	}
+	if err := conn.RemoveBookmark(ctx, id); err != nil {
+		return conn.callError(ctx, err)
+	}
+	return nil
 }

@@ -97,7 +97,8 @@ class Events:
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
                 self.hints.append(note_text(note))
             case {"note": note}:
-                self.note(note_text(note), hint=note["severity"] not in ("SEVERITY_NOTICE", "SEVERITY_WARNING"))
+                is_hint = note["severity"] not in ("SEVERITY_NOTICE", "SEVERITY_WARNING")
+                self.note(note_text(note), hint=is_hint)
             case {"program_output": {"text": text}}:
                 self._progress.print(text if self._trusted else plain(text))
             case {"end": summary}:

@@ -32,6 +32,9 @@ func TestRelease(t *testing.T) {
 			tools := t.TempDir()
 			for _, tool := range strings.Fields("cat cp dirname dpkg-deb grep gzip mkdir mktemp mv python3 rm sed sh sha256sum sort tar uname") {
 				path, err := exec.LookPath(tool)
+				if tool == "python3" { // a version manager's wrapper script would need more tools
+					path = realPython(t)
+				}
 				if err == nil {
 					err = os.Symlink(path, filepath.Join(tools, tool))
 				}

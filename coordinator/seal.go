@@ -68,10 +68,10 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 
 // dropUnsealed removes the held leases and outcomes that lack a valid seal from a worker's message.
 //
-// An unsealed held lease is simply removed, so the worker is told to stop it. An unsealed outcome is changed to
-// say that the worker hands the lease back. The ledger applies that only to a live lease of the same worker. So if
-// an honest worker's seal was made with a retired key, the worker still gets its acknowledgement, and the batch
-// runs again.
+// A held lease without a valid seal is removed, so the ledger orders the worker to stop it. An outcome without one
+// is changed to say that the worker hands the lease back. The ledger applies that only to a live lease of the same
+// worker. So if an honest worker's seal was made with a retired key, the worker still gets its acknowledgement,
+// and the batch runs again.
 func (l *leader) dropUnsealed(s *session, request *workpb.SessionRequest) {
 	voided := 0
 	if a := request.GetAttach(); a != nil {

@@ -187,8 +187,7 @@ func (s *visit) attacks(id string) {
 	s.open(strings.Replace(s.root, "127.0.0.1", "attacker.example", 1))
 	s.sees("body", "use the address")
 
-	// A browser that opens the page's address without the key is told to use the link that the command has
-	// printed.
+	// Without the key, the page asks the user to open the link that the command has printed.
 	s.openJob(id)
 	s.eval("localStorage.clear()")
 	s.act("pause")

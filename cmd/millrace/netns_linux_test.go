@@ -35,8 +35,8 @@ func newSpread(n *network, address string) *spread {
 	return &spread{cluster: c, gate: c.newGate(), net: n}
 }
 
-// work starts a worker on a host, and gives the worker the host's name. The only address that the worker is told
-// is the address to join.
+// work starts a worker on a host, and gives the worker the host's name. The worker's flags name only the address
+// to join, and not its own address.
 func (s *spread) work(host string) {
 	s.cluster.Helper()
 	s.startProgram(s.net.on(host, functions), host, "--data-root", s.dir, "--insecure", "--gossip-profile", "local")

@@ -13,8 +13,8 @@ import (
 // no retries, or needs a whole worker.
 const costlyWait = 10
 
-// preempt frees one slot for each user who has waited too long. As soon as the user has used that slot, it frees
-// the next. It needs no timer, because it runs on every step, and heartbeats cause regular steps.
+// preempt frees one slot for each user who has waited too long. Once the user has taken that slot, preempt frees
+// another. It needs no timer, because it runs on every step, and heartbeats cause regular steps.
 func (l *Ledger) preempt() {
 	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {

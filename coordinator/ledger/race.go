@@ -166,8 +166,8 @@ func (t *task) mayRace() bool {
 	return !t.work.raced.Overlaps(t.from, t.to)
 }
 
-// timeSaved returns how much sooner a running batch would finish if w started it anew. It returns 0 if the gain is
-// too small.
+// timeSaved returns how much sooner a running batch would finish if the worker w ran it from the start. It returns
+// 0 if the gain is too small.
 func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	x := t.lease
 	if !t.mayRace() || x.worker == w {

@@ -186,7 +186,8 @@ func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
-	if p.Haste == EachCall && !y.whole[f] || p.runDeservesBatch(a) && !readsFromStart {
+	isHasty := p.Haste == EachCall && !y.whole[f]
+	if isSlowRun := p.runDeservesBatch(a) && !readsFromStart; isHasty || isSlowRun {
 		want = plan.Position(p.call())
 	}
 	last := min(y.starts[f+1], end)

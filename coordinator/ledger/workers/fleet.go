@@ -43,8 +43,7 @@ type Config struct {
 	MaxWorkers, MaxSlots, MaxCredit int
 }
 
-// Fleet holds the known workers: those that are attached, those that were attached recently, and those that gossip
-// has reported.
+// Fleet holds the known workers. A worker is known if it is attached, was attached recently, or appears in gossip.
 type Fleet struct {
 	cfg      Config
 	workers  map[plan.WorkerID]*Worker

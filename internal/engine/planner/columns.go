@@ -111,7 +111,10 @@ func mayRound(from, to string) bool {
 	a, b := reader.ParseNested(from), reader.ParseNested(to)
 	if a.Kind == "" || a.Kind != b.Kind {
 		isLong := strings.HasSuffix(from, "BIGINT") || strings.HasPrefix(from, "DECIMAL")
-		return to == "DOUBLE" && isLong || to == "FLOAT" && (isLong || strings.HasSuffix(from, "INTEGER"))
+		if to == "FLOAT" {
+			return isLong || strings.HasSuffix(from, "INTEGER")
+		}
+		return to == "DOUBLE" && isLong
 	}
 	for i := range a.Types {
 		for k := range b.Types {

@@ -22,7 +22,8 @@ var companionName = regexp.MustCompile(`(?i)^((read_?me|licen[cs]e)([_-][a-z]+)?
 // withoutCompanions leaves out files such as README.txt, with a note, if the names of all other files show one
 // format with columns. It keeps all files of a program.
 func (p *planner) withoutCompanions(src *pb.Source, files []*workpb.Fragment) []*workpb.Fragment {
-	if p.reloads || jobspec.HasProgramOnSource(p.spec) || src.GetFormat() == pb.Format_FORMAT_FILES || src.GetRecordStart() != "" {
+	takesAnyFile := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetRecordStart() != ""
+	if takesAnyFile || p.reloads || jobspec.HasProgramOnSource(p.spec) {
 		return files
 	}
 	var companions, rest []*workpb.Fragment

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 )
@@ -57,8 +58,6 @@ func (s *selector) compareEditions(ctx context.Context, compared *fileid.Compari
 	return next, nil
 }
 
-func isPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
-
 // outputsOf returns the folders that could be the output folder of the job that wrote a file. The first is the
 // file's own folder. If that is a partition folder such as day=2, its parent follows, and so on.
 func outputsOf(path string) []string {
@@ -73,7 +72,7 @@ func outputsOf(path string) []string {
 // folder that outputsOf returns for it.
 func (s *selector) newParts() map[string][]*candidate {
 	parts := map[string][]*candidate{}
-	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path && isPart(c.Path) }) {
+	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path && source.IsPart(c.Path) }) {
 		for _, folder := range outputsOf(c.Path) {
 			parts[folder] = append(parts[folder], c)
 		}
@@ -118,12 +117,12 @@ func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 func (s *selector) lostParts(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
 	lost, isMarked := map[string]string{}, func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {
-		if path := k.GetPath(); isPart(path) && !k.GetGone() && !slices.ContainsFunc(outputsOf(path), isMarked) {
+		if path := k.GetPath(); source.IsPart(path) && !k.GetGone() && !slices.ContainsFunc(outputsOf(path), isMarked) {
 			lost[location.Dir(path)] = path
 		}
 	}
 	for _, c := range s.files {
-		if len(lost) > 0 && c.Known.GetPath() == c.Path && isPart(c.Path) {
+		if len(lost) > 0 && c.Known.GetPath() == c.Path && source.IsPart(c.Path) {
 			delete(lost, location.Dir(c.Path))
 		}
 	}

@@ -132,6 +132,9 @@ func checkPlace(place string, in *roots.Roots) error {
 	return in.Check(place)
 }
 
+// IsPart reports whether a file is named like the part files that a job writes into an output folder.
+func IsPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
+
 // namesServer reports whether an entry is a table in a catalog or a database. The network rules apply to such an
 // entry instead of the data roots. The files of a catalog's table are checked when they are opened.
 func namesServer(entry string) bool { return location.IsCatalog(entry) || jobspec.IsPostgres(entry) }

@@ -214,13 +214,12 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 // noteReplacedParts warns about each folder in which new "part-" files have replaced all the known ones. This
 // happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
 func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, continued []string) {
-	isPart := func(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
 	// Both maps are keyed by the folder's path. The values of hasNew are the folder names to show to the user.
 	hasNew, remains := map[string]string{}, map[string]bool{}
 	for i, a := range arrivals {
-		if path := inputs.Path(a.of); isPart(path) && continued[i] == "" {
+		if path := inputs.Path(a.of); source.IsPart(path) && continued[i] == "" {
 			hasNew[location.Dir(path)] = location.Dir(a.of.GetName())
-		} else if isPart(path) {
+		} else if source.IsPart(path) {
 			remains[location.Dir(path)] = true
 		}
 	}
@@ -228,12 +227,12 @@ func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, co
 		return
 	}
 	for _, t := range r.order {
-		if path := inputs.Path(t.of); !t.gone && isPart(path) {
+		if path := inputs.Path(t.of); !t.gone && source.IsPart(path) {
 			remains[location.Dir(path)] = true
 		}
 	}
 	for _, f := range r.to.allKnown().Files {
-		if folder := location.Dir(f.Path); isPart(f.Path) && hasNew[folder] != "" && !remains[folder] {
+		if folder := location.Dir(f.Path); source.IsPart(f.Path) && hasNew[folder] != "" && !remains[folder] {
 			r.to.note(note.PartsReplaced.New("folder", hasNew[folder]).GetText())
 			delete(hasNew, folder)
 		}

@@ -157,7 +157,8 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
 func (k *keeper) skips(fragment string) bool {
+	started := k.buffer.Started() // before that, an unknown fragment may just not be announced yet
 	rests, known := k.buffer.Fragments()[fragment]
 	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
-	return maySkip && (!known || !rests.IsZero())
+	return maySkip && started && (!known || !rests.IsZero())
 }

@@ -180,3 +180,35 @@ func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
 		}
 	})
 }
+
+// slowListing is a source that announces its fragments one by one, a second apart. Then it follows its script.
+type slowListing struct {
+	script
+	fragments []string
+}
+
+func (s *slowListing) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
+	for _, name := range s.fragments {
+		to.Expect(name)
+		<-time.After(time.Second)
+	}
+	return s.script.Run(ctx, text, from, to)
+}
+
+// After a restart, the fragment that the source announces first doesn't close the windows of the other fragments.
+func TestWindowsWaitForAllFragmentsToBeAnnounced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		early, later := record{0, "a"}.line(), record{600, "b"}.line()
+		epochs := []map[string]string{{"ahead": later, "behind": early}, nil, nil, {"behind": early}}
+		from := &slowListing{script{log{sample: []byte(early)}, epochs}, []string{"ahead", "behind"}}
+		r := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}
+		time.AfterFunc(4500*time.Millisecond, func() { close(r.stop) })
+		if got := r.next(perWindow, from); got != "" {
+			t.Fatalf("the first run wrote %q, but no window has ended", got)
+		}
+		r.stop = nil
+		if got := r.next(perWindow, from); got != "a=2 b=1" || r.late > 0 {
+			t.Errorf("got %q and %d late records, want a=2 b=1 and none", got, r.late)
+		}
+	})
+}

@@ -106,7 +106,8 @@ type Source interface {
 	// tell.
 	Since(ctx context.Context, at time.Time) (Positions, error)
 	// Run delivers records to the buffer, starting at the given positions, until ctx or the input ends. A fragment
-	// without a position is read from its start.
+	// without a position is read from its start. Run announces all existing fragments before it delivers the first
+	// record; see Buffer.Start.
 	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
 }
 
@@ -134,6 +135,7 @@ type Buffer struct {
 	rotated   map[string]bool // see markRotated
 	forgotten []string        // fragments whose positions the source may drop
 	starved   bool            // Take could use none of the pieces, so Put may add one even if the buffer is full
+	started   bool            // see Start
 	ended     bool
 	err       error
 	news      chan struct{} // signalled when a piece is added or the input ends
@@ -180,6 +182,7 @@ func (b *Buffer) Put(ctx context.Context, p Piece) error {
 func (b *Buffer) put(p Piece) bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
+	b.started = true
 	// Mark the fragment as having input, even if the piece must still wait for room.
 	b.fragments[p.Fragment] = time.Time{}
 	if b.bytes > 0 && b.bytes+b.envelopes+p.size() > b.Most && !b.starved {
@@ -428,9 +431,17 @@ func (b *Buffer) Fragments() map[string]time.Time {
 	return all
 }
 
-// Started reports whether the source has announced a fragment yet.
+// Start notes that the source has announced all the fragments that exist, with Expect or Rest. Put implies Start.
+func (b *Buffer) Start() {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.started = true
+}
+
+// Started reports whether Start was called. Until then, a fragment that is missing from Fragments may still exist
+// and have old records, so no window may close.
 func (b *Buffer) Started() bool {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return len(b.fragments) > 0
+	return b.started
 }

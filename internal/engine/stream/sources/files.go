@@ -188,6 +188,7 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 			}
 			if !r.started {
 				r.restMissing()
+				to.Start()
 			}
 			listed, r.started = now, true
 		}

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -127,6 +128,27 @@ func TestFragmentsHaveTheNamesOfTheirFiles(t *testing.T) {
 		f.gives("b")
 		wantNames("app.log.1")
 	})
+}
+
+// A restarted stream closes windows as soon as its source has started. So the source must start even if no file has
+// grown, and only after it has announced all files.
+func TestFilesStartOnceAllAreAnnounced(t *testing.T) {
+	const files = 200
+	f := follow(t, t.TempDir(), nil)
+	for i := range files {
+		f.write(fmt.Sprint("app", i), 0, "a\n")
+	}
+	f.gives(slices.Repeat([]string{"a"}, files)...)
+	f.stop()
+	f.at["1-2"] = 5 // a file that is gone
+	for f = f.again(); !f.buffer.Started(); runtime.Gosched() {
+		if _, _, ended, err := f.buffer.Waiting(); ended {
+			t.Fatal(err)
+		}
+	}
+	if got := len(f.buffer.Fragments()); got != files+1 {
+		t.Errorf("the source has started with %d fragments, want %d", got, files+1)
+	}
 }
 
 func TestAFileIsRotatedOnceItsPathIsTaken(t *testing.T) {

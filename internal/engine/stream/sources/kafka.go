@@ -184,6 +184,7 @@ func (r *consumer) run(ctx context.Context) error {
 				return err
 			}
 			if looked.IsZero() {
+				r.to.Start()
 				watching.Go(func() { r.watch(ctx) })
 			}
 			looked = time.Now()

@@ -204,3 +204,15 @@ func TestFiniteJobDoesNotWaitForAnEmptyTopic(t *testing.T) {
 		}
 	})
 }
+
+// A restarted stream closes windows only after its source has started, so that must not need a new message.
+func TestAnEmptyTopicStarts(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		k.source.Ends = false
+		defer k.start()()
+		<-time.After(time.Second)
+		if fragments := k.buffer.Fragments(); !k.buffer.Started() || len(fragments) != 2 {
+			k.Errorf("started: %v, with the fragments %v; want both partitions", k.buffer.Started(), fragments)
+		}
+	})
+}

@@ -81,6 +81,7 @@ func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
 func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) error {
 	to.Hear(time.Now())
 	to.Expect(pipeName)
+	to.Start()
 	c := &cutter{text: text, id: pipeName, name: pipeName, to: to}
 	put := func(records []byte, from int64) error { return c.put(ctx, records, from) }
 	next := chunk{p.head, p.ended}

@@ -221,6 +221,7 @@ func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 		}
 		grown = grown || more
 		if !more && t.gone && (t.file == nil || time.Since(t.grew) > keptOpen) {
+			r.to.Rest(t.id) // a truncated file may not have rested since its last record
 			r.drop(t)
 			continue
 		}

@@ -1,7 +1,9 @@
 package sources
 
 import (
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -69,6 +71,26 @@ func TestAFileGrowsUnderBackpressure(t *testing.T) {
 		// The backlog doesn't include the chunk that has been read but is still waiting for room in the buffer.
 		if arrived, backlog := f.buffer.Flow(); arrived != chunks*chunkBytes || backlog != arrived-chunkBytes {
 			t.Errorf("%d bytes arrived and %d wait, of %d", arrived, backlog, chunks*chunkBytes)
+		}
+	})
+}
+
+// A file is truncated while the source waits for room in the buffer. The old fragment must come to rest, or it would
+// hold all windows open.
+func TestAFileTruncatedUnderBackpressureRests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := follow(t, t.TempDir(), nil)
+		synctest.Wait()
+		f.write("app.log", 0, strings.Repeat("1234567\n", (maxBuffer+chunkBytes)/8))
+		<-time.After(3 * listEvery)
+		f.write("app.log", os.O_TRUNC, "x\n")
+		for range 3 {
+			f.buffer.Take(2*maxBuffer, time.Now(), nil)
+			<-time.After(listEvery)
+		}
+		fragments := f.buffer.Fragments()
+		if len(fragments) != 2 || slices.ContainsFunc(slices.Collect(maps.Values(fragments)), time.Time.IsZero) {
+			t.Errorf("got the fragments %v, want two that rest", fragments)
 		}
 	})
 }

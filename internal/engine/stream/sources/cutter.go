@@ -14,8 +14,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// quietFor is how long to wait for another line before a multi-line record counts as complete. It is shorter than
-// the default idle timeout, so the record is delivered before its window can close.
+// quietFor is how long to wait for another line before a multi-line record counts as complete. The fragment
+// doesn't rest during that time, so the record is delivered before its window can close.
 const quietFor = 2 * time.Second
 
 // Text describes the text of an input.
@@ -52,6 +52,9 @@ type cutter struct {
 
 // put sends complete records to the buffer. The records must come from the most recent call to c.add or c.last.
 func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
+	if c.holding() {
+		c.to.Expect(c.id)
+	}
 	if len(records) == 0 {
 		return nil
 	}
@@ -127,6 +130,13 @@ func (c *cutter) pass() (ended bool) {
 // holding reports whether the unconsumed text is a multi-line record that may already be complete.
 func (c *cutter) holding() bool {
 	return c.text.RecordStart != nil && bytes.HasSuffix(c.rest, []byte{'\n'})
+}
+
+// pause tells the buffer that the fragment has nothing more to read, unless a multi-line record is still waiting.
+func (c *cutter) pause() {
+	if !c.holding() {
+		c.to.Rest(c.id)
+	}
 }
 
 // last returns all remaining text as records. It is called when the input has ended or has been silent for a

@@ -73,11 +73,12 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				write string
 				wait  time.Duration
 				want  string
+				rests bool // false while a record waits, so that its window stays open
 			}{
-				{">a\nAC\n", quietFor * 3 / 4, ""},
-				{"GT\n>b\nA", 2 * quietFor, ">a\nAC\nGT\n"},
-				{"C\n", quietFor / 2, ""},
-				{"", quietFor, ">b\nAC\n"},
+				{">a\nAC\n", quietFor * 3 / 4, "", false},
+				{"GT\n>b\nA", 2 * quietFor, ">a\nAC\nGT\n", true},
+				{"C\n", quietFor / 2, "", false},
+				{"", quietFor, ">b\nAC\n", true},
 			} {
 				if step.write != "" {
 					io.WriteString(writer, step.write)
@@ -90,6 +91,11 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				}
 				if got != step.want {
 					t.Errorf("%s, after %q: got %q, want %q", name, step.write, got, step.want)
+				}
+				for _, since := range buffer.Fragments() {
+					if rests := !since.IsZero(); rests != step.rests {
+						t.Errorf("%s, after %q: the fragment rests: %v, want %v", name, step.write, rests, step.rests)
+					}
 				}
 			}
 		})

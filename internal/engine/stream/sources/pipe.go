@@ -98,7 +98,7 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 		case next = <-p.chunks:
 			continue
 		default:
-			to.Rest(pipeName)
+			c.pause()
 			to.Hear(time.Now())
 		}
 		var quiet <-chan time.Time

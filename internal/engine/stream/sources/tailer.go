@@ -278,7 +278,7 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 			}
 			return true, t.put(ctx, records, from)
 		}
-		r.to.Rest(t.id)
+		t.pause()
 		if time.Since(t.grew) > keptOpen && r.open > mostOpen {
 			t.close()
 			r.open--

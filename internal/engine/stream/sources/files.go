@@ -203,7 +203,7 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 		case grown:
 			continue
 		case f.Ends:
-			return r.finish(ctx)
+			return nil
 		}
 		select {
 		case <-time.After(lookEvery):

@@ -292,3 +292,24 @@ func TestAShortFileWithCarriageReturnsKeepsItsKey(t *testing.T) {
 		file.Close()
 	}
 }
+
+// In a finite input, a file's last line may lack its newline. That line must not wait for longer files, because its
+// own file turns idle meanwhile, and the line's window closes.
+func TestALastLineDoesNotWaitForOtherFiles(t *testing.T) {
+	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer()}
+	f.write("long", 0, strings.Repeat("1234567\n", 3*chunkBytes/8))
+	f.write("short", 0, "a\nb")
+	files := &Files{Source: &pb.Source{Files: []string{filepath.Join(f.folder, "*")}}, Ends: true}
+	if err := files.Run(t.Context(), Text{Dialect: reader.Dialect{MaxRecord: 100}}, nil, f.buffer); err != nil {
+		t.Fatal(err)
+	}
+	var short, last string
+	for _, p := range f.buffer.pieces {
+		if last = filepath.Base(p.Name); last == "short" {
+			short += string(p.Text)
+		}
+	}
+	if short != "a\nb\n" || last != "long" {
+		t.Errorf("the short file gave %q, and the %s file ended last", short, last)
+	}
+}

@@ -216,6 +216,9 @@ func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 	kept := r.order[:0]
 	for _, t := range r.order {
 		more, err := r.readOn(ctx, t)
+		if err == nil && !more && r.files.Ends {
+			err = t.finish(ctx)
+		}
 		if err != nil {
 			return false, err
 		}
@@ -324,18 +327,13 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 	return chunk, follows, err
 }
 
-// finish delivers the last records of files that end without a newline.
-func (r *tailer) finish(ctx context.Context) error {
-	for _, t := range r.order {
-		record, from := t.last()
-		if len(record) == 0 {
-			continue
-		}
-		if err := t.put(ctx, record, from); err != nil {
-			return err
-		}
-		r.to.Rest(t.id)
+// finish delivers the last record of a finite file, if that record has no newline or has several lines.
+func (t *tail) finish(ctx context.Context) error {
+	record, from := t.last()
+	if err := t.put(ctx, record, from); err != nil {
+		return err
 	}
+	t.to.Rest(t.id)
 	return nil
 }
 

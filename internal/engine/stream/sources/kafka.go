@@ -26,6 +26,9 @@ import (
 const (
 	// partitionsEvery is how often new partitions are looked for.
 	partitionsEvery = 10 * time.Second
+	// metadataAge is how long the client caches the list of partitions. A new partition holds back the watermark
+	// only once watch sees it, so this must be shorter than the default lateness.
+	metadataAge = 500 * time.Millisecond
 	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond
 	// fetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
@@ -148,7 +151,7 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	}
 	to.Hear(time.Now())
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
+		kgo.ConsumeResetOffset(kgo.NoResetOffset()), kgo.MetadataMinAge(metadataAge))
 	if err != nil {
 		return err
 	}

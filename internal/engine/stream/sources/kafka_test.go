@@ -216,3 +216,18 @@ func TestAnEmptyTopicStarts(t *testing.T) {
 		}
 	})
 }
+
+// A new partition must hold back the watermark within the default lateness, or its first records are late.
+func TestANewPartitionIsAnnouncedWithinASecond(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		k.source.Ends = false
+		defer k.start()()
+		<-time.After(time.Second)
+		_, err := kadm.NewClient(k.client).CreatePartitions(k.Context(), 1, "t")
+		k.check(err)
+		<-time.After(time.Second)
+		if fragments := k.buffer.Fragments(); len(fragments) != 3 {
+			k.Errorf("got the fragments %v, want three partitions", fragments)
+		}
+	})
+}

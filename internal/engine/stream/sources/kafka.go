@@ -187,7 +187,6 @@ func (r *consumer) run(ctx context.Context) error {
 				return err
 			}
 			if looked.IsZero() {
-				r.to.Start()
 				watching.Go(func() { r.watch(ctx) })
 			}
 			looked = time.Now()
@@ -319,6 +318,7 @@ func (r *consumer) look(ctx context.Context) error {
 		added[p.Topic][p.Number] = kgo.NewOffset().At(r.at[kafka.Key(p)])
 	}
 	r.client.AddConsumePartitions(added)
+	r.to.Start()
 	return nil
 }
 

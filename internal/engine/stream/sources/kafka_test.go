@@ -231,3 +231,12 @@ func TestANewPartitionIsAnnouncedWithinASecond(t *testing.T) {
 		}
 	})
 }
+
+// A replay skips a fragment only after the source has started, even if the source ends at once.
+func TestAFiniteTopicWithoutMessagesStarts(t *testing.T) {
+	withTopic(t, func(k *topic) {
+		if k.check(k.source.Run(k.Context(), Text{}, nil, k.buffer)); !k.buffer.Started() {
+			k.Error("the source has ended, but has not started")
+		}
+	})
+}

@@ -68,19 +68,6 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 	}
 }
 
-// A source may take long to list its fragments. A replay must not take a fragment for gone during that time.
-func TestAReplaySkipsNothingBeforeTheSourceHasStarted(t *testing.T) {
-	k, missing := bareKeeper(), sources.Positions{"f": 1}
-	k.job.Spec = &pb.JobSpec{Source: &pb.Source{OnGap: pb.Gap_GAP_SKIP}}
-	if k.skipGone(missing) == nil {
-		t.Error("a fragment was skipped before the source had started")
-	}
-	k.buffer.Start()
-	if err := k.skipGone(missing); err != nil {
-		t.Error(err)
-	}
-}
-
 func TestDeletedFilesAreForgotten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		folder, k := t.TempDir(), bareKeeper()

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// patience is how long a replay waits for the source to deliver records again.
+// patience is how long a replay waits for a source that has started to deliver records again.
 const patience = time.Minute
 
 // catchUp replays the input between the checkpoint and the sink's mark, without writing results. It closes windows at
@@ -38,6 +38,9 @@ func (l *lease) catchUp() error {
 		}
 		if l.went && !l.rebuilds() && !now.Before(l.until) {
 			return nil
+		}
+		if !l.buffer.Started() { // no fragment counts as gone while the source is still listing them
+			l.applied = now
 		}
 		missing := l.feedReplay(ends, now)
 		if gone := ended || now.Sub(l.applied) >= patience; gone && l.crew.queue.Len() == 0 && len(missing) > 0 {
@@ -157,8 +160,7 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 // compressed. This is always allowed if the job replaces another job, or builds a different state than the earlier
 // job did.
 func (k *keeper) skips(fragment string) bool {
-	started := k.buffer.Started() // before that, an unknown fragment may just not be announced yet
 	rests, known := k.buffer.Fragments()[fragment]
 	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
-	return maySkip && started && (!known || !rests.IsZero())
+	return maySkip && (!known || !rests.IsZero())
 }

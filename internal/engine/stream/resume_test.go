@@ -181,34 +181,39 @@ func TestReportNamesWhatHoldsTheWatermark(t *testing.T) {
 	})
 }
 
-// slowListing is a source that announces its fragments one by one, a second apart. Then it follows its script.
+// slowListing is a source that announces its fragments one by one, with a pause after each. Then it follows its
+// script.
 type slowListing struct {
 	script
 	fragments []string
+	pause     time.Duration
 }
 
 func (s *slowListing) Run(ctx context.Context, text sources.Text, from sources.Positions, to *sources.Buffer) error {
 	for _, name := range s.fragments {
 		to.Expect(name)
-		<-time.After(time.Second)
+		<-time.After(s.pause)
 	}
 	return s.script.Run(ctx, text, from, to)
 }
 
 // After a restart, the fragment that the source announces first doesn't close the windows of the other fragments.
+// If a changed query needs a replay, the replay waits for all fragments too.
 func TestWindowsWaitForAllFragmentsToBeAnnounced(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		early, later := record{0, "a"}.line(), record{600, "b"}.line()
-		epochs := []map[string]string{{"ahead": later, "behind": early}, nil, nil, {"behind": early}}
-		from := &slowListing{script{log{sample: []byte(early)}, epochs}, []string{"ahead", "behind"}}
-		r := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}
-		time.AfterFunc(4500*time.Millisecond, func() { close(r.stop) })
-		if got := r.next(perWindow, from); got != "" {
-			t.Fatalf("the first run wrote %q, but no window has ended", got)
-		}
-		r.stop = nil
-		if got := r.next(perWindow, from); got != "a=2 b=1" || r.late > 0 {
-			t.Errorf("got %q and %d late records, want a=2 b=1 and none", got, r.late)
-		}
-	})
+	for _, query := range []string{perWindow, strings.Replace(perWindow, "count(*)", "len(list(key))", 1)} {
+		synctest.Test(t, func(t *testing.T) {
+			early, later := record{0, "a"}.line(), record{600, "b"}.line()
+			epochs := []map[string]string{{"ahead": later, "behind": early}, nil, nil, {"behind": early}}
+			from := &slowListing{script: script{log{sample: []byte(early)}, epochs}, fragments: []string{"ahead", "behind"}}
+			r := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}
+			time.AfterFunc(2*time.Second, func() { close(r.stop) })
+			if got := r.next(perWindow, from); got != "" {
+				t.Fatalf("the first run wrote %q, but no window has ended", got)
+			}
+			r.stop, from.pause = nil, 2*time.Minute
+			if got := r.next(query, from); got != "a=2 b=1" || r.late > 0 {
+				t.Errorf("%s: got %q and %d late records, want a=2 b=1 and none", query, got, r.late)
+			}
+		})
+	}
 }

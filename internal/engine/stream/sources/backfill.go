@@ -32,6 +32,7 @@ func (b *Backfill) Run(ctx context.Context, text Text, from Positions, to *Buffe
 			return err
 		}
 		to.Rest(filled)
+		to.awaitStart() // b.Live has yet to announce its fragments
 	}
 	return b.Live.Run(ctx, text, from, to)
 }

@@ -438,6 +438,13 @@ func (b *Buffer) Start() {
 	b.started = true
 }
 
+// awaitStart undoes Start, because another source takes over.
+func (b *Buffer) awaitStart() {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.started = false
+}
+
 // Started reports whether Start was called. Until then, a fragment that is missing from Fragments may still exist
 // and have old records, so no window may close.
 func (b *Buffer) Started() bool {

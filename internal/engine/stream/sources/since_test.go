@@ -38,11 +38,12 @@ func TestFilesSinceNow(t *testing.T) {
 // live is a source that delivers one record, and remembers the positions that it was asked to start from.
 type live struct {
 	Source
-	from Positions
+	from    Positions
+	started bool // the buffer counted as started before this source had announced anything
 }
 
 func (l *live) Run(ctx context.Context, _ Text, from Positions, to *Buffer) error {
-	l.from = from
+	l.from, l.started = from, to.Started()
 	return to.Put(ctx, Piece{Fragment: "live", To: 5, Text: []byte("live\n")})
 }
 
@@ -50,7 +51,8 @@ func (l *live) Run(ctx context.Context, _ Text, from Positions, to *Buffer) erro
 func TestBackfill(t *testing.T) {
 	f := follow(t, t.TempDir(), nil)
 	f.write("app.1", 0, "a\nb\n")
-	b := &Backfill{Past: &Files{Source: f.source.Source, Roots: f.source.Roots, Ends: true}, Live: &live{}}
+	topic := &live{}
+	b := &Backfill{Past: &Files{Source: f.source.Source, Roots: f.source.Roots, Ends: true}, Live: topic}
 	at := Positions{}
 	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
 	for _, want := range []string{"a b live", "live"} {
@@ -65,6 +67,9 @@ func TestBackfill(t *testing.T) {
 		}
 		if words := strings.Join(strings.Fields(got), " "); words != want {
 			t.Errorf("%q came, want %q", words, want)
+		}
+		if topic.started {
+			t.Error("the buffer has started, but the live source has not announced its fragments")
 		}
 		f.write("app.2", 0, "c\n")
 	}

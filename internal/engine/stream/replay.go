@@ -10,7 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
-// patience is how long a replay waits for a source that has started to deliver records again.
+// patience is how long a replay waits for the source to deliver records again. The time counts only once the source
+// has announced its fragments.
 const patience = time.Minute
 
 // catchUp replays the input between the checkpoint and the sink's mark, without writing results. It closes windows at

@@ -13,8 +13,8 @@ import (
 // no retries, or needs a whole worker.
 const costlyWait = 10
 
-// preempt frees one slot for each user who has waited too long. Once the user has taken that slot, preempt frees
-// another. It needs no timer, because it runs on every step, and heartbeats cause regular steps.
+// preempt frees slots for the users who have waited too long. Each such user gets one slot at a time, and must take
+// it before another is freed. No timer is needed, because preempt runs on every step, and heartbeats cause steps.
 func (l *Ledger) preempt() {
 	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {

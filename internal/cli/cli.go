@@ -329,23 +329,8 @@ Exit statuses:
   2    invalid command line, job file or setting
   130  interrupted (143 for SIGTERM)`,
 		SilenceErrors: true, SilenceUsage: true,
-		Args: rootArgs,
-		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
-			if cmd.Name() == cobra.ShellCompRequestCmd {
-				return nil // tab completion is running; fetchNames loads the settings later
-			}
-			if cmd.Name() == "pickle" {
-				return nil // this command has no settings
-			}
-			a.command = cmd.CommandPath()
-			if err := a.checkRepeats(cmd); err != nil {
-				return usage("%w", err)
-			}
-			if err := a.loadSettings(cmd); err != nil {
-				return err
-			}
-			return a.sendTraces()
-		},
+		Args:              rootArgs,
+		PersistentPreRunE: a.beforeCommand,
 	}
 	root.SetIn(a.stdin)
 	root.SetOut(a.stdout)
@@ -374,6 +359,24 @@ Exit statuses:
 	a.addCompletions(root)
 	addShortHelp(root)
 	return root
+}
+
+// beforeCommand runs before every command. It checks for repeated flags, loads the settings and sets up tracing.
+func (a *app) beforeCommand(cmd *cobra.Command, _ []string) error {
+	if cmd.Name() == cobra.ShellCompRequestCmd {
+		return nil // tab completion is running; fetchNames loads the settings later
+	}
+	if cmd.Name() == "pickle" {
+		return nil // this command has no settings
+	}
+	a.command = cmd.CommandPath()
+	if err := a.checkRepeats(cmd); err != nil {
+		return usage("%w", err)
+	}
+	if err := a.loadSettings(cmd); err != nil {
+		return err
+	}
+	return a.sendTraces()
 }
 
 // The help lists commands in the order in which they are added.

@@ -170,8 +170,10 @@ func (f *csvFiles) runsEachLine() bool {
 // see, but a missing run is not. Two kinds of job keep the header: an incremental job, because later files may remove
 // the doubt, and a job whose --tag passes the names on to a later step.
 func (f *csvFiles) keepDoubtfulHeader(samples []reader.Sample, settled reader.Given) {
-	needsNames := f.spec.GetIncremental() || len(f.spec.GetStages()) > 1 && f.spec.GetStages()[0].GetCommandOptions().GetTag()
-	if isDoubtful := f.table.Header && f.table.HeaderInDoubt; isDoubtful && f.runsEachLine() && !needsNames {
+	isDoubtful := f.table.Header && f.table.HeaderInDoubt
+	passesNames := len(f.spec.GetStages()) > 1 && f.spec.GetStages()[0].GetCommandOptions().GetTag()
+	needsHeader := f.spec.GetIncremental() || passesNames
+	if isDoubtful && f.runsEachLine() && !needsHeader {
 		settled.Header, settled.HasHeader, f.given.Header, f.given.HasHeader = false, true, false, true
 		f.table = reader.DetectCSV(samples, settled)
 		f.table.HeaderInDoubt = true

@@ -26,8 +26,8 @@ import (
 const (
 	// partitionsEvery is how often new partitions are looked for.
 	partitionsEvery = 10 * time.Second
-	// metadataAge is how long the client caches the list of partitions. A new partition holds back the watermark
-	// only once watch sees it, so this must be shorter than the default lateness.
+	// metadataAge is how long the client caches the list of partitions. It must be shorter than the default of
+	// --late, because a new partition holds no window open until it is in that list.
 	metadataAge = 500 * time.Millisecond
 	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -100,6 +101,7 @@ func TestFullConnectionBlocksNoOther(t *testing.T) {
 	go tunnel.relay()
 	dial, err := Dialer(tunnel.Socket)
 	check(t, err)
+	defer runtime.KeepAlive(dial) // otherwise the garbage collector may close its socket, which ends the tunnel
 
 	bulk, err := dial(t.Context(), "")
 	check(t, err)

@@ -136,7 +136,7 @@ var mayImport = map[string][]string{
 	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The package that defines the interface of steps is the engine's lowest layer. The text reader must be usable
 	// on its own.
-	"internal/engine/processor": {"internal/needs", "internal/placeholder", "internal/sqlname", "api"},
+	"internal/engine/processor": {"internal/engine/lent", "internal/needs", "internal/placeholder", "internal/sqlname", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},

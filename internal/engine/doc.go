@@ -19,6 +19,7 @@
 //	             writes PostgreSQL tables, and table writes Delta and Iceberg tables
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
+//	lent         confines file access to the folders that programs have touched
 //	network      confines connections to the allowed addresses, and each secret to its address
 //	kafka        connects to brokers, lists partitions, reads ranges of offsets, and asks schema registries
 //	pg           connects to PostgreSQL, and reads its tables

@@ -78,6 +78,7 @@ func (a *Agent) openSandbox() (err error) {
 		c.Cache = ""
 	}
 	c.Programs = a.programPaths()
+	c.CheckUnwritable = a.config.Roots.CheckUnwritable
 	c.Roots, c.ReadOnly, c.Temp, c.Logger = a.config.Roots.Folders(), a.config.Roots.ReadOnly(), a.temp.Path(), a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)

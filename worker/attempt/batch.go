@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/needs"
@@ -114,7 +115,7 @@ func (b *batch) tempDir() (string, error) {
 }
 
 func (b *batch) removeTempDir() {
-	if err := os.RemoveAll(b.tempPath); err != nil {
+	if err := lent.Discard(b.tempPath); err != nil {
 		slog.Warn("temporary files could not be removed", "folder", b.tempPath, "error", err)
 	}
 }

@@ -2,8 +2,8 @@ package processor
 
 import (
 	"errors"
-	"io/fs"
 
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
@@ -13,8 +13,9 @@ type Single struct {
 	// Item identifies the item in messages. It is the input file's name, or the values with which the first
 	// program was run.
 	Item string
-	// Made is the file or folder that the latest program has left for the next one.
-	Made string
+	// Made is the name of the file or folder that the latest program has left in Folder for the next one.
+	Made   string
+	Folder *lent.Folder
 	// Names and Values describe the item, for the next program's placeholders.
 	Names  placeholder.Names
 	Values placeholder.Values
@@ -28,7 +29,7 @@ type NamedOutput interface {
 	// Path returns the file's final path or URL.
 	Path() string
 	// Take copies a file or a folder, which becomes the output instead of any bytes that the step writes.
-	Take(from fs.FS, name string) error
+	Take(from *lent.Folder, name string) error
 }
 
 // ErrNothingToDo ends a single-item batch successfully, without an output. No later step starts.

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -22,8 +23,8 @@ import (
 // namedStager is a stager for a job that names each output file after its item, such as an input file.
 type namedStager interface {
 	stager
-	// take stages a file or a folder that a program has made, and returns its size in bytes.
-	take(from fs.FS, name, as string) (int64, error)
+	// take stages a file or a folder that a program has made.
+	take(from *lent.Folder, name, as string) (copied, error)
 	// claim reports whether name exists in the output folder. Unless item is empty, it first reserves the name for
 	// that item, and fails if another item of the job has reserved it.
 	claim(name, item string) (exists bool, _ error)
@@ -79,13 +80,10 @@ func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) e
 func (w namedWriter) Path() string { return location.Join(w.folder.path, w.info.GetName()) }
 
 // Take implements processor.NamedOutput.
-func (w namedWriter) Take(from fs.FS, name string) error {
-	info, err := fs.Lstat(from, name)
-	if err != nil {
-		return err
-	}
-	w.files, w.info.Folder = append(w.files, w.info), info.IsDir()
-	w.info.Bytes, err = w.staging.take(from, name, w.info.GetAside())
+func (w namedWriter) Take(from *lent.Folder, name string) error {
+	w.files = append(w.files, w.info)
+	taken, err := w.staging.take(from, name, w.info.GetAside())
+	w.info.Folder, w.info.Bytes = taken.isFolder, taken.bytes
 	return err
 }
 
@@ -125,7 +123,7 @@ func (f *Folder) stager() (diskOutput, error) {
 	return diskOutput{&diskStager{roots: f.roots, folder: staging}, f}, err
 }
 
-func (d diskOutput) take(from fs.FS, name, as string) (int64, error) {
+func (d diskOutput) take(from *lent.Folder, name, as string) (copied, error) {
 	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error { return d.addEntry(as, h, content) })
 }
 
@@ -192,7 +190,7 @@ func (b firstWins) Create(ctx context.Context, key string, content io.Reader) er
 	return err
 }
 
-func (b bucketOutput) take(from fs.FS, name, as string) (int64, error) {
+func (b bucketOutput) take(from *lent.Folder, name, as string) (copied, error) {
 	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error {
 		if h.Typeflag == tar.TypeDir {
 			return processor.Fatal(FolderInBucket)

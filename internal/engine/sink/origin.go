@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"context"
 	"io"
-	"io/fs"
 	"regexp"
 
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -35,14 +35,14 @@ func (o *originStager) open(name string, packed bool) (err error) {
 	return source.ReportFailure(o.ctx, err)
 }
 
-func (o *originStager) take(from fs.FS, name, as string) (bytes int64, err error) {
+func (o *originStager) take(from *lent.Folder, name, as string) (taken copied, err error) {
 	if err = o.open(as, true); err == nil {
-		bytes, err = pack(o, from, name)
+		taken, err = pack(o, from, name)
 	}
 	if err == nil {
 		_, err = o.end()
 	}
-	return bytes, err
+	return taken, err
 }
 
 func (o *originStager) claim(name, item string) (bool, error) {

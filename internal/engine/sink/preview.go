@@ -6,11 +6,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"io/fs"
 	"path"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -61,7 +61,7 @@ func (p *preview) Claim(names placeholder.Names, values placeholder.Values) erro
 func (p *preview) Path() string { return location.Join(p.files.GetFolder(), p.name) }
 
 // Take prints a file's content, or the names of a folder's files.
-func (p *preview) Take(from fs.FS, name string) error {
+func (p *preview) Take(from *lent.Folder, name string) error {
 	_, err := eachEntry(from, name, func(h *tar.Header, content io.Reader) (err error) {
 		switch {
 		case h.Typeflag == tar.TypeDir:

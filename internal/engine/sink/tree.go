@@ -7,38 +7,45 @@ import (
 	"io/fs"
 	"path/filepath"
 	"syscall"
+
+	"github.com/millrace/millrace/internal/engine/lent"
 )
 
+// copied describes a file, or a folder with its content.
+type copied struct {
+	isFolder bool
+	bytes    int64 // the total size of the files
+}
+
 // eachEntry calls visit for a single file, or for a folder and everything in it. The top entry is passed with the
-// name ".". eachEntry returns the total size of the files in bytes.
-func eachEntry(from fs.FS, top string, visit func(*tar.Header, io.Reader) error) (bytes int64, _ error) {
+// name ".".
+func eachEntry(from *lent.Folder, top string, visit func(*tar.Header, io.Reader) error) (found copied, _ error) {
 	err := fs.WalkDir(from, top, func(name string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		file, err := from.Open(name)
+		file, info, err := from.OpenFile(name)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
-		info, err := file.Stat()
-		if err != nil {
-			return err
-		}
 		h := &tar.Header{Name: "." + name[len(top):], Typeflag: tar.TypeDir, Mode: int64(info.Mode().Perm()), ModTime: info.ModTime(), Format: tar.FormatPAX}
 		if !info.IsDir() {
 			h.Typeflag, h.Size = tar.TypeReg, info.Size()
 		}
-		bytes += h.Size
+		if name == top {
+			found.isFolder = info.IsDir()
+		}
+		found.bytes += h.Size
 		return visit(h, file)
 	})
-	return bytes, err
+	return found, err
 }
 
-// pack writes a file or a folder as a tar archive, and returns the size of the files in bytes.
-func pack(to io.Writer, from fs.FS, top string) (int64, error) {
+// pack writes a file or a folder as a tar archive.
+func pack(to io.Writer, from *lent.Folder, top string) (copied, error) {
 	archive := tar.NewWriter(to)
-	bytes, err := eachEntry(from, top, func(h *tar.Header, content io.Reader) error {
+	found, err := eachEntry(from, top, func(h *tar.Header, content io.Reader) error {
 		err := archive.WriteHeader(h)
 		if err == nil {
 			_, err = io.CopyN(archive, content, h.Size)
@@ -46,9 +53,9 @@ func pack(to io.Writer, from fs.FS, top string) (int64, error) {
 		return err
 	})
 	if err != nil {
-		return 0, err
+		return copied{}, err
 	}
-	return bytes, archive.Close()
+	return found, archive.Close()
 }
 
 // unpack stages the content of an archive that pack has written.

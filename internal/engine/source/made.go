@@ -2,7 +2,6 @@ package source
 
 import (
 	"context"
-	"errors"
 	"io"
 	"path/filepath"
 	"slices"
@@ -12,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/formats"
@@ -20,7 +20,7 @@ import (
 )
 
 // This file reads the output files that a user's program has written for the next step. Those files lie in a
-// temporary folder.
+// lent folder. Each is opened once, and never by its path.
 
 // HasNoRecords reports whether a file name has the extension of a binary format that Millrace can't read as
 // records, such as an image.
@@ -32,30 +32,38 @@ func HasNoRecords(name string) bool {
 		slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
 }
 
-// openMade opens a file that a program has written, and returns it as a single part. It doesn't follow links that
-// lead out of folder. The caller must call release.
-func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment) (_ processor.Part, release func() error, _ error) {
-	confined, err := roots.Open([]string{folder})
+// openMade opens a file that a program has written, and returns it as a single part. It completes the fragment f.
+// The caller must close the file.
+func openMade(ctx context.Context, src *pb.Source, folder *lent.Folder, name string, f *workpb.Fragment) (processor.Part, io.Closer, error) {
+	file, info, err := folder.OpenFile(name)
 	if err != nil {
-		return processor.Part{}, nil, err
+		return processor.Part{}, nil, unreadableOut(err)
 	}
-	options := Options{Roots: confined, Threads: 1, AnyText: true, AsLines: true}
+	f.Path = folder.Path(name)
+	measure(f, info)
+	noPaths := &roots.Roots{}
+	options := Options{opened: borrowed{file}, Roots: noPaths, Threads: 1, AnyText: true, AsLines: true}
 	found, err := Sniff(ctx, src, []*workpb.Fragment{f}, options)
 	if err != nil {
-		return processor.Part{}, nil, errors.Join(processor.Fatal("a program's {out} can't be read: %v", err), confined.Close())
+		file.Close()
+		return processor.Part{}, nil, unreadableOut(err)
 	}
 	plan := &workpb.Plan{Format: found.Format, Columns: found.Columns}
-	return NewReader(src, plan, options).Parts([]*workpb.Split{{To: f.GetExtent(), Source: f}})[0], confined.Close, nil
+	return NewReader(src, plan, options).Parts([]*workpb.Split{{To: f.GetExtent(), Source: f}})[0], file, nil
+}
+
+func unreadableOut(err error) error {
+	return processor.Fatal("a program's {out} can't be read: %v", err)
 }
 
 // CopyMade writes the decompressed content of a program's output file to the given writer. The name is relative to
 // folder.
-func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
-	part, release, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, &workpb.Fragment{Path: filepath.Join(folder, name)})
+func CopyMade(ctx context.Context, to io.Writer, folder *lent.Folder, name string) error {
+	part, file, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, name, &workpb.Fragment{})
 	if err != nil {
 		return err
 	}
-	defer release()
+	defer file.Close()
 	from, err := part.All(ctx)
 	if err != nil {
 		return err
@@ -66,19 +74,19 @@ func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
 }
 
 // MadeRecords yields the records of a Parquet or Arrow file that a program has written. For the format "files", it
-// yields a single record, with the argument name in its path column. If withContent is false, that record is a
+// yields a single record, with the argument shown in its path column. If withContent is false, that record is a
 // *processor.Unread.
-func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withContent bool) processor.Records {
+func MadeRecords(ctx context.Context, src *pb.Source, folder *lent.Folder, name, shown string, withContent bool) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		f := &workpb.Fragment{Path: path, Name: name}
-		part, release, err := openMade(ctx, src, filepath.Dir(path), f)
+		f := &workpb.Fragment{Name: shown}
+		part, file, err := openMade(ctx, src, folder, name, f)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
-		defer release()
+		defer file.Close()
 		if part.Records == nil {
-			yield(nil, processor.Fatal("a program has made %s, which is neither Parquet nor Arrow", name))
+			yield(nil, processor.Fatal("a program has made %s, which is neither Parquet nor Arrow", shown))
 			return
 		}
 		if withContent {
@@ -86,7 +94,7 @@ func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withCon
 			return
 		}
 		unreadRecords(ctx, f, func(ctx context.Context) (content arrow.Array, _ error) {
-			for record, err := range MadeRecords(ctx, src, path, name, true) {
+			for record, err := range MadeRecords(ctx, src, folder, name, shown, true) {
 				if err != nil {
 					return nil, err
 				}

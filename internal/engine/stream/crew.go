@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -193,6 +194,6 @@ func (x *ownExecutor) execute(ctx context.Context, s *slice) (*answer, error) {
 		return folder, err
 	})
 	got, err := x.steps.runSlice(ctx, &a, s)
-	os.RemoveAll(folder) //nolint:errcheck // the worker removes its whole folder when it stops
+	lent.Discard(folder) //nolint:errcheck // the worker removes its whole folder when it stops
 	return got, err
 }

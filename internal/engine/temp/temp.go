@@ -18,6 +18,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/private"
 )
 
@@ -85,7 +86,7 @@ var inUse sync.Map
 // calls return.
 func Abandon() {
 	for path := range inUse.Range {
-		os.RemoveAll(path.(string)) //nolint:errcheck // the process is exiting
+		lent.Discard(path.(string)) //nolint:errcheck // the process is exiting
 	}
 }
 
@@ -97,8 +98,13 @@ const maxCounted = 100_000
 
 // Bytes returns the total size of the folder's first maxCounted files.
 func (f *Folder) Bytes() (sum int64) {
+	folder, err := lent.Open(f.path)
+	if err != nil {
+		return 0
+	}
+	defer folder.Close()
 	counted := 0
-	filepath.WalkDir(f.path, func(_ string, entry fs.DirEntry, err error) error { //nolint:errcheck // files may vanish during the walk
+	fs.WalkDir(folder, ".", func(_ string, entry fs.DirEntry, err error) error { //nolint:errcheck // files may vanish during the walk
 		if err != nil || entry.IsDir() {
 			return nil
 		}
@@ -121,7 +127,7 @@ func (f *Folder) Close() error {
 	if f.Check() != nil {
 		return f.lock.release()
 	}
-	return errors.Join(os.RemoveAll(f.path), f.lock.release())
+	return errors.Join(lent.Discard(f.path), f.lock.release())
 }
 
 // Check returns an error if the folder's path now belongs to another user, which can happen after a cleanup tool

@@ -13,6 +13,7 @@ import (
 	"syscall"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store/output"
@@ -90,10 +91,11 @@ func (f *Files) Path(path string) (string, error) {
 	if !there {
 		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
 	}
-	at := filepath.Join(f.folder, filepath.Base(f.object(i)))
-	if err := f.copy(i, at); err != nil {
+	name := filepath.Base(f.object(i))
+	if err := f.copy(i, f.folder, name); err != nil {
 		return "", err
 	}
+	at := filepath.Join(f.folder, name)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.names = append(f.names, at, path)
@@ -137,7 +139,7 @@ func (f *Files) Programs() (string, error) {
 		if !filepath.IsLocal(file.GetName()) {
 			return "", processor.Fatal("the uploaded file %q would not lie in the folder that programs run in", file.GetName())
 		}
-		if err := f.copy(i, filepath.Join(folder, file.GetName())); err != nil {
+		if err := f.copy(i, folder, filepath.Clean(file.GetName())); err != nil {
 			return "", err
 		}
 	}
@@ -151,9 +153,9 @@ func (f *Files) Close() {
 	}
 }
 
-// copy makes sure that a local copy of file i exists at path.
-func (f *Files) copy(i int, path string) error {
-	c, err := f.uploads.pin(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
+// copy makes sure that a folder has a copy of file i under the given name. The folder may be lent to programs.
+func (f *Files) copy(i int, folder, name string) error {
+	c, err := f.uploads.pin(f.job, filepath.Join(folder, name), f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
 		return err
 	}
@@ -167,20 +169,15 @@ func (f *Files) copy(i int, path string) error {
 	case <-f.ctx.Done():
 		return context.Cause(f.ctx)
 	}
-	if err := os.MkdirAll(f.folder, 0o700); err != nil {
+	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return err
 	}
-	// Programs can create symbolic links in this folder. Use an os.Root, so that no link leads outside it.
-	in, err := os.OpenRoot(f.folder)
+	in, err := lent.Open(folder)
 	if err != nil {
 		return err
 	}
 	defer in.Close()
-	name, err := filepath.Rel(f.folder, path)
-	if err != nil {
-		return err
-	}
-	if info, err := in.Stat(name); err == nil && info.Size() == c.size {
+	if info, err := in.Lstat(name); err == nil && info.Size() == c.size {
 		return nil
 	}
 	return f.fetch(linkwait.With(f.ctx, &c.link), i, in, name)
@@ -198,20 +195,14 @@ type copied struct {
 }
 
 // fetch downloads upload i to a local file. The file is renamed to its final name only after its hash is verified.
-func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) error {
-	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
-		return err
-	}
+func (f *Files) fetch(ctx context.Context, i int, in *lent.Folder, name string) error {
 	frames, err := output.OpenRange(ctx, f.uploads.store, f.object(i), 0, -1)
 	if err != nil {
 		return err
 	}
 	defer frames.Close()
 	part := name + ".part"
-	// Remove anything that a program left under this name, such as a pipe. The error can be ignored, because the
-	// exclusive create below then fails too.
-	_ = in.Remove(part)
-	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	file, err := in.Create(part, 0o700)
 	if err != nil {
 		return err
 	}
@@ -219,20 +210,12 @@ func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) erro
 	if errors.Is(err, output.ErrUploadDiffers) {
 		err = frames.Damaged("it differs from the file " + f.files[i].GetPath())
 	}
-	if err = errors.Join(err, file.Close()); err == nil {
-		err = executable(in, part)
+	if err = errors.Join(err, file.Close()); err != nil {
+		return errors.Join(err, in.Remove(part))
 	}
-	if err == nil {
-		return in.Rename(part, name)
-	}
-	return errors.Join(err, in.Remove(part))
-}
-
-// executable makes a file executable, and waits for any fork in progress. If this process forked while the file
-// was being written, the child keeps the file open until it calls exec. Running the file in that time would fail
-// with ETXTBSY.
-func executable(in *os.Root, name string) error {
+	// Wait for any fork in progress. If this process forked while the file was being written, the child keeps the
+	// file open until it calls exec. Running the file in that time would fail with ETXTBSY.
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
-	return in.Chmod(name, 0o700)
+	return in.Move(part, in, name)
 }

@@ -13,6 +13,7 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
@@ -117,7 +118,7 @@ func (u *Uploads) End(number uint64) error {
 			u.drop(c)
 		}
 	}
-	return os.RemoveAll(j.folder)
+	return lent.Discard(j.folder)
 }
 
 // drop forgets a copy.

@@ -14,8 +14,11 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -266,5 +269,103 @@ func TestProgramsReachNoKeyrings(t *testing.T) {
 		if err != nil || strings.TrimSpace(out) != strconv.Itoa(int(syscall.ENOSYS)) {
 			t.Errorf("system call %d: got %q, %v; want ENOSYS", call, out, err)
 		}
+	}
+}
+
+// A program may do anything to its sandbox's init process. The sandbox still ends with the run.
+func TestAProgramCantHideItsSandbox(t *testing.T) {
+	beImpatient(t)
+	stay := filepath.Join(t.TempDir(), "stay")
+	if out, err := exec.Command("cc", "-w", "-o", stay, "testdata/stay.c").CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: this attack needs a C compiler for x86-64: %v %s", err, out)
+	}
+	f := newFort(t)
+	if err := os.Rename(stay, f.dir+"/data/stay"); err != nil {
+		t.Fatal(err)
+	}
+	script := fmt.Sprintf("cd %s/data; exec 7>lock; flock 7; ./stay", f.dir)
+	for name, step := range map[string]*workpb.CommandStep{
+		"input":  {Argv: []string{script}},
+		"values": {Argv: []string{script + " {}"}, Each: true},
+		"{out}":  {Argv: []string{"echo >{out}; " + script + " {}"}, Each: true, Out: workpb.OutUse_OUT_USE_CONTENT},
+		"warm":   {Argv: []string{script}, Options: &pb.CommandOptions{Warm: true}},
+	} {
+		step.Options = &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Warm: step.GetOptions().GetWarm()}
+		s := New(step, f.Box)
+		_, err := run(t, s, texts("a\n"))
+		s.Close()
+		if err != nil && strings.Contains(err.Error(), "status 77") {
+			t.Skip("SKIPPED: the system forbids ptrace")
+		}
+		if err := exec.Command("flock", "-w", "20", f.dir+"/data/lock", "true").Run(); err != nil {
+			t.Fatalf("%s: the child lives on: %v", name, err)
+		}
+		if err := os.Remove(f.dir + "/data/lock"); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// Without a grace period, the sandbox's init process is often still exiting when the worker looks for children.
+func TestASlowSandboxIsNoChild(t *testing.T) {
+	beImpatient(t)
+	childGrace = 0
+	step := &workpb.CommandStep{Argv: []string{"cp", "/dev/null", "{out}"}, ReadsStdin: true, Out: workpb.OutUse_OUT_USE_CONTENT}
+	s := New(step, newFort(t).Box)
+	defer s.Close()
+	for range 20 {
+		a := newAttempt(t)
+		a.Note = func(n *pb.Note) { t.Error(n.GetText()) }
+		if err := s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func TestSandboxesShareNoAbstractSockets(t *testing.T) {
+	f := newFort(t)
+	const scopesSince = 6
+	version, _, errno := unix.Syscall(unix.SYS_LANDLOCK_CREATE_RULESET, 0, 0, unix.LANDLOCK_CREATE_RULESET_VERSION)
+	if _, err := f.run(t, "perl -MSocket -e 1"); err != nil || errno != 0 || version < scopesSince {
+		t.Skipf("SKIPPED: this test needs perl (%v), and Landlock of Linux 6.12", err)
+	}
+	perl := func(code string) string {
+		const start = `$| = 1; $at = pack_sockaddr_un("\0millrace%d"); socket(S, AF_UNIX, SOCK_STREAM, 0); socket(C, AF_UNIX, SOCK_STREAM, 0); `
+		return "perl -MSocket -e '" + fmt.Sprintf(start, os.Getpid()) + code + "'"
+	}
+	const connect = `print connect(C, $at) ? "connected\n" : $! + 0`
+	listener := New(&workpb.CommandStep{
+		Argv: []string{perl(`bind(S, $at); listen(S, 5); ` + connect + `; print "\n"; sleep`)}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH},
+	}, f.Box)
+	defer listener.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var own, other string
+	_ = listener.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(line string) {
+		if own == "" {
+			own = line
+			other, _ = f.run(t, perl(connect))
+		}
+		cancel()
+	}})
+	if own != "connected" || other != strconv.Itoa(int(syscall.EPERM)) {
+		t.Errorf("the same sandbox got %q, and another %q", own, other)
+	}
+}
+
+func TestABwrapThatJobsCanReplaceIsNotRun(t *testing.T) {
+	data := t.TempDir()
+	if err := os.WriteFile(data+"/bwrap", []byte("#!/bin/sh\n: >\"$0.ran\"\n"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", data)
+	served, err := roots.Open([]string{data})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer served.Close()
+	_, err = box.Open(box.Config{Sandbox: box.On, Temp: t.TempDir(), CheckUnwritable: served.CheckUnwritable, Logger: slog.Default()})
+	if _, missing := os.Stat(data + "/bwrap.ran"); err == nil || missing == nil {
+		t.Errorf("it ran: %v", err)
 	}
 }

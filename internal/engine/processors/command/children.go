@@ -3,6 +3,7 @@ package command
 import (
 	"cmp"
 	"os"
+	"slices"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -44,22 +45,22 @@ func (p *program) awaitRun(proc *process) {
 	// is empty.
 	isEmptySandbox := proc.cell.Sandboxed() && isClosed(proc.stderr)
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
-		p.outlasts(proc.report.current(), proc.members)
+		p.outlasts(proc.report.current(), func() []int { return append(proc.members(), proc.orphans()...) })
 	}
 }
 
 // endFamily kills all remaining children of a run that writes to {out}, so that none of them changes the file
-// while the worker reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a
+// by accident while the worker reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a
 // daemon such as gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) endFamily(proc *process) {
-	family := func() []int { return append(proc.members(), marked(proc.mark, proc.pid)...) }
+	family := func() []int { return slices.Concat(proc.members(), proc.orphans(), marked(proc.mark, proc.pid)) }
 	if !p.outlasts(proc.report.current(), family) {
 		return
 	}
 	if p.succeeded(proc) {
 		proc.unfinished = nameOfAny(append(proc.members(), proc.writers()...))
 	}
-	proc.signalGroup(unix.SIGKILL)
+	proc.killGroup()
 	killMarked(proc.mark, proc.pid)
 	// Wait until all processes are gone, including a sandbox's init process, which ends last.
 	waitWhile(func() bool { return len(family()) > 0 }, termGrace)
@@ -78,8 +79,10 @@ func (p *program) endDetached(a *processor.Attempt, mark string, program int) {
 func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 	var left []int
 	waitWhile(func() bool { left = list(); return len(left) > 0 }, childGrace)
-	if len(left) > 0 && a.Note != nil {
-		a.Note(note.ChildKilled.New("program", p.name, "child", cmp.Or(nameOfAny(left), unknownChild)))
+	// Without a name, the children have just ended, or only a sandbox's init process is left. On a busy machine,
+	// that process can take seconds to exit.
+	if child := nameOfAny(left); child != "" && a.Note != nil {
+		a.Note(note.ChildKilled.New("program", p.name, "child", child))
 	}
 	return len(left) > 0
 }

@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -46,6 +47,9 @@ type runs struct {
 	values   placeholder.Values // the values of the latest run
 	finished bool               // at least one run has succeeded
 	index    int64              // the index of the next record in the input
+
+	// input is the folder of the current item's file, if that is a copy, or if the previous program made it.
+	input *lent.Folder
 
 	// The following fields are used when the items are files that the previous program made.
 	madeName string // the name of the current file
@@ -89,6 +93,22 @@ func (r *runs) close() {
 		r.endDetached(r.attempt, r.launch.mark, r.firstPID)
 	}
 	r.output.close()
+	r.made.remove()
+	r.gathered.remove()
+	r.dropInput()
+}
+
+// setInput lends the folder of an item's file to the next runs.
+func (r *runs) setInput(folder *lent.Folder) {
+	r.input = folder
+	r.launch.visible = folder.Path(".")
+}
+
+// dropInput removes the folder that was passed to setInput, if there is one.
+func (r *runs) dropInput() {
+	_ = r.input.Discard() // ignore errors: the attempt's folder is removed later anyway
+	r.input = nil
+	r.launch.visible = ""
 }
 
 // setNames parses the command's placeholders for records with the given column names.
@@ -242,7 +262,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		return err
 	}
 	r.values, r.output.tags = values, r.tagsOf(values)
-	calls, a, checkInput := r.attempt.Calls, *r.attempt, r.watchInput(r.in.Parts[0].Name)
+	calls, a, checkInput := r.attempt.Calls, *r.attempt, r.watchInput()
 	for retries := calls.Rules().FirstRetry; ; retries++ {
 		if err := permit(ctx, &a); err != nil {
 			return err

@@ -47,8 +47,7 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 	if err := r.setNames(nil); err != nil {
 		return err
 	}
-	// Remove any copy of the file. Errors are ignored, because the attempt's whole folder is removed later.
-	defer func() { _ = os.RemoveAll(r.launch.visible) }()
+	defer r.dropInput()
 	release := func() {}
 	defer func() { release() }()
 	return r.take(ctx, item{
@@ -96,18 +95,18 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 const maxNameBytes = 255
 
 // placeCopy creates a folder that the program can access in its sandbox, and returns the path in it to which the
-// part's file should be copied.
+// part's file should be copied. The path is safe to open only until the first run starts.
 func (r *runs) placeCopy(part processor.Part) (string, error) {
-	temp, err := r.attempt.TempDir()
+	folder, err := newLentFolder(r.attempt, "input-")
 	if err != nil {
 		return "", err
 	}
+	r.setInput(folder)
 	name := location.Base(part.Name)
 	if name == "." || name == ".." {
 		name = "_" + name
 	}
-	r.launch.visible, err = os.MkdirTemp(temp, "input-")
-	return filepath.Join(r.launch.visible, name[max(len(name)-maxNameBytes, 0):]), err
+	return folder.Path(name[max(len(name)-maxNameBytes, 0):]), nil
 }
 
 // copyUpload gives the program its own copy of an uploaded file, under the file's original name.

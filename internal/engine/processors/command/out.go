@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -21,19 +21,29 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// outFile is the file or folder that one run creates at {out}. It is the only entry of a temporary folder.
+// outFile is the file or folder that one run creates at {out}. It is the only entry of a lent folder.
 type outFile struct {
-	folder, name string
-	premade      bool
-	files        []string // all its regular files, relative to folder; set after the run succeeds
+	folder  *lent.Folder
+	name    string
+	premade bool
+	files   []string // all its regular files, relative to folder; set after the run succeeds
 }
 
-func (o *outFile) path() string { return filepath.Join(o.folder, o.name) }
+func (o *outFile) path() string { return o.folder.Path(o.name) }
 
 func (o *outFile) remove() {
 	if o != nil {
-		_ = os.RemoveAll(o.folder) // ignore errors: the attempt's folder is removed later anyway
+		_ = o.folder.Discard() // ignore errors: the attempt's folder is removed later anyway
 	}
+}
+
+// newLentFolder makes a folder for a program in the attempt's temporary folder.
+func newLentFolder(a *processor.Attempt, prefix string) (*lent.Folder, error) {
+	temp, err := a.TempDir()
+	if err != nil {
+		return nil, err
+	}
+	return lent.Make(temp, prefix)
 }
 
 func newOutFile(a *processor.Attempt, name string, isFolder bool) (o *outFile, err error) {
@@ -42,12 +52,9 @@ func newOutFile(a *processor.Attempt, name string, isFolder bool) (o *outFile, e
 		name = "out"
 	}
 	o = &outFile{name: name, premade: isFolder}
-	temp, err := a.TempDir()
-	if err == nil {
-		o.folder, err = os.MkdirTemp(temp, "out-")
-	}
+	o.folder, err = newLentFolder(a, "out-")
 	if err == nil && isFolder {
-		err = os.Mkdir(o.path(), 0o777)
+		err = o.folder.MkdirAll(name)
 	}
 	return o, err
 }
@@ -66,7 +73,7 @@ func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 // starts with a verb, as in "made …", because the caller prefixes it with the program's name.
 func (o *outFile) list() (others []string, _ error) {
 	made := false
-	err := fs.WalkDir(os.DirFS(o.folder), ".", func(name string, entry fs.DirEntry, err error) error {
+	err := fs.WalkDir(o.folder, ".", func(name string, entry fs.DirEntry, err error) error {
 		switch first, _, _ := strings.Cut(name, "/"); {
 		case name == ".":
 			return err
@@ -79,7 +86,6 @@ func (o *outFile) list() (others []string, _ error) {
 			return fmt.Errorf("made %.200q, whose name is not UTF-8 text: rename it, or pack the folder with tar", name)
 		case entry.Type().IsRegular():
 			o.files = append(o.files, name)
-		// Refuse links, because the worker would follow them outside the sandbox.
 		case !entry.IsDir():
 			return fmt.Errorf("made {out}%s a link or a special file: write a copy, as with cp -L", name[len(first):])
 		}
@@ -137,7 +143,8 @@ func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (e
 		if f.made, err = newOutFile(f.attempt, outName(f.finalName(v), out, v), out.IsFolder); err != nil {
 			return err
 		}
-		v.Out, l.outFolder = f.made.path(), f.made.folder
+		v.Out = f.made.path()
+		l.outFolder = f.made.folder.Path(".")
 	}
 	if l.argv, err = f.command.Argv(v); err != nil {
 		return f.cantRun(err)
@@ -181,25 +188,27 @@ func (p *program) staysFile() bool {
 // passOut hands the {out} of a successful run to its consumer: the next program, the job's output, or the next
 // step.
 func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor.Input, to *runOutput) error {
-	made, single := f.made, f.attempt.Single
-	switch f.made = nil; f.step.GetOut() {
+	made := f.made
+	f.made = nil
+	use := f.step.GetOut()
+	if use == workpb.OutUse_OUT_USE_NEXT_PROGRAM || use == workpb.OutUse_OUT_USE_PATHS {
+		// Later steps read the files after this step has ended. The context lasts until those steps have ended too.
+		context.AfterFunc(ctx, made.folder.Close)
+	} else {
+		defer made.remove()
+	}
+	switch use {
 	case workpb.OutUse_OUT_USE_NEXT_PROGRAM:
-		single.Made, single.Names, single.Values = made.path(), f.names, v
+		single := f.attempt.Single
+		single.Folder, single.Made = made.folder, made.name
+		single.Names, single.Values = f.names, v
 		if len(in.Parts) == 1 && v.Paths {
 			single.Item = cmp.Or(single.Item, in.Parts[0].Given)
 		}
 		single.Item = cmp.Or(single.Item, v.Describe())
 		return nil
 	case workpb.OutUse_OUT_USE_RESULT:
-		root, err := os.OpenRoot(made.folder)
-		if err != nil {
-			return err
-		}
-		defer root.Close()
-		return f.attempt.Output.Take(root.FS(), made.name)
-	case workpb.OutUse_OUT_USE_PATHS:
-	default:
-		defer made.remove()
+		return f.attempt.Output.Take(made.folder, made.name)
 	}
 	for _, name := range made.files {
 		if err := f.passFile(ctx, made.folder, name, in, to); err != nil {
@@ -218,6 +227,7 @@ func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in pro
 	if len(in.Parts) == 1 {
 		values.Whole, values.Dir = []string{in.Parts[0].Given}, placeholder.DirOf(in.Parts[0].Name, in.DirFolder)
 	}
+	defer func() { f.made.remove() }()
 	err = f.fill(launch{}, values, func(l launch) error { return p.runBatch(ctx, a, in, out, l) })
 	if failed, ok := errors.AsType[failedRun](err); ok {
 		return asFailedRun(failed.Failure)

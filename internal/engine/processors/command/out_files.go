@@ -1,8 +1,8 @@
 package command
 
 import (
-	"cmp"
 	"context"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -20,11 +21,11 @@ import (
 
 // passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
-func (f *filler) passFile(ctx context.Context, folder, name string, in processor.Input, to *runOutput) error {
+func (f *filler) passFile(ctx context.Context, folder *lent.Folder, name string, in processor.Input, to *runOutput) error {
 	src, shown, use := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}, name, f.step.GetOut()
 	switch {
 	case use == workpb.OutUse_OUT_USE_PATHS:
-		shown = filepath.Join(folder, name)
+		shown = folder.Path(name)
 		fallthrough
 	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
 		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES})))
@@ -38,7 +39,7 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 		}
 		return to.pass(nil)
 	}
-	for batch, err := range source.MadeRecords(ctx, src, filepath.Join(folder, name), shown, use != workpb.OutUse_OUT_USE_PATHS) {
+	for batch, err := range source.MadeRecords(ctx, src, folder, name, shown, use != workpb.OutUse_OUT_USE_PATHS) {
 		if err == nil {
 			err = to.out.WriteRecords(batch)
 		}
@@ -54,51 +55,57 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 // itself, such as tar, is run once for the whole folder.
 func (r *runs) runMade(ctx context.Context) error {
 	previous := *r.attempt.Single
-	input := &outFile{folder: filepath.Dir(previous.Made), name: filepath.Base(previous.Made)}
-	if !filepath.IsAbs(input.folder) {
+	if previous.Folder == nil {
 		return processor.Fatal("%s has no files of an earlier program", r.name)
 	}
-	defer input.remove()
+	r.setInput(previous.Folder)
+	input := &outFile{folder: previous.Folder, name: previous.Made}
 	_, err := input.list()
-	if err = cmp.Or(err, r.setNames(previous.Names)); err != nil {
+	if err != nil {
+		return processor.Fatal("the program before %s %v", r.name, err)
+	}
+	if err := r.setNames(previous.Names); err != nil {
 		return err
 	}
 	if final := r.finalName(previous.Values); final != "" && strings.HasSuffix(final, r.command.Out.Extension) && !r.step.GetReadsStdin() {
 		input.files = []string{input.name}
 	}
-	r.launch.visible, r.inFolder = input.folder, !slices.Equal(input.files, []string{input.name})
+	r.inFolder = !slices.Equal(input.files, []string{input.name})
 	if r.inFolder && r.staysFile() {
 		if r.gathered, err = newOutFile(r.attempt, input.name, true); err != nil {
 			return err
 		}
 	}
 	for _, name := range input.files {
-		if err := r.runMadeFile(ctx, input.folder, name, previous); err != nil {
+		if err := r.runMadeFile(ctx, name, previous); err != nil {
 			return err
 		}
 	}
 	if r.gathered == nil {
 		return nil
 	}
-	r.made = r.gathered
+	r.made.remove()
+	r.made, r.gathered = r.gathered, nil
 	return r.passOut(ctx, previous.Values, r.in, r.output)
 }
 
-func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous processor.Single) error {
-	path := filepath.Join(folder, name)
+func (r *runs) runMadeFile(ctx context.Context, name string, previous processor.Single) error {
+	path := r.input.Path(name)
 	r.in.Parts, r.madeName = []processor.Part{{Name: path, Given: previous.Item}}, name
 	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
 	if r.step.GetReadsStdin() {
-		text, err := newOutFile(r.attempt, "stdin", false)
+		temp, err := r.attempt.TempDir()
 		if err != nil {
 			return err
 		}
-		defer text.remove()
-		if r.launch.stdin, err = os.Create(text.path()); err != nil {
+		text, err := os.CreateTemp(temp, "stdin-")
+		if err != nil {
 			return err
 		}
-		defer r.launch.stdin.Close()
-		if err := source.CopyMade(ctx, r.launch.stdin, folder, name); err != nil {
+		defer os.Remove(text.Name())
+		defer text.Close()
+		r.launch.stdin = text
+		if err := source.CopyMade(ctx, text, r.input, name); err != nil {
 			return err
 		}
 	}
@@ -111,15 +118,15 @@ func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous pr
 // watchInput returns a check to call at the end of a run. The check fails if the program printed nothing, but
 // changed its input file or wrote a file next to it, as sed -i and gzip do. The input is only a temporary file, so
 // without the check that work would be lost, and the job's output would be empty.
-func (r *runs) watchInput(path string) (check func() error) {
+func (r *runs) watchInput() (check func() error) {
 	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
 		return func() error { return nil }
 	}
-	before, _ := os.Lstat(path)
-	beside, _ := os.ReadDir(filepath.Dir(path))
+	before, _ := r.input.Lstat(r.madeName)
+	beside, _ := fs.ReadDir(r.input, filepath.Dir(r.madeName))
 	return func() error {
-		after, _ := os.Lstat(path)
-		now, _ := os.ReadDir(filepath.Dir(path))
+		after, _ := r.input.Lstat(r.madeName)
+		now, _ := fs.ReadDir(r.input, filepath.Dir(r.madeName))
 		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(now) == len(beside)
 		if isSame || len(r.output.start) > 0 {
 			return nil
@@ -132,9 +139,9 @@ func (r *runs) watchInput(path string) (check func() error) {
 // run's input file had.
 func (r *runs) gather() error {
 	_, inner, _ := strings.Cut(r.madeName, "/")
-	to := filepath.Join(r.gathered.path(), filepath.Dir(inner), r.made.name)
-	if _, err := os.Lstat(to); err == nil {
+	to := filepath.Join(r.gathered.name, filepath.Dir(inner), r.made.name)
+	if _, err := r.gathered.folder.Lstat(to); err == nil {
 		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", r.name, r.made.name)
 	}
-	return cmp.Or(os.MkdirAll(filepath.Dir(to), 0o777), os.Rename(r.made.path(), to))
+	return r.made.folder.Move(r.made.name, r.gathered.folder, to)
 }

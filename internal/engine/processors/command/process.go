@@ -102,7 +102,8 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 		if l.outFolder != "" {
 			files[1] = files[2]
 		}
-		err = p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
+		attr := &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)}
+		err = cell.Start(command, func() error { return p.spawn(command, attr) })
 	}
 	for i, f := range theirs {
 		if f != nil && (i > 0 || l.stdin == nil) {
@@ -189,8 +190,14 @@ func (p *process) kill() {
 	running := p.terminate()
 	p.signalGroup(syscall.SIGCONT) // a stopped program can't handle SIGTERM
 	waitWhile(running, termGrace)
-	p.signalGroup(syscall.SIGKILL)
+	p.killGroup()
 	killMarked(p.mark, p.pid)
+}
+
+// killGroup kills the program's process group, and everything in its sandbox.
+func (p *process) killGroup() {
+	p.signalGroup(syscall.SIGKILL)
+	p.cell.Kill()
 }
 
 // waitWhile polls a condition until it is false, or the time is over.
@@ -248,11 +255,11 @@ func (p *process) reap() {
 	}
 }
 
-// end kills the rest of the process group of a program that has exited.
+// end kills the rest of the process group and the sandbox of a program that has exited.
 func (p *process) end() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.signalGroup(syscall.SIGKILL)
+	p.killGroup()
 	p.ended = true
 	started.Delete(p)
 	p.limitPipes()

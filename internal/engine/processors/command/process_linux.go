@@ -157,6 +157,7 @@ func withMark(pids []int, start string) (found []int, unsure bool) {
 // Fields of /proc/PID/stat, numbered as in proc(5).
 const (
 	statState    = 3
+	statParent   = 4
 	statGroup    = 5
 	statFlags    = 9
 	statEnvStart = 50

@@ -19,6 +19,7 @@ func enlarge(*os.File) {}
 func marked(string, int) []int  { return nil }
 func markedGroups() []int       { return nil }
 func (*process) writers() []int { return nil }
+func (*process) orphans() []int { return nil }
 
 func nameOfAny(pids []int) string {
 	if len(pids) == 0 {

@@ -37,11 +37,20 @@ func (p *process) members() []int {
 	return slices.DeleteFunc(append(listYounger(p.pid, lastPID()), p.pid), func(pid int) bool { return groupOf(pid) != p.pid })
 }
 
-// family lists the running processes that are in the program's group or have its mark. The list may contain
-// duplicates.
+// orphans lists the running processes that a sandbox's init process has adopted.
+func (p *process) orphans() []int {
+	init := p.cell.Init()
+	if init == 0 {
+		return nil
+	}
+	return slices.DeleteFunc(listYounger(p.pid, lastPID()), func(pid int) bool { return statOf(pid, statParent) != init })
+}
+
+// family lists the running processes that are in the program's group, have its mark, or are orphans in its sandbox.
+// The list may contain duplicates.
 func (p *process) family() []int {
 	found, _ := withMark(listYounger(p.pid, lastPID()), p.mark+"\x00")
-	return append(found, p.members()...)
+	return slices.Concat(found, p.members(), p.orphans())
 }
 
 // writers lists the program's descendants that have its standard output, its standard error or {out} open.
@@ -76,12 +85,15 @@ func nameOfAny(pids []int) string {
 }
 
 // groupOf returns the process group ID of a process, or 0 if the process has ended.
-func groupOf(pid int) int {
+func groupOf(pid int) int { return statOf(pid, statGroup) }
+
+// statOf returns a field of /proc/PID/stat, or 0 if the process has ended.
+func statOf(pid, field int) int {
 	text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/stat")
 	fields := bytes.Fields(text[bytes.LastIndexByte(text, ')')+1:])
-	if len(fields) <= statGroup-statState || bytes.ContainsAny(fields[0], "ZXx") {
+	if len(fields) <= field-statState || bytes.ContainsAny(fields[0], "ZXx") {
 		return 0
 	}
-	group, _ := strconv.Atoi(string(fields[statGroup-statState]))
-	return group
+	value, _ := strconv.Atoi(string(fields[field-statState]))
+	return value
 }

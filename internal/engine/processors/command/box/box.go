@@ -10,7 +10,6 @@ package box
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -50,6 +49,8 @@ type Config struct {
 	Roots []string
 	// ReadOnly lists the Roots that programs may only read.
 	ReadOnly []string
+	// CheckUnwritable refuses a path that a job could change. It may be nil.
+	CheckUnwritable func(path string) error
 	// Group is the path of the control group that the worker's supervisor prepared with DivideGroup. It may be
 	// empty.
 	Group string
@@ -68,6 +69,8 @@ type Box struct {
 	data   []string // bwrap's arguments for data roots, Read and Secrets
 	cache  string   // the cache folder of the user that was passed to For
 	groups groups
+
+	ownSockets bool // each sandbox has its own abstract Unix sockets; see withOwnSockets
 }
 
 // Open detects the available protections. It fails if a required sandbox is unavailable, or if a path in Read
@@ -111,10 +114,15 @@ func (b *Box) openSandbox() (err error) {
 	if b.Sandbox == Off {
 		return nil
 	}
-	if b.bwrap, err = exec.LookPath("bwrap"); err != nil {
+	if b.bwrap, err = b.findBwrap(); err != nil {
 		return err
 	}
 	b.arrange()
+	// Old kernels can't separate abstract sockets, and a setuid bwrap doesn't work if they are separated.
+	b.ownSockets = true
+	if b.try() != nil {
+		b.ownSockets = false
+	}
 	basic := b.system
 	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
 	strict := b.try()
@@ -131,6 +139,19 @@ func (b *Box) openSandbox() (err error) {
 	return nil
 }
 
+// findBwrap returns the path of bubblewrap. That program runs outside the sandbox, so jobs must not be able to
+// replace it.
+func (b *Box) findBwrap() (string, error) {
+	path, err := exec.LookPath("bwrap")
+	if err == nil && b.CheckUnwritable != nil {
+		err = b.CheckUnwritable(path)
+	}
+	if err != nil {
+		return "", err
+	}
+	return path, nil
+}
+
 // try tests the sandbox by running a program in it.
 func (b *Box) try() error {
 	cell, err := b.Cell(0)
@@ -142,13 +163,18 @@ func (b *Box) try() error {
 	if err != nil {
 		return err
 	}
-	defer command.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), tryWithin)
 	defer cancel()
 	try := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
 	try.ExtraFiles = command.More
-	if out, err := try.CombinedOutput(); err != nil {
-		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out))
+	var out bytes.Buffer
+	try.Stderr = &out
+	if err := cell.Start(command, try.Start); err != nil {
+		return err
+	}
+	defer cell.Kill()
+	if err := try.Wait(); err != nil {
+		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out.Bytes()))
 	}
 	return nil
 }
@@ -176,18 +202,4 @@ func withResolved(path string) []string {
 		return []string{path, real}
 	}
 	return []string{path}
-}
-
-// removeAll removes a program's folder, even if the program has removed permissions in it.
-func removeAll(folder string) error {
-	if err := os.RemoveAll(folder); err == nil {
-		return nil
-	}
-	unlock := func(path string, entry os.DirEntry, _ error) error {
-		if entry == nil || !entry.IsDir() {
-			return nil
-		}
-		return os.Chmod(path, 0o700)
-	}
-	return errors.Join(filepath.WalkDir(folder, unlock), os.RemoveAll(folder))
 }

@@ -34,8 +34,7 @@ func (b *Box) arrange() {
 	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
 	b.seen = slices.Concat(systemFolders, roots)
 	// Don't use --die-with-parent: when a program exits, that option would kill its children while they are still
-	// writing. Instead, the sandbox ends when its init process is killed. That process is in the program's process
-	// group, and has the environment variable by which the worker finds the program's processes.
+	// writing. Instead, Cell.Kill ends the sandbox.
 	b.system = []string{"--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
 	if root { // keep only the capability to ignore file permissions
@@ -121,10 +120,11 @@ func (b *Box) hide(path string) []string {
 
 // arguments returns bwrap's arguments for one program.
 func (b *Box) arguments(c *Cell, folder, tables string) []string {
-	home := []string{"--bind", c.own, c.home}
+	own := c.own.Path(".")
+	home := []string{"--bind", own, c.home}
 	all := slices.Concat(b.system, home, b.data)
 	// Mount the home folder last, because the worker's temporary folder may be hidden.
-	if c.home == c.own {
+	if c.home == own {
 		all = slices.Concat(b.system, b.data, home)
 	}
 	for _, path := range append([]string{folder}, c.shared...) {

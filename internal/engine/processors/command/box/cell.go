@@ -6,14 +6,17 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/internal/engine/lent"
 )
 
 // Cell confines one program and its descendants. A nil Cell confines nothing.
 type Cell struct {
 	box   *Box
-	own   string // the program's private folder
-	home  string // the path of the private folder inside the sandbox
-	group *group // nil without control groups
+	own   *lent.Folder // the program's private folder
+	home  string       // the path of the private folder inside the sandbox
+	group *group       // nil without control groups
+	init  *os.Process  // the sandbox's first process; nil without a sandbox, and before Start
 
 	shared []string // the extra folders that were passed to Share
 }
@@ -23,11 +26,11 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	if b == nil {
 		return nil, nil
 	}
-	own, err := os.MkdirTemp(b.Temp, "program-")
+	own, err := lent.Make(b.Temp, "program-")
 	if err != nil {
 		return nil, fmt.Errorf("make a folder for a program: %w", err)
 	}
-	c := &Cell{box: b, own: own, home: own}
+	c := &Cell{box: b, own: own, home: own.Path(".")}
 	if c.Sandboxed() && !b.sees("/tmp") {
 		c.home = "/tmp"
 	}
@@ -65,10 +68,18 @@ type Command struct {
 	Argv, Env []string
 	// More lists additional open files for the program. They get the descriptors 3, 4 and so on.
 	More []*os.File
+
+	handshake handshake // empty without a sandbox
 }
 
-// Close closes the command's files. Call it after starting the command.
+// Close closes the command's files. Call it if the command won't be started.
 func (c *Command) Close() {
+	c.closeMore()
+	c.handshake.info.Close()
+	c.handshake.block.Close()
+}
+
+func (c *Command) closeMore() {
 	for _, file := range c.More {
 		file.Close()
 	}
@@ -100,20 +111,25 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	if !c.Sandboxed() {
 		return &Command{Path: path, Argv: argv, Env: env}, nil
 	}
-	ways := withResolved(path)
-	for _, at := range ways {
-		if !c.box.sees(at) && (folder == "" || !inside(folder, at)) {
-			return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
+	// The path of an uploaded program is hostile, so only the sandbox resolves it.
+	if isUpload := folder != "" && inside(folder, path); !isUpload {
+		ways := withResolved(path)
+		for _, at := range ways {
+			if !c.box.sees(at) {
+				return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders, and --python-env default=VENV a Python environment)", at)
+			}
 		}
+		path = ways[0]
 	}
 	filter, err := keyringFilter()
 	if err != nil {
 		return nil, err
 	}
 	own, arguments := splitEnv(env)
-	line := slices.Concat([]string{"bwrap", "--args", "3", "--seccomp", "4"}, c.box.arguments(c, folder, tables), []string{"--", ways[0]}, argv[1:])
+	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
+	line := slices.Concat([]string{"bwrap"}, pipes, c.box.arguments(c, folder, tables), []string{"--", path}, argv[1:])
 	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
-	if err := errors.Join(command.pipe(arguments), command.pipe(filter)); err != nil {
+	if err := errors.Join(command.pipe(arguments), command.pipe(filter), command.openHandshake()); err != nil {
 		command.Close()
 		return nil, err
 	}
@@ -164,5 +180,8 @@ func (c *Cell) Close() error {
 	if c == nil {
 		return nil
 	}
-	return errors.Join(c.group.close(), removeAll(c.own))
+	if c.init != nil {
+		_ = c.init.Release()
+	}
+	return errors.Join(c.group.close(), c.own.Discard())
 }

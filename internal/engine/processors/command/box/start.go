@@ -1,0 +1,85 @@
+package box
+
+import (
+	"encoding/json"
+	"io"
+	"os"
+	"syscall"
+)
+
+// The worker ends a sandbox by killing its init process, because Linux then kills every process in its PID
+// namespace. A program can change the group, the environment and the files of that process, so none of these
+// identifies it. Instead, bwrap reports the PID, and holds the program back until the worker has a handle to the
+// process. Since Linux 5.3 that handle is a pidfd, which never means another process.
+
+// handshake is the worker's ends of two pipes to bwrap.
+type handshake struct {
+	info  *os.File // bwrap writes the PID of the init process here (--info-fd)
+	block *os.File // the program starts when this is closed (--block-fd)
+}
+
+// openHandshake appends bwrap's ends of the two pipes to More.
+func (c *Command) openHandshake() error {
+	info, theirInfo, err := os.Pipe()
+	if err != nil {
+		return err
+	}
+	c.handshake.info = info
+	c.More = append(c.More, theirInfo)
+	theirBlock, block, err := os.Pipe()
+	if err != nil {
+		return err
+	}
+	c.handshake.block = block
+	c.More = append(c.More, theirBlock)
+	return nil
+}
+
+// Start calls the function start, which must start the command as a child process. It closes the command.
+func (c *Cell) Start(command *Command, start func() error) error {
+	defer command.Close()
+	if !c.Sandboxed() {
+		return start()
+	}
+	var err error
+	if c.box.ownSockets {
+		err = withOwnSockets(start)
+	} else {
+		err = start()
+	}
+	if err != nil {
+		return err
+	}
+	command.closeMore() // so that the read below ends if bwrap exits
+	c.init = findInit(command.handshake.info)
+	return nil
+}
+
+// findInit returns a handle to the process that bwrap reports. It returns nil if bwrap has failed before it made a
+// sandbox. The exit status then reports that failure.
+func findInit(info io.Reader) *os.Process {
+	var reported struct {
+		PID int `json:"child-pid"`
+	}
+	if json.NewDecoder(info).Decode(&reported) != nil || reported.PID <= 0 {
+		return nil
+	}
+	process, _ := os.FindProcess(reported.PID) // it never fails on Unix
+	return process
+}
+
+// Init returns the PID of the sandbox's init process, which adopts the program's orphans. It returns 0 if there is
+// no such process.
+func (c *Cell) Init() int {
+	if c == nil || c.init == nil || c.init.Signal(syscall.Signal(0)) != nil {
+		return 0
+	}
+	return c.init.Pid
+}
+
+// Kill kills all processes in the sandbox, if there is one. It doesn't wait for them.
+func (c *Cell) Kill() {
+	if c != nil && c.init != nil {
+		_ = c.init.Kill() // it fails only if the process has ended
+	}
+}

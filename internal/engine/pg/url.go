@@ -51,7 +51,8 @@ func configOf(rules *network.Rules, text string, reads bool) (*pgx.ConnConfig, e
 
 // applyRules checks that the rules allow every host that the driver may try. It sets each host's certificates, and
 // the password, which must be the same for all hosts. It drops the connection attempts that would send the
-// password without TLS, unless the operator allows them.
+// password without TLS, unless the operator allows them. If any host may only be written, it hides the details of
+// the server's errors.
 func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error {
 	var first string
 	var tries []*pgconn.FallbackConfig
@@ -67,6 +68,9 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 		}
 		if err != nil {
 			return err
+		}
+		if access.CheckReading() != nil {
+			config.BuildFrontend = writeOnlyFrontend
 		}
 		password, _ := access.Password(true)
 		// The rules give this address no credentials. So don't send the certificate from the worker's PGSSLCERT

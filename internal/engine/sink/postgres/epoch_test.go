@@ -41,6 +41,7 @@ func TestPostgres(t *testing.T) {
 		"null_key_note": nullKeyNote, "new_columns": newColumns,
 		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
 		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
+		"write_only_rows": writeOnlyRows, "write_only_errors": writeOnlyErrors, "write_only_connection": writeOnlyConnection,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)

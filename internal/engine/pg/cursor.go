@@ -68,7 +68,8 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 		query += fmt.Sprintf(" WHERE %s <= %s", quote(found.Name), present)
 	}
 	cursor, isStandby := &workpb.Cursor{Column: found.Name, Serial: found.Serial, Identity: found.Identity}, false
-	if err := t.conn.QueryRow(ctx, query).Scan(&cursor.Until, &isStandby); err != nil {
+	err = t.conn.Transact(ctx, begin, func() error { return t.conn.QueryRow(ctx, query).Scan(&cursor.Until, &isStandby) })
+	if err != nil {
 		return nil, t.failed(err)
 	}
 	if isStandby {

@@ -28,18 +28,18 @@ import (
 const connectTimeout = 10 * time.Second
 
 // Connect opens a connection for writing, and sets the session's time zone.
-func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*pgx.Conn, error) {
+func Connect(ctx context.Context, rules *network.Rules, url, zone string) (*Conn, error) {
 	config, err := configOf(rules, url, false)
 	if err != nil {
 		return nil, err
 	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
-	// Set the zone as a startup parameter, because connection poolers pass this one on to the server.
+	// Set the zone as a startup parameter, because connection poolers keep this one for each client.
 	config.RuntimeParams["timezone"] = zone
 	return connect(ctx, rules, config)
 }
 
-func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*pgx.Conn, error) {
+func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) (*Conn, error) {
 	config = config.Copy()
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
 	config.RuntimeParams["client_encoding"] = "UTF8"
@@ -52,15 +52,7 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 		}
 		return nil, Describe("connect to PostgreSQL", err)
 	}
-	// Turn on keepalives. Otherwise, if a worker's machine dies, its locks would stay for hours.
-	_, _ = conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
-	// Set the text formats of values explicitly. With other settings, a value's text could be read back as a
-	// different value.
-	if _, err := conn.Exec(ctx, "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; SET array_nulls = on"); err != nil {
-		conn.Close(context.Background())
-		return nil, Describe("connect to PostgreSQL", err)
-	}
-	return conn, nil
+	return newConn(ctx, conn)
 }
 
 // lacksTLS reports whether the driver's last connection attempt reached a server without TLS. The driver's error
@@ -113,7 +105,7 @@ func Match(names []string, name string) (int, error) {
 
 // Find returns the names of a table and its schema as they are spelled in the database. It leaves unknown names
 // unchanged.
-func Find(ctx context.Context, conn *pgx.Conn, table string) (pgx.Identifier, error) {
+func Find(ctx context.Context, conn *Conn, table string) (pgx.Identifier, error) {
 	const tables = `SELECT relname FROM pg_class WHERE lower(relname::text COLLATE "default") = lower($1) AND relkind IN ('r', 'p', 'v', 'm', 'f') AND `
 	respell := func(name *string, query string, more ...any) error {
 		rows, _ := conn.Query(ctx, query, append([]any{*name}, more...)...) // any error is reported by rows

@@ -14,7 +14,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
-	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -92,7 +91,7 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	if mayLock {
 		start += "; LOCK TABLE " + s.from + " IN ACCESS SHARE MODE"
 	}
-	if _, err := s.conn.Exec(ctx, start); err != nil {
+	if _, err := s.conn.Begin(ctx, start); err != nil {
 		return err
 	}
 	if s.columns, err = s.describe(ctx); err != nil {
@@ -198,7 +197,7 @@ func (s *scan) help(ctx, joining context.Context, snapshot string) error {
 		return nil
 	}
 	defer conn.Close(context.Background())
-	if _, err := conn.Exec(joining, fmt.Sprintf("%s; SET TRANSACTION SNAPSHOT '%s'; LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT", begin, snapshot, s.from)); err != nil {
+	if _, err := conn.Begin(joining, fmt.Sprintf("%s; SET TRANSACTION SNAPSHOT '%s'; LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT", begin, snapshot, s.from)); err != nil {
 		return nil
 	}
 	return s.readRanges(ctx, conn)
@@ -206,7 +205,7 @@ func (s *scan) help(ctx, joining context.Context, snapshot string) error {
 
 // readRanges reads ranges until none is left. The first and the last range are open-ended, so the number of pages
 // need not be exact.
-func (s *scan) readRanges(ctx context.Context, conn *pgx.Conn) error {
+func (s *scan) readRanges(ctx context.Context, conn *Conn) error {
 	rows := s.newRows()
 	for n := s.taken.Add(1); n <= s.ranges; n = s.taken.Add(1) {
 		var pages []string

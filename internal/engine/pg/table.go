@@ -23,7 +23,7 @@ type Table struct {
 	jobspec.PostgresInput
 	rules   *network.Rules
 	config  *pgx.ConnConfig
-	conn    *pgx.Conn
+	conn    *Conn
 	from    string // the SQL after FROM; for a table or a view, its quoted name
 	columns []*column
 }
@@ -45,7 +45,11 @@ func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (
 		return nil, err
 	}
 	if err = t.find(ctx); err == nil {
-		t.columns, err = t.describe(ctx)
+		// Use a transaction, because the formats decide how the constants in a query are parsed.
+		err = t.conn.Transact(ctx, begin, func() (err error) {
+			t.columns, err = t.describe(ctx)
+			return err
+		})
 	}
 	if err != nil {
 		t.Close()

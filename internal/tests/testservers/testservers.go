@@ -1,5 +1,5 @@
-// Package testservers starts real Kafka, PostgreSQL and Iceberg servers on loopback, for tests and benchmarks.
-// They can be killed and restarted.
+// Package testservers starts real Kafka, PostgreSQL, PgBouncer and Iceberg servers on loopback, for tests and
+// benchmarks. They can be killed and restarted.
 package testservers
 
 import (

@@ -10,8 +10,8 @@ import (
 	"syscall"
 )
 
-// asPostgres makes a command run as the user postgres if this process runs as root. PostgreSQL refuses to run as
-// root.
+// asPostgres makes a command run as the user postgres if this process runs as root. PostgreSQL and PgBouncer
+// refuse to run as root.
 func asPostgres(cmd *exec.Cmd, folder string) {
 	known, err := user.Lookup("postgres")
 	if os.Getuid() != 0 || err != nil {

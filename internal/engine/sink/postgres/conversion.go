@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/note"
 )
 
@@ -171,7 +172,7 @@ func (c *conversion) same(array string) string {
 }
 
 // check looks for a value in the rows [from, to) that the column has changed.
-func (c *conversion) check(ctx context.Context, conn *pgx.Conn, report func(*pb.Note), from, to int) error {
+func (c *conversion) check(ctx context.Context, conn *pg.Conn, report func(*pb.Note), from, to int) error {
 	values := c.values[c.offsets[from]:c.offsets[to]]
 	if len(values) == 0 || c.noted {
 		return nil

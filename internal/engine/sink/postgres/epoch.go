@@ -75,8 +75,8 @@ func (t *Table) takeOver(ctx context.Context) error {
 	const lockTimedOut = "55P03"
 	t.owner = rand.Text()
 	for {
-		err := pgx.BeginTxFunc(ctx, t.conn, pgx.TxOptions{BeginQuery: "BEGIN; SET LOCAL lock_timeout = '1s'; " + endIfFrozen}, func(tx pgx.Tx) error {
-			_, err := tx.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
+		err := t.conn.Transact(ctx, "BEGIN; SET LOCAL lock_timeout = '1s'; "+endIfFrozen, func() error {
+			_, err := t.conn.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
 				ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, t.job, t.owner)
 			return err
 		})
@@ -97,7 +97,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	}
 	// Check constraints at once. A deferred constraint would fail at the commit, when it is too late to set the
 	// row aside.
-	tx, err := t.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; " + endIfFrozen})
+	tx, err := t.conn.Begin(ctx, "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; "+endIfFrozen)
 	if err != nil {
 		return describe("write to PostgreSQL", err)
 	}

@@ -44,7 +44,7 @@ type session struct {
 	to    *pb.PostgresSink
 	rules *network.Rules
 	zone  string         // the job's time zone
-	conn  *pgx.Conn      // nil before connect
+	conn  *pg.Conn       // nil before connect
 	name  pgx.Identifier // the output table's name, as the database spells it
 }
 

@@ -82,7 +82,7 @@ func (r *rows) clear() {
 }
 
 // copy adds the rows [from, to) to a table, and then checks whether any value was changed when it was stored.
-// After an error, the caller must not commit the rows.
+// The caller begins a transaction, for its settings, and must not commit the rows after an error.
 func (r *rows) copy(ctx context.Context, table, leadingNames string, from, to int) error {
 	statement := fmt.Sprintf("COPY %s (%s%s) FROM STDIN", table, leadingNames, nameList(r.columns))
 	_, err := r.session.conn.PgConn().CopyFrom(ctx, bytes.NewReader(r.text[r.offsets[from]:r.offsets[to]]), statement)

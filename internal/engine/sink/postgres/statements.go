@@ -45,7 +45,7 @@ const endIfFrozen = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
 // locked runs a function in a transaction that holds the advisory lock for name.
 func (s *session) locked(ctx context.Context, name string, do func() error) error {
 	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; " + endIfFrozen
-	return pgx.BeginTxFunc(ctx, s.conn, pgx.TxOptions{BeginQuery: begin}, func(pgx.Tx) error {
+	return s.conn.Transact(ctx, begin, func() error {
 		if err := s.lock(ctx, name); err != nil {
 			return err
 		}

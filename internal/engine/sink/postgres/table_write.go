@@ -100,7 +100,9 @@ func (w *writer) connect(schema *arrow.Schema) (err error) {
 // flush sends the waiting rows.
 func (w *writer) flush() error {
 	defer w.waiting.clear()
-	return w.table.describe(w.waiting.copy(w.ctx, w.session.beside(w.table.staging), "_millrace_attempt, _millrace_row, ", 0, w.waiting.count()))
+	return w.table.describe(w.session.conn.Transact(w.ctx, "BEGIN", func() error {
+		return w.waiting.copy(w.ctx, w.session.beside(w.table.staging), "_millrace_attempt, _millrace_row, ", 0, w.waiting.count())
+	}))
 }
 
 // addColumns adds the result's columns to the staging table, unless another attempt has done so, and returns them.

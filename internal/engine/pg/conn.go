@@ -1,0 +1,60 @@
+package pg
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// Conn is a connection to a database, or to a connection pooler in front of one.
+//
+// A pooler in transaction mode may run each transaction on another server connection, which other clients use
+// too. A setting for the session would reach those clients, and our next transaction could lack it. So each
+// transaction sets what it needs, with SET LOCAL. A statement must run in a transaction from Begin or Transact if
+// it converts values to or from text, or if it holds a lock while the server waits for this process.
+type Conn struct {
+	*pgx.Conn
+	settings string // the statements that each transaction runs first
+}
+
+// The settings use SET LOCAL and not set_config, because a SELECT would take the transaction's snapshot too early.
+const (
+	// formats sets the text formats of values. With other formats, a value's text could be read back as a
+	// different value.
+	formats = "SET LOCAL DateStyle = ISO; SET LOCAL IntervalStyle = postgres; SET LOCAL extra_float_digits = 3; SET LOCAL array_nulls = on"
+	// keepalives makes the server notice if a worker's machine dies. Otherwise its locks would stay for hours.
+	keepalives = "SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3"
+)
+
+// newConn chooses the settings of a new connection. It leaves out the keepalives if the server refuses them, as
+// another database that speaks PostgreSQL's protocol may.
+//
+// Without a pooler, the keepalives also stay on between transactions, so that a dead worker's idle connections
+// end too. A pooler is recognized by its process ID: it gives its clients an invented one.
+func newConn(ctx context.Context, conn *pgx.Conn) (*Conn, error) {
+	const keepIfDirect = "SELECT set_config(name, setting, false) FROM pg_settings WHERE name LIKE 'tcp_keepalives%%' AND pg_backend_pid() = %d"
+	_, err := conn.Exec(ctx, keepalives+"; "+fmt.Sprintf(keepIfDirect, conn.PgConn().PID()))
+	switch {
+	case err == nil:
+		return &Conn{Conn: conn, settings: formats + "; " + keepalives}, nil
+	case conn.IsClosed():
+		return nil, Describe("connect to PostgreSQL", err)
+	}
+	return &Conn{Conn: conn, settings: formats}, nil
+}
+
+// Begin starts a transaction that has the connection's settings. The argument begin is a BEGIN statement, and
+// other statements may follow it. If one of those fails, the caller must close the connection.
+func (c *Conn) Begin(ctx context.Context, begin string) (pgx.Tx, error) {
+	return c.BeginTx(ctx, c.options(begin))
+}
+
+// Transact runs a function in a transaction like that of Begin, and commits unless the function fails.
+func (c *Conn) Transact(ctx context.Context, begin string, do func() error) error {
+	return pgx.BeginTxFunc(ctx, c.Conn, c.options(begin), func(pgx.Tx) error { return do() })
+}
+
+func (c *Conn) options(begin string) pgx.TxOptions {
+	return pgx.TxOptions{BeginQuery: begin + "; " + c.settings}
+}

@@ -187,6 +187,25 @@ func (m *memberFile) Close() error {
 	return m.archive.Close()
 }
 
+// limitedMember reads the content of a member that is itself a compressed file, such as a.zip/b.gz. The archive's
+// table of contents has only the size of b.gz, so the archive's limit is applied while the content is read.
+type limitedMember struct {
+	content io.Reader
+	left    int64 // the bytes that may still be read; negative once the limit is passed
+}
+
+var errMemberTooLarge = errors.New("the member passes its archive's limit")
+
+// Read returns the next bytes. Once the limit is passed, all reads fail.
+func (l *limitedMember) Read(p []byte) (int, error) {
+	n, err := l.content.Read(p)
+	l.left -= int64(n)
+	if l.left < 0 {
+		return 0, errMemberTooLarge
+	}
+	return n, err
+}
+
 // memberVersion returns a cache key that changes whenever the content of a member or an archive changes. For an
 // uploaded file, the key differs from job to job, because the file's path and time come from the client and can't
 // be trusted.

@@ -149,6 +149,10 @@ func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decomp
 		d.Close()
 		return nil, err
 	}
+	// Limit the content before a section skips a part of it, so that the skipped bytes count too.
+	if f.GetMember() != nil && jobspec.Compresses(f.GetCompression()) {
+		d.in = &limitedMember{content: d.in, left: unpackLimit(Stored(f))}
+	}
 	if skipped(f) > 0 && jobspec.Compresses(f.GetCompression()) {
 		d.in = skipping(d.in, f.GetSection())
 	}
@@ -270,6 +274,9 @@ func (d *decompressor) failed(err error) error {
 	}
 	if changed := verify(d.file, d.fragment); changed != nil {
 		return changed
+	}
+	if errors.Is(err, errMemberTooLarge) {
+		return tooLarge(Stored(d.fragment))
 	}
 	if errors.Is(err, xz.ErrMemlimit) {
 		return processor.Fatal("%s: its xz data needs a dictionary of over %d MiB: use a pipe, as in xz -dc FILE | millrace run … -",

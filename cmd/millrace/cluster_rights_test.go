@@ -76,7 +76,7 @@ func TestDefaultPythonEnvironment(t *testing.T) {
 	c.done(c.submit("-q", "--python", "f.py:f", "a.txt"), "line\naa\n")
 }
 
-// A worker starts Python outside the sandbox, so a job must not be able to put a module on the import path.
+// All users share a worker's Python environment, so a job must not be able to put a module on the import path.
 func TestWorkerRefusesAWritableImportPath(t *testing.T) {
 	w := parallel(t, map[string]string{"data/project/m.py": ""})
 	setup := exec.Command("sh", "-ec", `"$0" -m venv --without-pip venv; echo "$PWD/data/project" >$(echo venv/lib/*/site-packages)/project.pth`, realPython(t))

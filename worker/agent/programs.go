@@ -127,22 +127,16 @@ func (a *Agent) hasDefaultPython() bool {
 	return has
 }
 
-// findPythons inspects the worker's Python environments. It runs their interpreters outside the sandbox, so jobs
-// must not be able to change the environments.
+// findPythons inspects the worker's Python environments. It refuses an environment that a job could change.
 func (a *Agent) findPythons() error {
 	a.pythons = map[string]python.Environment{}
 	for name, path := range a.config.PythonEnvs {
-		err := a.config.Roots.CheckUnwritable(path)
-		if err == nil {
-			a.pythons[name], err = python.Inspect(path)
-		}
-		for _, folder := range a.pythons[name].ImportPath { // an editable install adds a folder outside the environment
-			err = cmp.Or(err, a.config.Roots.CheckUnwritable(folder))
-		}
+		env, err := python.Inspect(path, a.config.Roots.CheckUnwritable)
 		if err != nil {
 			return fmt.Errorf("--python-env %s=%s: %w", name, path, err)
 		}
-		a.log.Info("Python environment", "name", name, "version", a.pythons[name].Version)
+		a.pythons[name] = env
+		a.log.Info("Python environment", "name", name, "version", env.Version)
 	}
 	return nil
 }

@@ -20,18 +20,20 @@ type Environment struct {
 	Version string
 	// Paths are the folders and files that the interpreter needs in a sandbox.
 	Paths []string
-	// ImportPath is sys.path. The interpreter may run code from these folders whenever it starts.
-	ImportPath []string
 }
 
-const (
-	inspectWithin = 30 * time.Second
-	inspection    = `import sys; print("%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable), *sys.path, sep="\n")`
-)
-
-// Inspect runs a Python interpreter and describes its environment. The path names either the interpreter or the
-// folder of a virtual environment.
-func Inspect(path string) (Environment, error) {
+// Inspect describes a Python environment. The path names either the interpreter or the folder of a virtual
+// environment. The function check must refuse each path that a job could change or create.
+//
+// The interpreter runs outside the sandbox, and its answer decides what later sandboxes can read. So it must not
+// run a job's code. Inspect has three steps:
+//
+//  1. It checks the files that the interpreter may load at its start.
+//  2. It runs the interpreter with -I -S, which loads only the standard library.
+//  3. It reads the .pth files as text, and checks each listed path, whether or not the path exists.
+//
+// A job can't change a path that has passed the check, so the path is safe to use afterwards.
+func Inspect(path string, check func(path string) error) (Environment, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return Environment{}, err
@@ -39,28 +41,89 @@ func Inspect(path string) (Environment, error) {
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		path = filepath.Join(path, "bin", "python3")
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), inspectWithin)
-	defer cancel()
-	out, err := exec.CommandContext(ctx, path, "-I", "-c", inspection).Output()
-	lines := strings.Split(strings.TrimSpace(string(out)), "\n")
-	if err == nil && len(lines) < 4 {
-		err = errors.New("the program doesn't answer like Python 3")
+	in := &inspector{check: check, libraries: map[string]bool{}, sites: map[string]bool{}}
+	if err := in.checkInterpreter(path); err != nil {
+		return Environment{}, err
 	}
+	found, err := askLayout(path)
 	if err != nil {
 		return Environment{}, fmt.Errorf("%w; give the folder of a virtual environment, or an interpreter", err)
 	}
-	paths := append(slices.Clone(lines[1:4]), path)
-	for _, folder := range lines[4:] {
-		isInside := strings.HasPrefix(folder, lines[1]+"/") || strings.HasPrefix(folder, lines[2]+"/")
-		if holdsOnlyPackages(folder) && !isInside {
+	paths := []string{found.prefix, found.basePrefix, found.baseExecutable, path}
+	if err := in.add(slices.Concat(paths, found.library)...); err != nil {
+		return Environment{}, err
+	}
+	for _, folder := range found.sites {
+		if err := in.addSite(folder); err != nil {
+			return Environment{}, err
+		}
+	}
+	for _, folder := range in.listed {
+		isInside := strings.HasPrefix(folder, found.prefix+"/") || strings.HasPrefix(folder, found.basePrefix+"/")
+		if holdsOnlyPackages(folder) && !isInside && exists(folder) {
 			paths = append(paths, folder)
 		}
 	}
-	return Environment{Interpreter: path, Version: lines[0], Paths: paths, ImportPath: lines[4:]}, nil
+	return Environment{Interpreter: path, Version: found.version, Paths: paths}, nil
 }
 
 // holdsOnlyPackages reports whether a folder on the import path is one that pip installs into. Any other folder,
 // such as the project of an editable install, may hold secrets, so a sandbox shows it only with --allow-read.
 func holdsOnlyPackages(folder string) bool {
 	return filepath.Base(folder) == "site-packages" || filepath.Base(folder) == "dist-packages"
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
+// layout says where an interpreter's files are.
+type layout struct {
+	version, prefix, basePrefix, baseExecutable string
+
+	library []string // the folders and zip files of the standard library
+	sites   []string // the folders whose .pth files a normal start reads; some may be missing
+}
+
+const inspectWithin = 30 * time.Second
+
+// inspection prints a layout as three lines, whose fields are separated by NUL. Before Python 3.14, -S also skips
+// the part of pyvenv.cfg that sets the prefix, so the program repeats that part. With -S, importing site runs no
+// .pth file. The module is asked for the folders because distributions such as Debian change them.
+const inspection = `
+import os, site, sys
+prefixes = [sys.base_prefix, sys.base_exec_prefix]
+here = os.path.dirname(os.path.abspath(sys.executable))
+for folder in here, os.path.dirname(here):
+    if os.path.isfile(folder + "/pyvenv.cfg"):
+        with open(folder + "/pyvenv.cfg", encoding="utf-8") as file:
+            pairs = [line.lower().split("=", 1) for line in file if "=" in line]
+        settings = {key.strip(): value.strip() for key, value in pairs}
+        if settings.get("include-system-site-packages", "true") != "true":
+            prefixes = []
+        sys.prefix = sys.exec_prefix = os.path.dirname(here)
+        break
+names = ["%d.%d.%d" % sys.version_info[:3], sys.prefix, sys.base_prefix, getattr(sys, "_base_executable", sys.executable)]
+for fields in names, sys.path, site.getsitepackages([sys.prefix] + prefixes):
+    print(*fields, sep="\0")
+`
+
+// askLayout runs an interpreter, without its packages.
+func askLayout(interpreter string) (layout, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), inspectWithin)
+	defer cancel()
+	out, err := exec.CommandContext(ctx, interpreter, "-I", "-S", "-c", inspection).Output()
+	if err != nil {
+		return layout{}, err
+	}
+	var lines [][]string
+	for line := range strings.SplitSeq(strings.TrimSpace(string(out)), "\n") {
+		lines = append(lines, strings.Split(line, "\x00"))
+	}
+	if len(lines) != 3 || len(lines[0]) != 4 {
+		return layout{}, errors.New("the program doesn't answer like Python 3")
+	}
+	names := lines[0]
+	return layout{version: names[0], prefix: names[1], basePrefix: names[2], baseExecutable: names[3], library: lines[1], sites: lines[2]}, nil
 }

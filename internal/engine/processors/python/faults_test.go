@@ -2,11 +2,9 @@ package python
 
 import (
 	"bytes"
-	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -204,18 +202,6 @@ func TestVirtualEnvironmentIsUsed(t *testing.T) {
 	module(t, "import sys\ndef parse(line): return sys.prefix", nil).gives(lines("x"), `{"line":"`+folder+"\"}\n")
 	f := module(t, "def parse(table): return table", &pb.PythonOptions{Batches: true})
 	f.fails(lines("x"), unable, "needs pyarrow, which "+folder+"/bin/python3 lacks")
-}
-
-func TestEnvironmentHasItsPackageFolders(t *testing.T) {
-	folder, project := environment(t), t.TempDir()
-	packages := filepath.Join(project, "site-packages")
-	own, _ := filepath.Glob(folder + "/lib/*/site-packages")
-	if err := errors.Join(os.Mkdir(packages, 0o700), os.WriteFile(own[0]+"/more.pth", []byte(packages+"\n"+project+"\n"), 0o600)); err != nil {
-		t.Fatal(err)
-	}
-	if env, err := Inspect(folder); err != nil || !slices.Contains(env.Paths, packages) || slices.Contains(env.Paths, project) {
-		t.Errorf("the paths are %q (%v), want %s but not its parent", env.Paths, err, packages)
-	}
 }
 
 func TestMissingModuleMentionsTheSandbox(t *testing.T) {

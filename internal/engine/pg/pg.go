@@ -60,8 +60,8 @@ func connect(ctx context.Context, rules *network.Rules, config *pgx.ConnConfig) 
 func lacksTLS(err error) bool { return strings.HasSuffix(err.Error(), "server refused TLS connection") }
 
 // fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, subqueries with too many rows,
-// bad data, constraints, logins, unknown databases and schemas, syntax, limits, and triggers' exceptions.
-var fatalClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "54", "P0"}
+// bad data, constraints, logins, unknown databases and schemas, syntax, views' checks, limits, and triggers' exceptions.
+var fatalClasses = []string{"0A", "21", "22", "23", "28", "3D", "3F", "42", "44", "54", "P0"}
 
 // IsFatal reports whether an error would recur on a retry.
 func IsFatal(err *pgconn.PgError) bool { return slices.Contains(fatalClasses, ClassOf(err)) }

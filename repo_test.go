@@ -372,17 +372,17 @@ func TestNoTestSleeps(t *testing.T) {
 	}
 }
 
-// Workers must open a job's files through package roots. That package stays within the data roots, and never
-// blocks on a named pipe.
+// Workers must open a job's files through package roots or lent. These packages stay within their folders, and never
+// block on a named pipe.
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
-		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
+		"roots/", "lent/", "server/", "temp/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
-		"processors/command/out.go", "processors/command/out_files.go", "processors/command/guard_linux.go",
-		"processors/sql/planner.go", "network/access.go",
+		"processors/command/guard_linux.go",
+		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
@@ -392,7 +392,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		inspect(t, path, func(n ast.Node) {
 			s, ok := n.(*ast.SelectorExpr)
 			if ok && slices.Contains(opens, s.Sel.Name) && (isPackage(s.X, "os") || isPackage(s.X, "syscall") || isPackage(s.X, "unix")) {
-				t.Errorf("%s uses %s.%s: use package roots, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
+				t.Errorf("%s uses %s.%s: use package roots or lent, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
 			}
 		})
 	}

@@ -14,7 +14,8 @@
 //   - The worker resolves a hostile name only through an os.Root, so no link leads it out of the folder.
 //   - No open blocks, and the type of a file is checked on the open file. A listing or an Lstat is advice: the name
 //     may mean another file a moment later.
-//   - A path from Path is for programs and messages. A program resolves it inside its own sandbox.
+//   - A path from Path is for programs and messages. A program resolves it inside its own sandbox. The worker may
+//     use it only to fill a new folder, before the first program starts.
 //
 // TestSwapsLeadNowhere checks each method, and TestAPeerSwapsTheFilesOfOut in cmd/millrace checks each use of {out}.
 package lent

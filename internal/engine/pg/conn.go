@@ -2,7 +2,6 @@ package pg
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -29,12 +28,8 @@ const (
 
 // newConn chooses the settings of a new connection. It leaves out the keepalives if the server refuses them, as
 // another database that speaks PostgreSQL's protocol may.
-//
-// Without a pooler, the keepalives also stay on between transactions, so that a dead worker's idle connections
-// end too. A pooler is recognized by its process ID: it gives its clients an invented one.
 func newConn(ctx context.Context, conn *pgx.Conn) (*Conn, error) {
-	const keepIfDirect = "SELECT set_config(name, setting, false) FROM pg_settings WHERE name LIKE 'tcp_keepalives%%' AND pg_backend_pid() = %d"
-	_, err := conn.Exec(ctx, keepalives+"; "+fmt.Sprintf(keepIfDirect, conn.PgConn().PID()))
+	_, err := conn.Exec(ctx, keepalives)
 	switch {
 	case err == nil:
 		return &Conn{Conn: conn, settings: formats + "; " + keepalives}, nil

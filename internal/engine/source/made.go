@@ -20,7 +20,7 @@ import (
 )
 
 // This file reads the output files that a user's program has written for the next step. Those files lie in a
-// lent folder. Each is opened once, and never by its path.
+// lent folder. They are opened only through that folder.
 
 // HasNoRecords reports whether a file name has the extension of a binary format that Millrace can't read as
 // records, such as an image.

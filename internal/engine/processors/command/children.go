@@ -41,17 +41,17 @@ func (p *program) awaitRun(proc *process) {
 		p.endFamily(proc)
 		return
 	}
-	// A sandbox's init process keeps standard error open until it exits, so a closed pipe means that the sandbox
-	// is empty.
+	// A sandbox's init process keeps standard error open until it exits, so a closed pipe means that there is no
+	// child to wait for. A program can fake that, but the method end kills the sandbox anyway.
 	isEmptySandbox := proc.cell.Sandboxed() && isClosed(proc.stderr)
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
 		p.outlasts(proc.report.current(), func() []int { return append(proc.members(), proc.orphans()...) })
 	}
 }
 
-// endFamily kills all remaining children of a run that writes to {out}, so that none of them changes the file
-// by accident while the worker reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a
-// daemon such as gpg-agent, which has left the process group and doesn't have {out} open.
+// endFamily kills all remaining children of a run that writes to {out}, so that the file is complete when the worker
+// reads it. Killing a child fails the run, because {out} may be incomplete. The exception is a daemon such as
+// gpg-agent, which has left the process group and doesn't have {out} open.
 func (p *program) endFamily(proc *process) {
 	family := func() []int { return slices.Concat(proc.members(), proc.orphans(), marked(proc.mark, proc.pid)) }
 	if !p.outlasts(proc.report.current(), family) {
@@ -75,7 +75,7 @@ func (p *program) endDetached(a *processor.Attempt, mark string, program int) {
 }
 
 // outlasts waits up to childGrace for the listed children to exit, and reports whether any is still running. If
-// so, it tells the user that the child is being killed, and the caller must kill it.
+// so, the caller must kill it. The user gets a note with the child's name.
 func (p *program) outlasts(a *processor.Attempt, list func() []int) bool {
 	var left []int
 	waitWhile(func() bool { left = list(); return len(left) > 0 }, childGrace)

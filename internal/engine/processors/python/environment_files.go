@@ -72,7 +72,7 @@ func homes(config string) (folders []string) {
 	for _, line := range linesOf(config) {
 		key, value, _ := strings.Cut(line, "=")
 		home, err := filepath.Abs(strings.TrimSpace(value))
-		if err == nil && strings.EqualFold(strings.TrimSpace(key), "home") {
+		if err == nil && strings.ToLower(strings.TrimSpace(key)) == "home" {
 			folders = append(folders, home)
 		}
 	}

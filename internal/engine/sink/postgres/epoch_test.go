@@ -42,7 +42,7 @@ func TestPostgres(t *testing.T) {
 		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
 		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
 		"write_only_rows": writeOnlyRows, "write_only_errors": writeOnlyErrors, "write_only_connection": writeOnlyConnection,
-		"pooler_keeps_nothing": poolerKeepsNothing, "pooler_changes_connections": poolerChangesConnections, "direct_keepalives": directKeepalives,
+		"pooler_keeps_nothing": poolerKeepsNothing, "pooler_changes_connections": poolerChangesConnections,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)

@@ -127,11 +127,3 @@ func poolerChangesConnections(t *testing.T, db *Table) {
 		t.Errorf("the cursor is %q", got)
 	}
 }
-
-// Without a pooler, keepalives are on between transactions too, so the server closes a dead worker's connections.
-func directKeepalives(t *testing.T, db *Table) {
-	check(t, db.Commit(t.Context(), texts("a"), nil))
-	if got := query(t, db, "SELECT setting FROM pg_settings WHERE name LIKE 'tcp_keepalives%' ORDER BY name"); fmt.Sprint(got) != "[3 10 5]" {
-		t.Errorf("got %s", got)
-	}
-}

@@ -120,9 +120,7 @@ func (b *Box) openSandbox() (err error) {
 	b.arrange()
 	// Old kernels can't separate abstract sockets, and a setuid bwrap doesn't work if they are separated.
 	b.ownSockets = true
-	if b.try() != nil {
-		b.ownSockets = false
-	}
+	b.ownSockets = b.try() == nil
 	basic := b.system
 	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
 	strict := b.try()

@@ -72,7 +72,7 @@ type Command struct {
 	handshake handshake // empty without a sandbox
 }
 
-// Close closes the command's files. Call it if the command won't be started.
+// Close closes the command's files. It may be called several times.
 func (c *Command) Close() {
 	c.closeMore()
 	c.handshake.info.Close()

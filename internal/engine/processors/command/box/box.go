@@ -50,7 +50,7 @@ type Config struct {
 	// ReadOnly lists the Roots that programs may only read.
 	ReadOnly []string
 	// CheckUnwritable refuses a path that a job could change. It may be nil.
-	CheckUnwritable func(path string) error
+	CheckUnwritable func(path string) error `json:"-"`
 	// Group is the path of the control group that the worker's supervisor prepared with DivideGroup. It may be
 	// empty.
 	Group string

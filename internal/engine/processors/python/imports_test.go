@@ -10,6 +10,7 @@ import (
 )
 
 func TestPlantedModulesDoNotRun(t *testing.T) {
+	needPython(t)
 	dir := t.TempDir()
 	t.Chdir(dir)
 	for _, name := range []string{"pickle", "linecache", "json", "beside"} {

@@ -28,6 +28,7 @@ Answer briefly.
 
 func TestPythonSaysWhetherAFunctionIsAsync(t *testing.T) {
 	longtest.SkipUnlessNamed(t)
+	needPython(t)
 	t.Chdir(t.TempDir())
 	if err := os.WriteFile("lib.py", []byte(probedLibrary), 0o644); err != nil {
 		t.Fatal(err)

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -23,15 +22,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
+// noPython is the reason why python3 doesn't run, or nil.
+var noPython error
+
 func TestMain(m *testing.M) {
-	path, err := exec.Command("python3", "-c", "import sys; print(sys.executable)").Output()
-	if err != nil {
-		fmt.Println("SKIPPED: there is no python3:", err)
-		return
+	var path []byte
+	path, noPython = exec.Command("python3", "-c", "import sys; print(sys.executable)").Output()
+	if noPython == nil {
+		// Put the real interpreter first, because a version manager's python3 is a slow wrapper script.
+		os.Setenv("PATH", filepath.Dir(strings.TrimSpace(string(path)))+":"+os.Getenv("PATH"))
 	}
-	// Put the real interpreter first, because a version manager's python3 is a slow wrapper script.
-	os.Setenv("PATH", filepath.Dir(strings.TrimSpace(string(path)))+":"+os.Getenv("PATH"))
 	os.Exit(m.Run())
+}
+
+// needPython skips the test if python3 doesn't run.
+func needPython(t *testing.T) {
+	t.Helper()
+	if noPython != nil {
+		t.Skipf("SKIPPED: there is no python3: %v", noPython)
+	}
 }
 
 // call holds a function under test, and the outcome of its batch.
@@ -57,6 +66,7 @@ func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 
 func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
 	t.Helper()
+	needPython(t)
 	step.Options.Module = text
 	// Detect async functions here, since there is no planner.
 	step.Async = step.Async || strings.Contains(text, "async def parse") || strings.Contains(text, "async def __call__")

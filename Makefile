@@ -26,12 +26,12 @@ test: ## Run the quick tests.
 	go test ./...
 
 skipped: ## Run the quick tests, and name those that they skip, above their package.
-	go test -v ./... | awk '/^ *--- SKIP|^SKIPPED|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
+	go test -v ./... | awk '/^ *--- SKIP|^ok|^FAIL/; /^FAIL/ {failed = 1} END {exit failed}'
 
 long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 60m $$(go list ./... | $(CHOSEN))
 
-# The tests of cmd/millrace and internal/tests/tables only start programs that are built without the detector.
+# The tests of cmd/millrace and internal/tests/tables only start programs, whose packages have their own tests.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
 NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/tables|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // These tests run the clients that docs/guides/api.md shows, against a real cluster.
@@ -18,6 +20,7 @@ import (
 // needPython skips the test if Python lacks one of the modules.
 func needPython(t *testing.T, modules string) {
 	t.Helper()
+	longtest.Skip(t)
 	if out, err := exec.Command("python3", "-c", "import "+modules).CombinedOutput(); err != nil {
 		t.Skipf("SKIPPED: no Python with %s: %v %s", modules, err, out)
 	}

@@ -51,7 +51,7 @@ func (c *cluster) has(id, name string, lines int) {
 func TestKilledWorker(t *testing.T) {
 	for name, padding := range map[string]int{"small outputs": 0, "large outputs": 100_000} {
 		t.Run(name, func(t *testing.T) {
-			c, g := asking(t, 3, "--lease", "10m")
+			c, g := quick(t).asking(3, "--lease", "10m")
 			lines := numbered("line", 9)
 			for i := range lines {
 				lines[i] += strings.Repeat(".", padding)
@@ -69,6 +69,11 @@ func TestKilledWorker(t *testing.T) {
 			c.members["w2"].kill()
 			held["w1"].pass()
 			held["w3"].pass()
+			for again := false; !again; {
+				q := g.expect("another worker runs the batch that the killed worker held")
+				again = q.line == lost.line
+				q.pass()
+			}
 			g.opens()
 			c.ends(id, "done")
 			c.done(c.run("result", id), c.read("in.txt"))
@@ -80,13 +85,16 @@ func TestKilledWorker(t *testing.T) {
 	}
 }
 
-// A worker that joins while a job runs gets some of its batches.
+// A worker that joins while a job runs gets some of its batches. The new worker is given only another worker's
+// address, and finds the coordinator by gossip.
 func TestAddedWorker(t *testing.T) {
-	c, g := asking(t, 1)
+	c, g := quick(t).asking(1, "--lease", "10m")
 	id := c.asks("line", 6)
 	first := g.next()
+	c.seed = c.members["w1"].printed["gossip"]
+	c.env = append(c.env, "MILLRACE_SERVER=")
 	c.start("w2")
-	if second := g.next(); second.worker != "w2" {
+	if second := g.expect("the new worker starts a batch"); second.worker != "w2" {
 		t.Errorf("%s runs %q", second.worker, second.line)
 	} else {
 		second.pass()
@@ -94,6 +102,7 @@ func TestAddedWorker(t *testing.T) {
 	first.pass()
 	g.opens()
 	c.has(id, "line", 6)
+	g.ran(numbered("line", 6))
 }
 
 // After SIGTERM, a worker finishes its running batches and takes no new ones.
@@ -276,7 +285,7 @@ func TestWorkerWithoutTheProgram(t *testing.T) {
 // A coordinator that is killed and restarted keeps its state: ended jobs, the running job with its leases,
 // keys, and cordons.
 func TestCoordinatorRestarts(t *testing.T) {
-	c, g := asking(t, 3)
+	c, g := quick(t).asking(3, "--lease", "10m")
 	c.done(outcome{status: c.run("workers", "cordon", "w3").status}, "")
 	ended := c.begin("--key", "nightly", "--function", "same", c.lines("ended", 3))
 	c.ends(ended, "done")

@@ -5,6 +5,7 @@ package main_test
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -31,6 +32,7 @@ type cluster struct {
 	coordinator *process
 	flags       []string // the coordinator's flags
 	env         []string // the workers' environment
+	seed        string   // the gossip address at which new workers join; by default, the coordinator's
 	members     map[string]*process
 }
 
@@ -38,7 +40,7 @@ type cluster struct {
 // and so on. Each worker has one slot and all permissions. The processes end with the test.
 func (w *world) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
-	if !longtest.Full() {
+	if !w.isQuick && !longtest.Full() {
 		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	c := &cluster{world: w, flags: flags, members: map[string]*process{}}
@@ -91,7 +93,7 @@ func (c *cluster) startProgram(program, name string, flags ...string) *process {
 	if err := os.MkdirAll(temp, 0o755); err != nil {
 		c.Fatal(err)
 	}
-	args := append([]string{"worker", "--join", c.gossip()}, withDefaults(flags, "--log", "debug", "--name", name, "--slots", "1", "--temp-dir", temp)...)
+	args := append([]string{"worker", "--join", cmp.Or(c.seed, c.gossip())}, withDefaults(flags, "--log", "debug", "--name", name, "--slots", "1", "--temp-dir", temp)...)
 	p := c.launch(program, args...)
 	c.members[name] = p
 	return p
@@ -106,7 +108,7 @@ func (c *cluster) attached(name string) {
 // eventually polls until a condition holds. Use it to wait for a change that doesn't appear in any process's log.
 func (c *cluster) eventually(what string, is func() bool) {
 	c.Helper()
-	deadline := time.After(patience)
+	deadline := time.After(c.patience)
 	for tick := time.Tick(50 * time.Millisecond); !is(); {
 		select {
 		case <-tick:
@@ -334,7 +336,7 @@ func (p *process) kill() {
 // waitForLog waits until a process has logged a line with all the words.
 func (c *cluster) waitForLog(p *process, words ...string) {
 	c.Helper()
-	deadline := time.After(patience)
+	deadline := time.After(c.patience)
 	for {
 		said, change := p.log.has(words)
 		if said {
@@ -358,7 +360,7 @@ func (c *cluster) exits(p *process, status int, said ...string) {
 	c.Helper()
 	select {
 	case <-p.done:
-	case <-time.After(patience):
+	case <-time.After(c.patience):
 		c.Fatalf("%q does not end:\n%s", p.cmd.Args, c.logs())
 	}
 	if got := p.cmd.ProcessState.ExitCode(); got != status {

@@ -159,7 +159,7 @@ func TestFunctionsThatFail(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "a\n", "boom.txt": "fine\nboom\n", "stuck.txt": "stuck\n"})
 	w.program = functions
 	got := w.run("run", "--function", "panics", "--retries", "0", "a.txt", "boom.txt")
-	w.want(got, 1, got.stdout, "panicked in", "boom.txt at offset 5: struck boom", "  | goroutine", "main.main")
+	w.want(got, 1, got.stdout, "panicked in", "boom.txt at offset 5: struck boom", "  | goroutine", "runWithFunctions")
 	w.fails(w.run("run", "--function", "endless", "--retries", "0", "--timeout", "2s", "--output", "out", "a.txt", "stuck.txt"), "longer than the 2s", "stuck.txt")
 	w.fails(w.run("run", "--function", "deaf", "--retries", "0", "--timeout", "200ms", "--output", "out", "a.txt"), "longer than the 200ms")
 	w.fails(w.run("run", "--function", "nobody", "a.txt"), `"nobody"`, "ask, count, deaf, double, endless, panics, same, silent")

@@ -11,13 +11,17 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 const deploy = "../../deploy"
 
-// needTool skips the test if a tool is missing, and says how to install it.
+// needTool skips the test if long tests are off. It also skips the test if a tool is missing, and says how to
+// install the tool.
 func needTool(t *testing.T, name, from string) string {
 	t.Helper()
+	longtest.Skip(t)
 	path, err := exec.LookPath(name)
 	if err != nil {
 		t.Skipf("SKIPPED: no %s here to check with; it is in %s", name, from)
@@ -77,6 +81,7 @@ func TestWorkersMayHoldPrograms(t *testing.T) {
 
 func deployed(t *testing.T, name string) string {
 	t.Helper()
+	longtest.Skip(t)
 	text, err := os.ReadFile(filepath.Join(deploy, name))
 	if err != nil {
 		t.Fatal(err)

@@ -100,6 +100,12 @@ func (g *gate) serve(conn net.Conn) {
 // next waits for the next line to arrive at the gate.
 func (g *gate) next() *question {
 	g.Helper()
+	return g.expect("a worker starts a batch")
+}
+
+// expect is like next. If no line arrives, the failure names the event that the test expected.
+func (g *gate) expect(event string) *question {
+	g.Helper()
 	select {
 	case q := <-g.asked:
 		for name, p := range g.members {
@@ -108,8 +114,8 @@ func (g *gate) next() *question {
 			}
 		}
 		return q
-	case <-time.After(patience):
-		g.Fatalf("nobody asks:\n%s", g.logs())
+	case <-time.After(g.patience):
+		g.Fatalf("waited %v in vain until %s:\n%s", g.patience, event, g.logs())
 		return nil
 	}
 }
@@ -125,7 +131,7 @@ func (g *gate) leaves(q *question) {
 	g.Helper()
 	select {
 	case <-q.gone:
-	case <-time.After(patience):
+	case <-time.After(g.patience):
 		g.Fatalf("%s still holds %q:\n%s", q.worker, q.line, g.logs())
 	}
 }

@@ -2,6 +2,8 @@
 
 // These tests run the program as its users do: as a real process, over real files, many of them damaged on
 // purpose. They check the exit status and the messages, and that no process or file is left behind.
+//
+// The tests that begin with quick always run. The others need LONG_TESTS=1.
 package main_test
 
 import (
@@ -21,48 +23,28 @@ import (
 	"testing"
 	"time"
 
-	// Import the program's code, so that go test discards its cached results when that code changes.
-	_ "github.com/millrace/millrace/cmd/cli"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
-// The programs that the tests run, built once.
+// The paths of the programs that the tests run. The test binary itself acts as functions. Without LONG_TESTS=1 it
+// also acts as millrace, and no program is built.
 var millrace, functions, wordcount, gradient string
 
+// actAsProgram is the environment variable that makes the test binary act as a millrace with Go functions.
+const actAsProgram = "MILLRACE_TEST_MAIN"
+
 func TestMain(m *testing.M) {
+	if os.Getenv(actAsProgram) != "" {
+		runWithFunctions()
+	}
 	// Most of these tests wait for timers and other processes, so run two tests per core. The -parallel flag is
 	// parsed later, and can override this.
 	if err := flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))); err != nil {
 		panic(err)
 	}
 	flag.Parse()
-	// Skip all tests in a quick run. The quick tests of the command line are in internal/cli.
-	if !longtest.Enabled() {
-		tellTerminal(skipNotice)
-		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
-		// Without -v, go test hides the notice above. But it recognizes the following line, and shows "[no tests
-		// to run]".
-		fmt.Println("testing: warning: no tests to run")
-		// Don't call m.Run: go test would then cache this result, and reuse it with LONG_TESTS=1.
-		return
-	}
 	os.Exit(buildAndRun(m))
-}
-
-// skipNotice says which tests a plain `go test ./...` skips. This package prints the notice because its result is
-// never cached in such a run, so the notice appears every time.
-const skipNotice = `Without LONG_TESTS=1, go test skips cmd/millrace, the tests that start the program (but for TestEndToEnd),
-those with servers or large sizes, and other slow ones. "make skipped" names them, and "make long" runs them.
-`
-
-// tellTerminal writes directly to the user's terminal, if there is one, because go test hides the output of a
-// package that passes.
-func tellTerminal(text string) {
-	if terminal, err := os.OpenFile("/dev/tty", os.O_WRONLY, 0); err == nil {
-		fmt.Fprint(terminal, text)
-		terminal.Close()
-	}
 }
 
 func buildAndRun(m *testing.M) int {
@@ -75,6 +57,7 @@ func buildAndRun(m *testing.M) int {
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
 	// Make "millrace run" verify its plans, as a cluster would.
 	os.Setenv("MILLRACE_TEST_VERIFY", "1")
+	os.Setenv(actAsProgram, "1")
 	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
@@ -82,16 +65,26 @@ func buildAndRun(m *testing.M) int {
 	return m.Run()
 }
 
-// build builds the programs.
+// build sets the paths of the programs, and builds the programs that only long tests need.
 func build(dir string) error {
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	functions = self
+	if !longtest.Enabled() {
+		millrace = self
+		return nil
+	}
 	millrace = filepath.Join(dir, "millrace")
-	functions, wordcount, gradient = filepath.Join(dir, "functions"), filepath.Join(dir, "wordcount"), filepath.Join(dir, "gradient")
+	wordcount = filepath.Join(dir, "wordcount")
+	gradient = filepath.Join(dir, "gradient")
 	args := []string{"build", "-o", dir}
 	// Add linker flags only if the user has set none. The user's flags may select a faster linker.
 	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") {
 		args = append(args, "-ldflags=-s -w")
 	}
-	cmd := exec.Command("go", append(args, ".", "./testdata/functions", "../../examples/wordcount", "../../examples/gradient")...)
+	cmd := exec.Command("go", append(args, ".", "../../examples/wordcount", "../../examples/gradient")...)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%v: %w\n%s", cmd.Args, err, out)
 	}
@@ -101,20 +94,46 @@ func build(dir string) error {
 // patience is the timeout for a process that hangs. A passing test never reaches it.
 const patience = 5 * time.Minute
 
+// quickPatience replaces patience in the quick tests, so that a broken promise fails them soon.
+const quickPatience = time.Minute
+
 // world is a test's temporary folder and environment, in which it runs processes.
 type world struct {
 	*testing.T
 	dir, temp string
 	program   string
 	env       []string
+	patience  time.Duration // the timeout for each process and each wait
+	isQuick   bool          // the test also runs without LONG_TESTS=1
 }
 
-// place creates a world with files. When the test ends, it checks that the world's processes have exited
-// and left no temporary files.
+// place creates a world with files for a long test. It skips the test unless long tests are on.
 func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
+	longtest.Skip(t)
+	return newWorld(t, files)
+}
+
+// quick creates an empty world for a parallel test that `go test ./...` runs. Such a test takes a few seconds at
+// most, and starts only the programs millrace and functions.
+func quick(t *testing.T) *world {
+	t.Helper()
+	t.Parallel()
+	// LONG_TESTS selects the program, so a cached result must depend on it. The go command notices only the
+	// variables that a test reads, and not those that TestMain reads.
+	longtest.Enabled()
+	w := newWorld(t, nil)
+	w.patience = quickPatience
+	w.isQuick = true
+	return w
+}
+
+// newWorld creates a world with files. When the test ends, it checks that the world's processes have exited
+// and left no temporary files.
+func newWorld(t *testing.T, files map[string]string) *world {
+	t.Helper()
 	dir := awkward.Folder(t)
-	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace}
+	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace, patience: patience}
 	// Use a private state folder, so that the commands list and retry don't see the runs of other tests.
 	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()}
 	if err := os.Mkdir(w.temp, 0o777); err != nil {
@@ -187,7 +206,7 @@ func (w *world) written(folder string) []string {
 
 // command returns a command for the world's program, without starting it.
 func (w *world) command(args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), w.patience)
 	w.Cleanup(cancel)
 	cmd := exec.CommandContext(ctx, w.program, args...)
 	cmd.Dir = w.dir

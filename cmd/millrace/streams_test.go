@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -187,6 +188,7 @@ func TestStreamsAreExact(t *testing.T) {
 // serve starts a server, or skips the test if the server is not installed.
 func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
 	t.Helper()
+	longtest.Skip(t)
 	s, err := start()
 	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)

@@ -67,7 +67,7 @@ func newWorld(t *testing.T, files map[string]string) *world {
 }
 
 // newSerialWorld is like makeWorld, and also marks the test as slow. Together, the tests that start
-// processes take many minutes, so `go test ./...` runs only TestEndToEnd.
+// processes take many minutes, so `go test ./...` runs only TestEndToEnd of them.
 func newSerialWorld(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	longtest.SkipUnlessNamed(t)

@@ -1,5 +1,6 @@
-// Command functions is a millrace with functions that misbehave, for tests.
-package main
+//go:build unix
+
+package main_test
 
 import (
 	"bufio"
@@ -53,7 +54,8 @@ func askFor(ctx context.Context, line string) error {
 	return nil
 }
 
-func main() {
+// runWithFunctions runs the command line with Go functions, some of which misbehave, and exits.
+func runWithFunctions() {
 	cli.Main(
 		worker.Map("panics", func(line string, emit func(string)) error {
 			if strings.Contains(line, "boom") {

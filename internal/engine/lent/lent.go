@@ -52,6 +52,9 @@ func Open(path string) (*Folder, error) {
 	return &Folder{root}, nil
 }
 
+// Of returns a folder that is already open.
+func Of(root *os.Root) *Folder { return &Folder{root} }
+
 // Path returns the path at which a program finds a name. The name "." is the folder itself.
 func (f *Folder) Path(name string) string { return filepath.Join(f.root.Name(), name) }
 
@@ -129,14 +132,21 @@ func (f *Folder) Move(name string, to *Folder, as string) error {
 	return nil
 }
 
-// Remove removes an entry and everything below it. It follows no link that it finds there.
-func (f *Folder) Remove(name string) error { return f.root.RemoveAll(name) }
+// Remove removes an entry and everything below it, even if a program has taken permissions away there. It follows
+// no link that it finds.
+func (f *Folder) Remove(name string) error {
+	err := f.root.RemoveAll(name)
+	if errors.Is(err, fs.ErrPermission) {
+		f.unlock(name)
+		err = f.root.RemoveAll(name)
+	}
+	return err
+}
 
 // Close closes the folder, and leaves its files. It may be called several times.
 func (f *Folder) Close() { _ = f.root.Close() }
 
-// Discard removes the folder with its content, even if a program has taken permissions away in it, and closes it.
-// A nil Folder has nothing to remove.
+// Discard removes the folder with its content, and closes it. A nil Folder has nothing to remove.
 func (f *Folder) Discard() error {
 	if f == nil {
 		return nil
@@ -144,7 +154,7 @@ func (f *Folder) Discard() error {
 	defer f.Close()
 	err := f.empty()
 	if errors.Is(err, fs.ErrPermission) {
-		f.unlock()
+		_ = os.Chmod(f.root.Name(), 0o700) // by its path, because a locked root can't resolve even "."
 		err = f.empty()
 	}
 	if err == nil {
@@ -174,10 +184,11 @@ func (f *Folder) empty() error {
 	return err
 }
 
-// unlock gives the worker all permissions on each folder. Errors are ignored, because the removal reports them.
-func (f *Folder) unlock() {
-	_ = os.Chmod(f.root.Name(), 0o700) // a locked root can't resolve even "."
-	_ = fs.WalkDir(f, ".", func(name string, entry fs.DirEntry, err error) error {
+// unlock gives the worker all permissions on an entry, and on each folder below it. Errors are ignored, because the
+// removal reports them.
+func (f *Folder) unlock(top string) {
+	_ = f.root.Chmod(top, 0o700)
+	_ = fs.WalkDir(f, top, func(name string, entry fs.DirEntry, err error) error {
 		if err == nil && entry.IsDir() {
 			_ = f.root.Chmod(name, 0o700)
 		}

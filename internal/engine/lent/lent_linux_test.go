@@ -41,7 +41,7 @@ func TestSwapsLeadNowhere(t *testing.T) {
 		"Move from": func(f *Folder, name string) { _ = f.Move(name, f, "moved") },
 		"Move to":   func(f *Folder, name string) { _ = f.Move("own", f, name) },
 		"Remove":    func(f *Folder, name string) { _ = f.Remove(name) },
-		"unlock":    func(f *Folder, _ string) { f.unlock() },
+		"unlock":    (*Folder).unlock,
 	}
 	parent := t.TempDir()
 	for trap, plant := range traps {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/private"
 )
 
@@ -136,7 +137,7 @@ func (c *cleaner) remove(dir *os.Root) error {
 		if entry.Name() == lockName {
 			continue
 		}
-		if err := dir.RemoveAll(entry.Name()); err != nil {
+		if err := lent.Of(dir).Remove(entry.Name()); err != nil {
 			return err
 		}
 	}

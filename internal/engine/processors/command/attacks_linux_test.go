@@ -369,3 +369,60 @@ func TestABwrapThatJobsCanReplaceIsNotRun(t *testing.T) {
 		t.Errorf("it ran: %v", err)
 	}
 }
+
+// A program can pass a descriptor of any folder that it sees to another job, which keeps it after the sandbox has
+// ended. Here the test takes the descriptors itself.
+func TestMasksOutlastTheirSandbox(t *testing.T) {
+	f := newFort(t)
+	s := New(&workpb.CommandStep{Argv: []string{"sh", "-c", "echo; exec sleep 1000"}}, f.Box)
+	defer s.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var data, proc *os.Root
+	var first watched
+	_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) {
+		defer cancel()
+		for key := range started.Range {
+			init := strconv.Itoa(key.(*process).cell.Init())
+			first = watch(t, init)
+			data, _ = os.OpenRoot("/proc/" + init + "/root" + f.dir + "/data")
+			proc, _ = os.OpenRoot("/proc/" + init + "/root/proc")
+		}
+	}})
+	if data == nil || proc == nil {
+		t.Skip("SKIPPED: the test can't open the sandbox's folders")
+	}
+	defer data.Close()
+	defer proc.Close()
+	first.gone(t, "the sandbox")
+	if _, err := data.ReadFile("in.txt"); err != nil {
+		t.Fatal(err)
+	}
+	if key, err := data.ReadFile("pki/gossip.key"); err == nil {
+		t.Errorf("the mask is gone: %s", key)
+	}
+	if file, err := proc.OpenFile("sys/kernel/core_pattern", os.O_WRONLY, 0); err == nil {
+		file.Close()
+		t.Error("the kernel's settings can be changed")
+	}
+}
+
+// The worker's temporary folder and the caches are hidden, but a program still gets its own folders in them.
+func TestOwnFoldersBelowAMask(t *testing.T) {
+	f := newFort(t)
+	config := f.Config
+	config.Roots, config.Cache = []string{f.dir}, f.dir+"/cache"
+	b, err := box.Open(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	script := "set -e; touch ~/own ~/.cache/model; test ! -e " + f.dir + "/temp/other-job; echo made >{out}"
+	step := &workpb.CommandStep{Argv: []string{script}, ReadsStdin: true, Out: workpb.OutUse_OUT_USE_CONTENT, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}
+	s := New(step, b.For("ann", nil))
+	defer s.Close()
+	a, out := newAttempt(t), &sink{}
+	a.TempDir = func() (string, error) { return f.dir + "/temp", nil }
+	if err := s.Run(t.Context(), &a.Attempt, texts("a\n"), out); err != nil || out.String() != "made\n" {
+		t.Errorf("got %q, %v", out, err)
+	}
+}

@@ -67,6 +67,7 @@ type Box struct {
 	seen   []string // the folders that programs see
 	system []string // bwrap's arguments for namespaces and system folders
 	data   []string // bwrap's arguments for data roots, Read and Secrets
+	masks  []string // bwrap's arguments that hide the Secrets; see lockMasks
 	cache  string   // the cache folder of the user that was passed to For
 	groups groups
 
@@ -118,22 +119,31 @@ func (b *Box) openSandbox() (err error) {
 		return err
 	}
 	b.arrange()
-	// Old kernels can't separate abstract sockets, and a setuid bwrap doesn't work if they are separated.
-	b.ownSockets = true
-	b.ownSockets = b.try() == nil
-	basic := b.system
-	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
-	strict := b.try()
-	if strict == nil {
-		return nil
-	}
-	b.system = basic
+	masks := b.masks
+	b.masks = nil
 	if err := b.try(); err != nil {
 		b.bwrap = ""
 		return err
 	}
-	b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
-		"reason", strict, "hint", "install bubblewrap 0.8 or later, without setuid")
+	// Add each further protection that works on this machine.
+	b.ownSockets = true
+	b.ownSockets = b.try() == nil // it fails on old kernels, and with a setuid bwrap
+	basic := b.system
+	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
+	if err := b.try(); err != nil {
+		b.system = basic
+		b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
+			"reason", err, "hint", "install bubblewrap 0.8 or later, without setuid")
+	}
+	b.masks = masks
+	if len(masks) == 0 {
+		return nil
+	}
+	if err := b.try(); err != nil {
+		b.masks = nil
+		b.Logger.Warn("two jobs together can read the worker's keys, settings or temporary files, because these lie in a folder that programs see",
+			"reason", err, "hint", "move them to a folder such as /var/lib/millrace, or let bubblewrap run inside bubblewrap", "mounts", masks)
+	}
 	return nil
 }
 
@@ -200,4 +210,13 @@ func withResolved(path string) []string {
 		return []string{path, real}
 	}
 	return []string{path}
+}
+
+// resolved returns the absolute form of a path, with its symbolic links resolved.
+func resolved(path string) string {
+	paths := withResolved(path)
+	if len(paths) == 0 {
+		return path
+	}
+	return paths[len(paths)-1]
 }

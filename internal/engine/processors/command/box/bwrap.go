@@ -49,8 +49,9 @@ func (b *Box) arrange() {
 	if _, err := os.Stat("/proc/keys"); err == nil { // hide this file, which lists the names of the worker's keys
 		b.system = append(b.system, "--ro-bind", "/dev/null", "/proc/keys")
 	}
-	if root { // mount these read-only, so that root can't change kernel settings
-		b.system = append(b.system, readable([]string{"/proc/sys", "/proc/sysrq-trigger"})...)
+	// Root could change kernel settings in /proc. Covering only those files is not enough; see lockMasks.
+	if root {
+		b.system = append(b.system, "--remount-ro", "/proc")
 	}
 	for _, root := range roots {
 		if root != "/" {
@@ -72,7 +73,11 @@ func (b *Box) arrange() {
 	}
 	for _, secret := range slices.Concat(b.Secrets, []string{settings, b.Temp, b.Cache}) {
 		for _, path := range withResolved(secret) {
-			b.data = append(b.data, b.hide(path)...)
+			option, target := b.hide(path)
+			if option != nil {
+				b.data = slices.Concat(b.data, option, []string{target})
+				b.masks = slices.Concat(b.masks, option, []string{resolved(target)})
+			}
 		}
 	}
 }
@@ -96,13 +101,13 @@ func readable(paths []string) (arguments []string) {
 	return arguments
 }
 
-// hide returns the bwrap arguments that hide a path. If the path is a file, its whole folder is hidden, because a
-// renewed key is first written to that folder under another name. If programs need the folder, only the file is
-// hidden.
-func (b *Box) hide(path string) []string {
+// hide returns the bwrap option that hides a path, and the path to apply it to. If the path is a file, its whole
+// folder is hidden, because a renewed key is first written to that folder under another name. If programs need the
+// folder, only the file is hidden.
+func (b *Box) hide(path string) (option []string, target string) {
 	info, err := os.Stat(path)
 	if err != nil || !b.sees(path) {
-		return nil
+		return nil, ""
 	}
 	folder := path
 	if !info.IsDir() {
@@ -111,11 +116,30 @@ func (b *Box) hide(path string) []string {
 	needed := func(seen string) bool { return inside(folder, seen) }
 	switch {
 	case !slices.ContainsFunc(slices.Concat(shared, b.seen), needed):
-		return []string{"--tmpfs", folder}
+		return []string{"--tmpfs"}, folder
 	case !info.IsDir():
-		return []string{"--ro-bind", "/dev/null", path}
+		return []string{"--ro-bind", "/dev/null"}, path
 	}
-	return nil
+	return nil, ""
+}
+
+// lockMasks returns the start of a sandbox's command line, up to the options of its bwrap.
+//
+// A mask is a mount that hides a secret inside a visible folder. When a sandbox ends, Linux takes its mounts apart.
+// Another job that has got a descriptor of the visible folder then sees the secret. Only locked mounts stay in
+// place, which are those that a user namespace has inherited; see mount_namespaces(7). So an outer bwrap mounts the
+// masks, and the sandbox inherits them. The argument needed lists the program's folders, which a mask may cover.
+func (b *Box) lockMasks(needed []string) []string {
+	if len(b.masks) == 0 {
+		return []string{"bwrap"}
+	}
+	line := append([]string{"bwrap", "--dev-bind", "/", "/"}, b.masks...)
+	for _, path := range needed {
+		if path != "" {
+			line = append(line, "--bind", resolved(path), resolved(path))
+		}
+	}
+	return append(line, "--", b.bwrap, "--unshare-user")
 }
 
 // arguments returns bwrap's arguments for one program.

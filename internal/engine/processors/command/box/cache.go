@@ -43,8 +43,7 @@ func (b *Box) openCache() {
 		b.Cache = ""
 		return
 	}
-	paths := withResolved(b.Cache)
-	b.Cache = paths[len(paths)-1]
+	b.Cache = resolved(b.Cache)
 }
 
 // NoCache is the warning for a cache folder that can't be used.

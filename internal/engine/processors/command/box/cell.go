@@ -127,7 +127,8 @@ func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Comman
 	}
 	own, arguments := splitEnv(env)
 	pipes := []string{"--args", "3", "--seccomp", "4", "--info-fd", "5", "--block-fd", "6"}
-	line := slices.Concat([]string{"bwrap"}, pipes, c.box.arguments(c, folder, tables), []string{"--", path}, argv[1:])
+	bwrap := c.box.lockMasks(append([]string{c.own.Path("."), c.box.cache, folder, tables}, c.shared...))
+	line := slices.Concat(bwrap, pipes, c.box.arguments(c, folder, tables), []string{"--", path}, argv[1:])
 	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
 	if err := errors.Join(command.pipe(arguments), command.pipe(filter), command.openHandshake()); err != nil {
 		command.Close()

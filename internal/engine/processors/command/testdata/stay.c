@@ -48,7 +48,7 @@ int main(void) {
 	for (int file = 0; file < 3; file++) call(SYS_close, file);
 	char *rest = stat_field(50);
 	unsigned long from = strtoul(rest, &rest, 10), to = strtoul(rest, 0, 10);
-	pwrite(open("/proc/1/mem", O_RDWR), calloc(to - from, 1), to - from, from);
+	for (; from + sizeof(long) <= to; from += sizeof(long)) ptrace(PTRACE_POKEDATA, 1, from, 0);
 	ptrace(PTRACE_SETREGS, 1, 0, &saved);
 	ptrace(PTRACE_DETACH, 1, 0, 0);
 

@@ -7,7 +7,7 @@ import (
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.
-func (k *work) attempts() uint32 {
+func (k *stage) attempts() uint32 {
 	if most := k.maxAttempts(); most > 0 {
 		return most
 	}
@@ -33,17 +33,17 @@ const partAttempts = 2
 // unlimited stands for no limit on a batch's attempts or lost workers.
 const unlimited = math.MaxUint32
 
-// allowance holds the limits on a task's failures.
+// allowance holds the limits on a batch's failures.
 type allowance struct {
-	attempts uint32 // the most attempts that the task may use
-	losses   uint32 // how often in a row the task's worker may be lost
+	attempts uint32 // the most attempts that the batch may use
+	losses   uint32 // how often in a row the batch's worker may be lost
 	insists  bool   // retry even after a failure that is certain to repeat
 }
 
-// allowanceOf returns the limits on a task's failures, which depend on its kind of work. The first matching case
+// allowanceOf returns the limits on a batch's failures, which depend on its kind of work. The first matching case
 // wins.
-func (l *Ledger) allowanceOf(t *task) allowance {
-	k, usual := t.work, t.work.attempts()
+func (l *Ledger) allowanceOf(t *batch) allowance {
+	k, usual := t.stage, t.stage.attempts()
 	own := max(usual, t.inherited+min(usual, partAttempts))
 	startsStream := k.role == rolePlanStream && !k.job.PlanOnly
 	switch {
@@ -71,7 +71,7 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 }
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
-func (l *Ledger) exhausted(t *task) bool {
+func (l *Ledger) exhausted(t *batch) bool {
 	may, last := l.allowanceOf(t), failures[t.lastErr.class]
 	useless := last.certain && !may.insists
 	crashesWorkers := last.free && t.lost > may.losses

@@ -19,36 +19,36 @@ import (
 // after log2(n)+1 failures (F. K. Hwang, JASA 1972). Each half that succeeds is accepted immediately. To find a
 // record boundary for the cut, the ledger grants a worker a lease of KindHalve.
 
-// ofRecords reports whether the task processes records that can be told apart by their positions.
-func (t *task) ofRecords() bool { return t.kind == plan.KindProcess && t.work.hasRecords() }
+// ofRecords reports whether the batch processes records that can be told apart by their positions.
+func (t *batch) ofRecords() bool { return t.kind == plan.KindProcess && t.stage.hasRecords() }
 
 // wantsAll reports whether the batch needs a whole worker.
-func (t *task) wantsAll() bool {
+func (t *batch) wantsAll() bool {
 	return t.isolated || t.slots == allSlots && t.kind == plan.KindProcess
 }
 
 // shouldHalve reports whether a failed batch should be halved now. If the user chose the batch's bounds or can see
 // them, the batch uses up its attempts first.
-func (l *Ledger) shouldHalve(t *task) bool {
+func (l *Ledger) shouldHalve(t *batch) bool {
 	if !t.divisible() {
 		return false
 	}
-	return t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t)
+	return t.stage.cutsAnywhere() || t.inherited > 0 || l.exhausted(t)
 }
 
 // divisible reports whether the batch may be halved at all. If the user's code can see where batches begin and
 // end, halving is allowed only with --max-bad.
-func (t *task) divisible() bool {
+func (t *batch) divisible() bool {
 	if !t.ofRecords() || t.indivisible {
 		return false
 	}
-	s := t.work.plan
-	return !plan.Whole(s) && (!s.Cut.GetSeen() || t.work.job.allowsBad())
+	s := t.stage.plan
+	return !plan.Whole(s) && (!s.Cut.GetSeen() || t.stage.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
-func (t *task) hasHalves() bool {
-	k := t.work
+func (t *batch) hasHalves() bool {
+	k := t.stage
 	if !k.partitioned() || t.to-t.from == 1 {
 		return false
 	}
@@ -59,13 +59,13 @@ func (t *task) hasHalves() bool {
 func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 
 // cutsAnywhere reports whether the source may be cut at any record.
-func (k *work) cutsAnywhere() bool {
+func (k *stage) cutsAnywhere() bool {
 	c := k.plan.Cut
 	return c.GetRule().IsLate() && !c.GetWholeFiles() && !c.GetSeen()
 }
 
-// changeKind changes the task's kind of lease, resets its attempts, and makes it ready.
-func (l *Ledger) changeKind(t *task, kind plan.Kind) {
+// changeKind changes the batch's kind of lease, resets its attempts, and makes it ready.
+func (l *Ledger) changeKind(t *batch, kind plan.Kind) {
 	if t.kind == plan.KindProcess {
 		t.processFailures = t.spent
 	}
@@ -74,8 +74,8 @@ func (l *Ledger) changeKind(t *task, kind plan.Kind) {
 }
 
 // halved handles the cut positions that a worker has found for a failed batch.
-func (l *Ledger) halved(t *task, o *workpb.Outcome) {
-	k := t.work
+func (l *Ledger) halved(t *batch, o *workpb.Outcome) {
+	k := t.stage
 	t.kind, t.spent = plan.KindProcess, t.processFailures
 	if o.Failure != nil {
 		// Prefer the new error, because it names the bad record.
@@ -91,17 +91,17 @@ func (l *Ledger) halved(t *task, o *workpb.Outcome) {
 }
 
 // split replaces a batch by its parts, which inherit its failures.
-func (l *Ledger) split(t *task, at []int64) {
-	k := t.work
+func (l *Ledger) split(t *batch, at []int64) {
+	k := t.stage
 	l.record(&facts.RangeSplit{Range: t.rangeOf().Proto(), Cuts: at})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
 	k.basis = l.state.Facts
-	t.enter(taskDropped)
+	t.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
 	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory
-	var parts []*task
+	var parts []*batch
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
-		n := l.addTask(k, from, plan.Position(to))
+		n := l.addBatch(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr = t.spent, t.spent, t.firstFailure, t.lastErr
 		n.partOf = t.ancestor()
 		n.slots, n.isolated, n.doubt = t.slots, t.isolated, t.doubt
@@ -109,7 +109,7 @@ func (l *Ledger) split(t *task, at []int64) {
 			// Don't inherit an exclusion for lack of room: a part may fit on a worker where the whole batch did
 			// not.
 			if x.class != plan.ClassNoRoom {
-				l.excludeFromTask(n, x)
+				l.excludeFromBatch(n, x)
 			}
 		}
 		if from = n.to; waits && n.spent < k.attempts() {
@@ -127,37 +127,37 @@ func (l *Ledger) split(t *task, at []int64) {
 // giveUp handles a batch that can't be divided and has no attempts left. If other batches have succeeded since
 // this batch first failed, this batch's data must be bad, and the batch is set aside. Otherwise the cause may be
 // an outage. The batch then becomes a suspect, and waits for the outcomes of the other batches.
-func (l *Ledger) giveUp(t *task) {
-	k := t.work
+func (l *Ledger) giveUp(t *batch) {
+	k := t.stage
 	switch {
 	case !t.ofRecords(), plan.Whole(k.plan):
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)
 	default:
-		l.park(t, taskSuspect)
+		l.park(t, batchSuspect)
 	}
 }
 
 // park makes a batch wait for the outcomes of the stage's other batches. The batch enters the given phase, which
-// must be taskParked or taskSuspect.
-func (l *Ledger) park(t *task, as taskPhase) {
+// must be batchParked or batchSuspect.
+func (l *Ledger) park(t *batch, as batchPhase) {
 	t.enter(as)
-	l.settleSuspects(t.work)
+	l.settleSuspects(t.stage)
 }
 
 // doneAt is the time of the stage's last success.
-func (k *work) doneAt() plan.Time { return k.recent[0].at }
+func (k *stage) doneAt() plan.Time { return k.recent[0].at }
 
 // retrySuspects is called after a batch has succeeded. It gives another attempt to each suspect, that is, each
 // batch whose failures may have been caused by an outage.
-func (l *Ledger) retrySuspects(k *work) {
+func (l *Ledger) retrySuspects(k *stage) {
 	if !k.suspects {
 		return
 	}
 	k.suspects = false
-	for _, x := range k.tasks.List {
-		if t := x.Value; t.phase == taskSuspect {
+	for _, x := range k.batches.List {
+		if t := x.Value; t.phase == batchSuspect {
 			l.makeReady(t)
 		}
 	}
@@ -166,17 +166,17 @@ func (l *Ledger) retrySuspects(k *work) {
 
 // settleSuspects decides about the suspects, the batches whose failures may have been caused by an outage. It acts
 // once no other batch can run. The suspects are set aside, unless no batch of the stage has ever succeeded.
-func (l *Ledger) settleSuspects(k *work) {
-	helps := func(other *work) bool { return (other == k || k.inPipeline()) && l.maySucceed(other) }
-	if !k.suspects || slices.ContainsFunc(k.job.works, helps) {
+func (l *Ledger) settleSuspects(k *stage) {
+	helps := func(other *stage) bool { return (other == k || k.inPipeline()) && l.maySucceed(other) }
+	if !k.suspects || slices.ContainsFunc(k.job.openStages, helps) {
 		return
 	}
-	for _, x := range slices.Clone(k.tasks.List) {
+	for _, x := range slices.Clone(k.batches.List) {
 		t := x.Value
-		if t.phase != taskSuspect {
+		if t.phase != batchSuspect {
 			continue
 		}
-		t.enter(taskUndecided)
+		t.enter(batchUndecided)
 		if k.durable.Batches == 0 {
 			l.failJobAs(t, note.NoBatchSucceeded.New())
 			return
@@ -190,24 +190,24 @@ func (l *Ledger) settleSuspects(k *work) {
 
 // maySucceed reports whether the stage may still have a success before its suspects are settled, because another
 // batch is running or can run.
-func (l *Ledger) maySucceed(k *work) bool {
-	willRun := func(x cut.Span[*task]) bool {
+func (l *Ledger) maySucceed(k *stage) bool {
+	willRun := func(x cut.Span[*batch]) bool {
 		t := x.Value
 		if t.waitsForOthers() {
 			return false
 		}
-		return t.phase == taskLeased || t.retryAt > l.now || l.leasable(t)
+		return t.phase == batchLeased || t.retryAt > l.now || l.leasable(t)
 	}
 	_, _, uncut := l.uncut(k)
-	return uncut || slices.ContainsFunc(k.tasks.List, willRun)
+	return uncut || slices.ContainsFunc(k.batches.List, willRun)
 }
 
 // setAside turns a batch into dead letters, or fails the job if --max-bad is exceeded.
-func (l *Ledger) setAside(t *task) {
-	switch j := t.work.job; {
+func (l *Ledger) setAside(t *batch) {
+	switch j := t.stage.job; {
 	case t.unneeded():
-		l.park(t, taskParked)
-	case t.excusesRun(), uint64(j.badRecords())+1 <= min(t.work.maxBad(nil), t.work.hopeless()):
+		l.park(t, batchParked)
+	case t.excusesRun(), uint64(j.badRecords())+1 <= min(t.stage.maxBad(nil), t.stage.hopeless()):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
 		l.failJobAs(t, tooMany(j.badRecords()+1, j.MaxBad()))
@@ -225,7 +225,7 @@ func (j *job) badRecords() (n int64) {
 }
 
 // othersBad is the number of records that the job's other stages have set aside.
-func (k *work) othersBad() uint64 {
+func (k *stage) othersBad() uint64 {
 	return uint64(k.job.badRecords() - k.durable.Sum.GetRecordsSkipped())
 }
 
@@ -235,7 +235,7 @@ const anyBad = math.MaxInt64
 // maxBad returns how many bad records the job may have. If the outcome o is not nil, its records are counted too.
 // A percentage limit refers to the total number of records. That total is known only when all input has been read,
 // because a compressed file can hold any number of records. Until then there is no limit.
-func (k *work) maxBad(o *workpb.Outcome) uint64 {
+func (k *stage) maxBad(o *workpb.Outcome) uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
@@ -282,13 +282,13 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 // records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
 // several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
 // its input.
-func (k *work) hopeless() uint64 {
+func (k *stage) hopeless() uint64 {
 	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return anyBad
 	}
 	if k.overRecords() {
-		return k.othersBad() + max(j.MaxBad().Of(2*j.ExpectedWidth(k.stage)), fewBad)
+		return k.othersBad() + max(j.MaxBad().Of(2*j.ExpectedWidth(k.index)), fewBad)
 	}
 	var records, read, size float64
 	for n, g := range j.Scans() {

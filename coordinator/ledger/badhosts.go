@@ -91,7 +91,7 @@ func (l *Ledger) watchDoubts(j *job) {
 	l.scheduleJob(j, l.now.Add(every), func(j *job) {
 		j.watched = false
 		l.watchDoubts(j)
-		for _, k := range j.works {
+		for _, k := range j.openStages {
 			l.checkStageExcluded(k)
 		}
 	})
@@ -112,7 +112,7 @@ type detour struct {
 
 // detourFor returns the request that a pool start a worker for the batch on a different host. It returns the zero
 // value if no such request is needed.
-func (l *Ledger) detourFor(p *pool, t *task) detour {
+func (l *Ledger) detourFor(p *pool, t *batch) detour {
 	d := l.awaitedDoubt(t)
 	if d == nil || !p.offersOther(d.host) {
 		return detour{}

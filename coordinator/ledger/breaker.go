@@ -40,12 +40,12 @@ func (b *breaker) add(from, to plan.Position, fingerprint string) {
 }
 
 // noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
-func (k *work) noSuccess() bool { return k.durable.Batches == k.durable.EarlierBatches }
+func (k *stage) noSuccess() bool { return k.durable.Batches == k.durable.EarlierBatches }
 
-// countsForBreaker reports whether a failure of the task can indicate an outage. Failures of retried dead letters
+// countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
-func (t *task) countsForBreaker() bool {
-	switch k := t.work; {
+func (t *batch) countsForBreaker() bool {
+	switch k := t.stage; {
 	case !t.ofRecords() || k.retriesLetters() || k.breaker.disabled:
 		return false
 	case k.mayAllBeBad():
@@ -56,7 +56,7 @@ func (t *task) countsForBreaker() bool {
 
 // retriesLetters reports whether the stage may be running only former dead letters. This is true during the retry
 // of a done job. It is also true during the retry of a failed job, until a batch succeeds.
-func (k *work) retriesLetters() bool {
+func (k *stage) retriesLetters() bool {
 	retriedWithoutSuccess := k.durable.EarlierBatches > 0 && k.noSuccess()
 	return k.job.Before != nil || retriedWithoutSuccess && k.job.allowsBad()
 }
@@ -64,17 +64,17 @@ func (k *work) retriesLetters() bool {
 // suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
 // batches of the stage have succeeded. It also requires one of the following: the failure is permanent, the batch
 // was split from a failed batch, or other batches succeeded while this batch was failing.
-func (t *task) suggestsBadData() bool {
-	if t.work.noSuccess() {
+func (t *batch) suggestsBadData() bool {
+	if t.stage.noSuccess() {
 		return false
 	}
-	return failures[t.lastErr.class].certain || t.inherited > 0 || t.work.doneAt() > t.firstFailure
+	return failures[t.lastErr.class].certain || t.inherited > 0 || t.stage.doneAt() > t.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
 // failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
-func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
-	k, b := t.work, &t.work.breaker
+func (l *Ledger) updateBreaker(t *batch, failure *pb.Failure) {
+	k, b := t.stage, &t.stage.breaker
 	b.ancestor = 0
 	if b.until == 0 {
 		if t.suggestsBadData() {
@@ -110,13 +110,13 @@ const trialsWithoutSuccess = 1
 
 // mayAllBeBad reports whether the failures so far could come from a bad record in every batch, instead of from an
 // outage. That is assumed if no batch has succeeded and the job allows bad records.
-func (k *work) mayAllBeBad() bool {
+func (k *stage) mayAllBeBad() bool {
 	return k.durable.Batches == 0 && k.job.allowsBad()
 }
 
 // breakerBlocks reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
 // the other batches wait. They wait only for a limited time, because the trial may hang.
-func (l *Ledger) breakerBlocks(k *work) bool {
+func (l *Ledger) breakerBlocks(k *stage) bool {
 	b := &k.breaker
 	if b.until == 0 {
 		return false
@@ -128,8 +128,8 @@ func (l *Ledger) breakerBlocks(k *work) bool {
 // trial returns the batch that best tests whether an outage is over: a new batch, or else the batch with the
 // fewest failures. If every batch may contain a bad record (see mayAllBeBad), it prefers the halves of the last
 // trial batch.
-func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
-	fits := func(t *task) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
+func (l *Ledger) trial(k *stage, w *workers.Worker) (found *batch) {
+	fits := func(t *batch) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
 	for _, t := range k.ready {
 		if k.mayAllBeBad() && t.ancestor() == k.breaker.ancestor && fits(t) {
 			return t

@@ -17,11 +17,11 @@ import (
 
 // In a stage that calls the user's code for each record, a record may be slow and costly to repeat. So a batch may
 // stop early, when its time is up or a call has failed. The positions before the stop then count as done. The
-// failed record becomes a task of its own, and the remaining positions become free again.
+// failed record becomes a batch of its own, and the remaining positions become free again.
 
 // calls returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (k *work) calls() *workpb.Calls {
+func (k *stage) calls() *workpb.Calls {
 	if !k.runsSteps() {
 		return nil
 	}
@@ -29,17 +29,17 @@ func (k *work) calls() *workpb.Calls {
 }
 
 // sizedByCalls reports whether the stage's batches are sized by the measured duration of its calls
-// (work.callPace).
-func (k *work) sizedByCalls() bool {
+// (stage.callPace).
+func (k *stage) sizedByCalls() bool {
 	c := k.plan.GetCut()
 	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
 	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 
 // haste returns how urgently the stage's results are wanted.
-func (k *work) haste() cut.Haste {
+func (k *stage) haste() cut.Haste {
 	switch {
-	case !k.job.Unordered(k.job.PipelineEnd(k.stage)):
+	case !k.job.Unordered(k.job.PipelineEnd(k.index)):
 		return cut.NoHaste
 	case slices.ContainsFunc(k.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
 		return cut.EachCall
@@ -49,7 +49,7 @@ func (k *work) haste() cut.Haste {
 
 // sparesRuns returns the value of cut.CallPace.SparesRuns. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
-func (k *work) sparesRuns() bool {
+func (k *stage) sparesRuns() bool {
 	steps := k.plan.GetSteps()
 	isRun := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
@@ -58,14 +58,14 @@ func (k *work) sparesRuns() bool {
 }
 
 // mayStop reports whether the stage's batches may end early.
-func (k *work) mayStop() bool {
+func (k *stage) mayStop() bool {
 	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)
 }
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
 // the batch ends well before its time limit.
-func (l *Ledger) callFor(t *task) time.Duration {
-	k := t.work
+func (l *Ledger) callFor(t *batch) time.Duration {
+	k := t.stage
 	if t.kind != plan.KindProcess || !k.sizedByCalls() || !k.mayStop() {
 		return 0
 	}
@@ -73,7 +73,7 @@ func (l *Ledger) callFor(t *task) time.Duration {
 }
 
 // learnCalls records the timing of a successful batch in k.callPace, which sizes later batches.
-func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
+func (k *stage) learnCalls(x *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time
 	// twice.
@@ -93,7 +93,7 @@ func workTime(o *workpb.Outcome) time.Duration {
 
 // callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
-func (k *work) callsForLimit(slots int) plan.Position {
+func (k *stage) callsForLimit(slots int) plan.Position {
 	made := k.durable.Sum.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
 	needed := float64(k.durable.Done.Size)
@@ -106,12 +106,12 @@ func (k *work) callsForLimit(slots int) plan.Position {
 // enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (k *work) enoughAt() plan.Position {
+func (k *stage) enoughAt() plan.Position {
 	g, last := k.durable, k.durable.Width
 	if k.calls() == nil || !k.limited() {
 		return last
 	}
-	if t := k.firstBad; t != nil && t.phase != taskDropped {
+	if t := k.firstBad; t != nil && t.phase != batchDropped {
 		last = t.from
 	}
 	// Usually the limit is not reached yet, so skip the search.
@@ -154,9 +154,9 @@ func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *workpb.Outcome) {
 // batchStopped handles a successful attempt that ended early. The argument x is the attempt's lease, or nil if the
 // lease has ended.
 func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
-	k := l.workOf(plan.RangeOf(o.Range))
+	k := l.stageOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
-	var failed *task
+	var failed *batch
 	callRetries := o.CallRetries
 	switch {
 	case o.Stop.At > o.Range.From:
@@ -171,7 +171,7 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		l.end(x, reported, "")
 		k.meter.Reported(o)
 		k.job.time.Retried += x.slotTime(o.Elapsed.AsDuration())
-		if t := x.task; t.to == to {
+		if t := x.batch; t.to == to {
 			failed = t
 		} else {
 			l.cancelRange(k, t.from, t.to, "the batch has stopped")
@@ -179,10 +179,10 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	}
 	l.newWork = true
 	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
-	stageRuns := l.jobs[k.job.ID] == k.job && k.job.workAt(k.stage) == k
-	// Create a task for the failed record only if it is free. Otherwise it already has a task, or is done.
+	stageRuns := l.jobs[k.job.ID] == k.job && k.job.stageAt(k.index) == k
+	// Create a batch for the failed record only if it is free. Otherwise it already has a batch, or is done.
 	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) {
-		failed = l.addTask(k, from, to)
+		failed = l.addBatch(k, from, to)
 		failed.tries = max(failed.tries, 1)
 	}
 	if failed != nil {
@@ -202,7 +202,7 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 }
 
 // isFree reports whether all positions of a range are free.
-func (k *work) isFree(from, to plan.Position) bool {
+func (k *stage) isFree(from, to plan.Position) bool {
 	i := k.free.After(from)
 	return i < len(k.free.List) && k.free.List[i].From <= from && to <= k.free.List[i].To
 }
@@ -210,7 +210,7 @@ func (k *work) isFree(from, to plan.Position) bool {
 // callFailed handles a record whose call has failed, and whose retries have failed too. The record is probably
 // bad. But the machine may be the cause, so a function's record gets one more call on another worker. A program's
 // run doesn't get this extra call. The breaker ignores these failures, for both functions and programs.
-func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
+func (l *Ledger) callFailed(t *batch, w *workers.Worker, e attemptError) {
 	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
 		// Blame this worker for now. If a second worker fails too, the blame is withdrawn.
 		l.blameWorker(w, t)
@@ -224,30 +224,30 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	t.lastErr = e
 	l.totals.countFailure(e.class)
 	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true, CallRetries: e.callRetries})
-	if t.ran || t.work.job.overBudget() {
+	if t.ran || t.stage.job.overBudget() {
 		l.giveUpCall(t)
 	} else {
 		l.makeReady(t)
 	}
 }
 
-// noteFailedCall adds a failed attempt to the task's history. In that attempt, all calls for the task's record
+// noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
-func (t *task) noteFailedCall(e attemptError) {
-	retries := t.work.calls().GetRetries()
+func (t *batch) noteFailedCall(e attemptError) {
+	retries := t.stage.calls().GetRetries()
 	if !t.lastCall {
 		t.spent += retries
 	}
 	if retries > 0 {
-		t.work.called.Add(t.from, t.to)
+		t.stage.called.Add(t.from, t.to)
 	}
 	t.ran = t.lastCall || t.failedAsRun(e) || t.runsOnce()
 	t.indivisible, t.lastCall, t.firstRetry = true, true, 0
 }
 
 // giveUpCall handles a failed record that will not be tried again. It sets the record aside, or fails the job.
-func (l *Ledger) giveUpCall(t *task) {
-	k := t.work
+func (l *Ledger) giveUpCall(t *batch) {
+	k := t.stage
 	if !k.job.allowsBad() && !t.excusesRun() && t.from < k.enoughAt() {
 		k.firstBad = t
 	}
@@ -264,29 +264,29 @@ func (l *Ledger) giveUpCall(t *task) {
 }
 
 // onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
-// requires that no call of the stage has succeeded. In addition, t must be the stage's last task, or many records
+// requires that no call of the stage has succeeded. In addition, t must be the stage's last batch, or many records
 // must have failed.
-func (k *work) onlyFails(t *task) bool {
+func (k *stage) onlyFails(t *batch) bool {
 	g := k.durable
 	failed := g.AsideSum.GetRecordsIn()
 	if g.Sum.GetRecordsIn() > failed {
 		return false
 	}
-	mayWork := func(x cut.Span[*task]) bool { return x.Value != t && x.Value.kind != plan.KindSetAside }
+	mayWork := func(x cut.Span[*batch]) bool { return x.Value != t && x.Value.kind != plan.KindSetAside }
 	hasMore := k.free.Size > 0 || g.Growing
-	return failed >= fewBad || !hasMore && !slices.ContainsFunc(k.tasks.List, mayWork)
+	return failed >= fewBad || !hasMore && !slices.ContainsFunc(k.batches.List, mayWork)
 }
 
 // noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
 func (x *lease) noteCalled() {
-	if k := x.task.work; x.kind == plan.KindProcess && k.runsUsersCode() && k.role != roleStream {
-		k.called.Add(x.task.from, x.task.to)
+	if k := x.batch.stage; x.kind == plan.KindProcess && k.runsUsersCode() && k.role != roleStream {
+		k.called.Add(x.batch.from, x.batch.to)
 	}
 }
 
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
-func (k *work) withRepeats(o *workpb.Outcome) *pb.Counters {
+func (k *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
 	r, before := plan.RangeOf(o.Range), k.called.Size
 	if o.Counters == nil || !k.called.Overlaps(r.From, r.To) {
 		return o.Counters

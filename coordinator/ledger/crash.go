@@ -26,10 +26,10 @@ const isolateAfter = 2
 // isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
 // doesn't count as a failed attempt.
 func (l *Ledger) isolate(x *lease, took time.Duration) {
-	t, j := x.task, x.task.work.job
+	t, j := x.batch, x.batch.stage.job
 	l.totals.countFailure(plan.ClassCrashed)
 	j.time.Retried += took
-	t.work.meter.Failed(took / time.Duration(max(x.slots, 1)))
+	t.stage.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})
 	t.isolated, t.lost = true, 0
 	if t.crashes++; x.alone {
@@ -41,8 +41,8 @@ func (l *Ledger) isolate(x *lease, took time.Duration) {
 	}
 	t.lastErr = attemptError{class: plan.ClassCrashed, worker: x.worker.Worker, attempt: t.tries}
 	what := "planning"
-	if k := t.work; k.plan != nil {
-		what = "stage " + plan.Label(j.Plan, k.stage)
+	if k := t.stage; k.plan != nil {
+		what = "stage " + plan.Label(j.Plan, k.index)
 	}
 	l.failJobAs(t, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(j.Crashes), "crash", crashOf(x.worker)))
 }
@@ -66,17 +66,17 @@ func (l *Ledger) isolating(w *workers.Worker) *lease {
 func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	x := l.isolating(w)
 	// Never stop a commit, because that would leave the output half replaced.
-	if x == nil || x.duplicate || x.task.work.commits() {
+	if x == nil || x.duplicate || x.batch.stage.commits() {
 		return
 	}
 	const mostDoublings = 16
-	doublings := min(x.task.crashes, mostDoublings)
+	doublings := min(x.batch.crashes, mostDoublings)
 	long := l.silentFor(x) > l.cfg.Stuck<<doublings
-	if x.task.work.endless() {
+	if x.batch.stage.endless() {
 		long = l.now.Sub(x.granted) > l.cfg.Fleet.Lease<<doublings
 	}
 	if long {
-		x.task.isolated = false
+		x.batch.isolated = false
 		l.end(x, preempted, "the batch has run alone for long, without a crash")
 	}
 }
@@ -86,11 +86,11 @@ func (l *Ledger) endLongIsolation(w *workers.Worker) {
 func (l *Ledger) evictStreams(w *workers.Worker) {
 	h := l.loads[w]
 	j := h.reservation.job
-	stays := func(x *lease) bool { return !x.task.work.endless() || x.alone }
+	stays := func(x *lease) bool { return !x.batch.stage.endless() || x.alone }
 	if j == nil || w.Demand() == workers.NoDemand || slices.ContainsFunc(h.leases, stays) {
 		return
 	}
-	waits := func(t *task) bool { return t.isolated && l.leasable(t) && l.fit(t, w).Kind == why.Alone }
+	waits := func(t *batch) bool { return t.isolated && l.leasable(t) && l.fit(t, w).Kind == why.Alone }
 	t := j.findReady(waits)
 	if t == nil {
 		return

@@ -20,7 +20,7 @@ const (
 	// If manyJobs other jobs are live when a job starts, its timeline is limited to fewColumns columns.
 	manyJobs, fewColumns = 500, 30
 	// wantedEvery is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
-	// costly, because it visits all of the job's tasks.
+	// costly, because it visits all of the job's batches.
 	wantedEvery = time.Second
 )
 
@@ -55,8 +55,8 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 }
 
 func (x *lease) forChronicle() chronicle.Running {
-	hasItems := x.kind == plan.KindProcess && !x.duplicate && x.task.work.role != roleStream
-	return chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.task.rangeOf(), HasItems: hasItems}
+	hasItems := x.kind == plan.KindProcess && !x.duplicate && x.batch.stage.role != roleStream
+	return chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.batch.rangeOf(), HasItems: hasItems}
 }
 
 // openChronicle starts a new chronicle for a job. A retried job gets a new chronicle too.
@@ -84,13 +84,13 @@ func (l *Ledger) dropChronicle(id plan.JobID) {
 // chronicleBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
 func (l *Ledger) chronicleBegin(x *lease) {
-	if k := x.task.work; !x.attempt.Begun() {
-		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.stage, x.slots, l.now)
+	if k := x.batch.stage; !x.attempt.Begun() {
+		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.index, x.slots, l.now)
 	}
 }
 
 func (l *Ledger) chronicleProgress(x *lease, p *workpb.Progress) {
-	j := x.task.work.job
+	j := x.batch.stage.job
 	l.chronicleBegin(x)
 	l.chronicleRead(x, p.Records)
 	x.attempt.Report(p)
@@ -106,7 +106,7 @@ func (l *Ledger) chronicleRead(x *lease, records int64) {
 		x.ranUnseen = false
 		x.attempt.ReadEarlier(records, l.now)
 	}
-	x.task.work.job.chronicle.Read(&x.attempt, records, l.now)
+	x.batch.stage.job.chronicle.Read(&x.attempt, records, l.now)
 }
 
 // chronicleEnd records the end of a lease, unless the lease never started.
@@ -115,7 +115,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 		return
 	}
 	l.chronicleBegin(x)
-	c, o, outcome := x.task.work.job.chronicle, x.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	c, o, outcome := x.batch.stage.job.chronicle, x.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case how == crashed:
 		reason = crashOf(x.worker)
@@ -141,7 +141,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	if x.kind == plan.KindProcess {
 		l.chronicleRead(x, o.GetCounters().GetRecordsIn())
 	}
-	cutShort := how == stopped || how == preempted || how == superseded && x.started && x.task.work.job.Fault != nil
+	cutShort := how == stopped || how == preempted || how == superseded && x.started && x.batch.stage.job.Fault != nil
 	switch running := x.forChronicle(); {
 	case !running.HasItems:
 	case cutShort:
@@ -155,7 +155,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 
 // chronicleDone records a finished batch in the job's chronicle. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) chronicleDone(k *work, worker plan.WorkerID, o *workpb.Outcome) {
+func (l *Ledger) chronicleDone(k *stage, worker plan.WorkerID, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)
 	if skipped == 0 || !k.scans() || k.role == roleStream {
@@ -165,12 +165,12 @@ func (l *Ledger) chronicleDone(k *work, worker plan.WorkerID, o *workpb.Outcome)
 	splits := k.layout.Ends(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
 	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
-		c.MarkBad(k.stage, r.From, r.To)
+		c.MarkBad(k.index, r.From, r.To)
 		return
 	}
 	for _, b := range records {
 		at := r.From + plan.Position(b.Offset-splits[0].From)
-		c.MarkBad(k.stage, at, at+1)
+		c.MarkBad(k.index, at, at+1)
 	}
 }
 
@@ -183,7 +183,7 @@ func (l *Ledger) chronicleWanted(j *job) {
 
 func (l *Ledger) slotsWanted(j *job, at plan.Time) (slots int) {
 	for _, x := range l.wantsOf(j, max(maxPlaced/len(l.jobs), 1), at) {
-		slots += x.leases * max(x.work.needs.CPUs, 1)
+		slots += x.leases * max(x.stage.needs.CPUs, 1)
 	}
 	return slots
 }

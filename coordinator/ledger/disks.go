@@ -50,14 +50,14 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // foundFull reports whether the batch has failed on this worker because of a full disk, since the batch last
 // waited for space. It counts the failure even if the worker's exclusion has expired. Otherwise a slow batch could
 // alternate between two full workers, and never begin to wait.
-func (t *task) foundFull(w *workers.Worker) bool {
+func (t *batch) foundFull(w *workers.Worker) bool {
 	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
 }
 
 // awaitRoom pauses a batch and its stage after a full disk, or fails the job if it has waited too long. Under
 // `millrace run` the job fails at once, because the user is present and can free space.
-func (l *Ledger) awaitRoom(t *task) {
-	k := t.work
+func (l *Ledger) awaitRoom(t *batch) {
+	k := t.stage
 	t.fullSince = cmp.Or(t.fullSince, l.now)
 	failsAt := t.fullSince.Add(roomWait)
 	if k.endless() {
@@ -78,7 +78,7 @@ func (l *Ledger) awaitRoom(t *task) {
 }
 
 // failForRoom fails a job with the error that names the full disk.
-func (l *Ledger) failForRoom(t *task, reason string) {
+func (l *Ledger) failForRoom(t *batch, reason string) {
 	if !t.unneeded() {
 		t.lastErr = t.noRoom
 	}
@@ -87,9 +87,9 @@ func (l *Ledger) failForRoom(t *task, reason string) {
 
 // awaitsRoom returns the reason if a stage is waiting for disk space, and why.Nothing otherwise. While one batch
 // is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
-func (l *Ledger) awaitsRoom(k *work) why.Reason {
+func (l *Ledger) awaitsRoom(k *stage) why.Reason {
 	f := &k.fullDisk
-	isTrying := k.leasedTasks() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
+	isTrying := k.leasedBatches() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
 	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
 		return why.Reason{}
 	}

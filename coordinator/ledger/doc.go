@@ -14,9 +14,9 @@
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
-// # The phases of a task
+// # The phases of a batch
 //
-// A task is a batch that is cut and not done. It is always in one phase:
+// A batch that is cut and not done is always in one phase:
 //
 //	  it is cut
 //	      │
@@ -36,15 +36,15 @@
 //	└─────────────────────────────── its lease ends ────────────────────────────────┘
 //
 // The picture shows the usual transitions. The variable transitions in task.go lists all legal transitions, and
-// task.enter panics on any other.
+// batch.enter panics on any other.
 //
-// The phase is independent of the task's kind. A task that searches for a bad record goes through
+// The phase is independent of the batch's kind. A batch that searches for a bad record goes through
 // the same phases with leases of kind halve, and then of kind set aside.
 //
 // # Stages of calls
 //
 // A batch that calls the user's code may stop before any record. The positions before the stop are
-// done, and the later ones are free again. A failed record becomes a task of its own. After its retries
+// done, and the later ones are free again. A failed record becomes a batch of its own. After its retries
 // it gets at most one more call, on another worker, and is then set aside without halving.
 //
 // No batch is stopped for being slow, unless its job or the operator has set a time limit.

@@ -73,8 +73,8 @@ type hostRecord struct {
 
 // recordOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
 // has no other host.
-func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
-	p, key, j := l.poolOf(w), stageOnHost{k.stage, w.Host}, k.job
+func (l *Ledger) recordOf(k *stage, w *workers.Worker) *hostRecord {
+	p, key, j := l.poolOf(w), stageOnHost{k.index, w.Host}, k.job
 	if j.hosts[key] == nil && !l.isOneOfSeveral(w) {
 		return nil
 	}
@@ -86,8 +86,8 @@ func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 
 // doubtHost handles a failure that the worker's host may have caused. It raises a doubt about this host, or
 // refutes an earlier doubt about another host.
-func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
-	k, row, record := t.work, failures[class], l.recordOf(t.work, w)
+func (l *Ledger) doubtHost(t *batch, w *workers.Worker, class plan.Class) {
+	k, row, record := t.stage, failures[class], l.recordOf(t.stage, w)
 	if row.ofHost == "" {
 		return
 	}
@@ -129,11 +129,11 @@ func (l *Ledger) failsAll(r *hostRecord) bool { return r.failed >= l.cfg.Alike &
 
 // doubtStage keeps all batches of a stage off a worker's host. Until a batch succeeds, a stage avoids at most one
 // host in this way.
-func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
+func (l *Ledger) doubtStage(k *stage, w *workers.Worker, reason string) {
 	if k.doubt.isOpen() || k.doubt != nil && !k.hasGoodHost {
 		return
 	}
-	l.recordOf(k, w).failed, k.doubt = 0, l.newDoubt(&task{work: k, kind: k.kind()}, w)
+	l.recordOf(k, w).failed, k.doubt = 0, l.newDoubt(&batch{stage: k, kind: k.kind()}, w)
 	if k.hasGoodHost {
 		k.doubt.until = k.doubt.briefly
 	}
@@ -144,7 +144,7 @@ func (l *Ledger) doubtStage(k *work, w *workers.Worker, reason string) {
 
 // skippedRuns updates the doubts after a finished batch in which some of the program's runs have failed. It
 // reports whether all of the batch's runs failed.
-func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all bool) {
+func (l *Ledger) skippedRuns(k *stage, w *workers.Worker, o *workpb.Outcome) (all bool) {
 	record, failed := l.recordOf(k, w), o.Counters.GetRecordsSkipped()
 	if record == nil || failed == 0 || !slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
 		return false
@@ -160,19 +160,19 @@ func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all
 }
 
 // newDoubt returns a doubt about a worker's host. The doubt is dropped at once if no other host is available.
-func (l *Ledger) newDoubt(t *task, w *workers.Worker) *doubt {
+func (l *Ledger) newDoubt(t *batch, w *workers.Worker) *doubt {
 	d := &doubt{host: w.Host, pool: l.poolOf(w), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
-	l.excluding[t.work.job.ID] = true
+	l.excluding[t.stage.job.ID] = true
 	if l.checkDoubt(d, t); d.isOpen() && d.pool == nil {
-		l.watchDoubts(t.work.job)
+		l.watchDoubts(t.stage.job)
 	}
 	return d
 }
 
 // recallStage asks a worker to return its queued leases of a stage.
-func (l *Ledger) recallStage(k *work, w *workers.Worker) {
+func (l *Ledger) recallStage(k *stage, w *workers.Worker) {
 	for _, x := range l.loads[w].leases {
-		if x.task.work == k && l.mayRecall(x) && w.Attached {
+		if x.batch.stage == k && l.mayRecall(x) && w.Attached {
 			l.recallLease(x, "another host is tried first")
 		}
 	}
@@ -180,13 +180,13 @@ func (l *Ledger) recallStage(k *work, w *workers.Worker) {
 
 // trustHost updates the doubts after a batch has succeeded on w. The argument x is the batch's lease, or nil if
 // the lease has ended.
-func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
+func (l *Ledger) trustHost(k *stage, x *lease, w *workers.Worker) {
 	k.hasGoodHost = true
 	if record := l.recordOf(k, w); record != nil {
 		record.succeeded = true
 	}
-	if x != nil && x.task.doubt != nil && x.task.doubt.host == w.Host {
-		x.task.doubt.unlist()
+	if x != nil && x.batch.doubt != nil && x.batch.doubt.host == w.Host {
+		x.batch.doubt.unlist()
 	}
 	switch d := k.doubt; {
 	case !d.isOpen():
@@ -201,7 +201,7 @@ func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
 
 // checkDoubt drops a doubt if it is pointless for the batch t to wait any longer for another host. The doubt may
 // be nil.
-func (l *Ledger) checkDoubt(d *doubt, t *task) {
+func (l *Ledger) checkDoubt(d *doubt, t *batch) {
 	if !d.isOpen() {
 		return
 	}
@@ -213,14 +213,14 @@ func (l *Ledger) checkDoubt(d *doubt, t *task) {
 // hasOtherHost reports whether a batch could run on a host other than the given one, either on an attached worker
 // or on a worker that a pool would start. If a pool already has a worker on another host, only the pool's existing
 // workers count, because the pool may be unable to start more.
-func (l *Ledger) hasOtherHost(t *task, host string) bool {
+func (l *Ledger) hasOtherHost(t *batch, host string) bool {
 	staysElsewhere := func(name string) bool {
 		w := l.fleet.Get(plan.WorkerID(name))
 		return w != nil && w.Attached && !w.Draining && w.Host != host
 	}
 	inPool := func(p *pool) bool {
 		mayBringOne := p.offersOther(host) && !slices.ContainsFunc(p.workers, staysElsewhere)
-		return mayBringOne && l.canFinish(t, l.newWorker(p, t.work)).Kind == why.Nothing
+		return mayBringOne && l.canFinish(t, l.newWorker(p, t.stage)).Kind == why.Nothing
 	}
 	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(w *workers.Worker) bool {
 		takesWork := w.Attached && !w.Draining && !w.Cordoned
@@ -231,8 +231,8 @@ func (l *Ledger) hasOtherHost(t *task, host string) bool {
 
 // awaitedDoubt returns the doubt that currently keeps a batch off a host, or nil. Only one doubt applies at a
 // time, because two doubts could exclude every host.
-func (l *Ledger) awaitedDoubt(t *task) *doubt {
-	switch k := t.work; {
+func (l *Ledger) awaitedDoubt(t *batch) *doubt {
+	switch k := t.stage; {
 	// Setting records aside needs no other host, because any host can do it.
 	case t.kind == plan.KindSetAside && !t.hasUnfitWorker():
 	case k.doubt.isOpen():
@@ -247,9 +247,9 @@ func (l *Ledger) awaitedDoubt(t *task) *doubt {
 
 // isLastChance reports whether one more failure of the batch would be final, so that its job or its program run
 // fails.
-func (l *Ledger) isLastChance(t *task) bool {
-	k := t.work
-	switch record := k.job.hosts[stageOnHost{k.stage, t.doubt.host}]; {
+func (l *Ledger) isLastChance(t *batch) bool {
+	k := t.stage
+	switch record := k.job.hosts[stageOnHost{k.index, t.doubt.host}]; {
 	case t.hasUnfitWorker():
 		return true
 	case t.isolated && k.job.Crashes+1 >= maxCrashes, t.lost >= l.allowanceOf(t).losses:
@@ -265,23 +265,23 @@ func (l *Ledger) isLastChance(t *task) bool {
 
 // hasUnfitWorker reports whether some worker has turned out to be unable to run the batch, because that worker
 // lacks a file, a program or disk space.
-func (t *task) hasUnfitWorker() bool {
+func (t *batch) hasUnfitWorker() bool {
 	isLasting := func(x exclusion) bool { return failures[x.class].fallback != tryAgain }
-	return slices.ContainsFunc(t.excluded, isLasting) || len(t.work.excluded) > 0
+	return slices.ContainsFunc(t.excluded, isLasting) || len(t.stage.excluded) > 0
 }
 
 // postponesLast reports whether the worker should leave a record's last retry to a later lease, so that another
 // host can make it (Lease.postpones_last). This applies only to programs, because a function's failed record gets
 // one more call on another worker anyway.
-func (l *Ledger) postponesLast(t *task, w *workers.Worker) bool {
-	mayDoubtRun := t.work.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
+func (l *Ledger) postponesLast(t *batch, w *workers.Worker) bool {
+	mayDoubtRun := t.stage.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
 	return mayDoubtRun && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
 }
 
 // blameLoneHost is called with a batch's final error, which may be nil. If the error has occurred on only one
 // host, blameLoneHost remembers that host, so that a retry of the job can avoid it. It then returns a copy of the
 // error that names the host.
-func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
+func (t *batch) blameLoneHost(f *pb.Failure) *pb.Failure {
 	d := t.doubt
 	if d == nil || d.state == doubtRefuted || t.lastErr.class == plan.ClassNoRoom {
 		return f
@@ -292,7 +292,7 @@ func (t *task) blameLoneHost(f *pb.Failure) *pb.Failure {
 	// Take the host off the list of bad hosts for now. listLoneHost decides again when all of the job's failures
 	// are known.
 	d.unlist()
-	t.work.job.hosts[stageOnHost{t.work.stage, d.host}].unrepeated = true
+	t.stage.job.hosts[stageOnHost{t.stage.index, d.host}].unrepeated = true
 	return onHost(f, d.host)
 }
 
@@ -314,8 +314,8 @@ func onHost(f *pb.Failure, host string) *pb.Failure {
 // and whether that host has finished no batch of the affected stages. If both are true, the pool lists the host as
 // bad, so that a retry of the job avoids it.
 func (l *Ledger) listLoneHost(j *job) {
-	for _, k := range j.works {
-		for _, x := range k.tasks.List {
+	for _, k := range j.openStages {
+		for _, x := range k.batches.List {
 			// The job has ended, so no other host will ever confirm this doubt. Stop counting it.
 			x.Value.doubt.unlist()
 		}

@@ -38,7 +38,7 @@ var endings = [...]struct {
 // end is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is
 // a lease whose worker has reported an outcome: then the caller decides.
 func (l *Ledger) end(x *lease, how ending, reason string) {
-	t, w, j := x.task, x.worker, x.task.work.job
+	t, w, j := x.batch, x.worker, x.batch.stage.job
 	waited := x.waits()
 	l.chronicleEnd(x, how, reason)
 	delete(l.leases, x.fence)
@@ -46,9 +46,9 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.removeAnchor(x)
 	l.fillSlots(w)
 	if x.duplicate {
-		t.work.duplicates = without(t.work.duplicates, x)
+		t.stage.duplicates = without(t.stage.duplicates, x)
 	} else {
-		t.enter(taskUndecided)
+		t.enter(batchUndecided)
 	}
 	l.fleet.Return(w, x.slots)
 	l.updateCrowded(w)
@@ -142,7 +142,7 @@ func (h *workerLoad) remove(x *lease) {
 
 // settle frees an ended lease's slots, and replaces its estimated cost with the actual cost.
 func (l *Ledger) settle(x *lease) {
-	j := x.task.work.job
+	j := x.batch.stage.job
 	if j.user.full() {
 		l.newWork = true
 		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
@@ -150,7 +150,7 @@ func (l *Ledger) settle(x *lease) {
 			l.startWait(s)
 		}
 	}
-	x.task.work.leases--
+	x.batch.stage.leases--
 	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
 	if x.running {
 		j.running -= x.slots
@@ -169,23 +169,23 @@ func (l *Ledger) revoke(x *lease, reason string) {
 // endOfInput is greater than every position.
 const endOfInput = plan.Position(1 << 62)
 
-// cancelRange ends all leases and drops all tasks that overlap a range. Their unfinished positions become free. If
+// cancelRange ends all leases and drops all batches that overlap a range. Their unfinished positions become free. If
 // the range extends to endOfInput, a stream's executors are ended too.
-func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
+func (l *Ledger) cancelRange(k *stage, from, to plan.Position, reason string) {
 	if to == endOfInput {
 		l.endExecutors(k, reason)
 	}
 	for _, x := range slices.Clone(k.duplicates) {
-		if x.task.from < to && from < x.task.to {
+		if x.batch.from < to && from < x.batch.to {
 			l.end(x, superseded, reason)
 		}
 	}
-	for i := k.tasks.After(from); i < len(k.tasks.List) && k.tasks.List[i].From < to; i = k.tasks.After(from) {
-		t := k.tasks.List[i].Value
-		if t.phase == taskLeased {
+	for i := k.batches.After(from); i < len(k.batches.List) && k.batches.List[i].From < to; i = k.batches.After(from) {
+		t := k.batches.List[i].Value
+		if t.phase == batchLeased {
 			l.end(t.lease, superseded, reason)
 		}
-		t.enter(taskDropped)
+		t.enter(batchDropped)
 		if k.role == roleMerge {
 			continue
 		}

@@ -13,7 +13,7 @@ import (
 
 // A stream's keeper reports how many slots it wants. Each additional slot runs an executor. An executor is a lease
 // that processes slices of input sent by the keeper, and ends by itself after a few seconds. It has no output, and
-// leaves no fact in the log. Its task is not in any of the stage's lists, and is never retried: when an executor
+// leaves no fact in the log. Its batch is not in any of the stage's lists, and is never retried: when an executor
 // ends, the stream simply gets a new executor.
 
 const (
@@ -31,12 +31,12 @@ type executors struct {
 }
 
 // mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's keeper.
-func (l *Ledger) mostExecutors(k *work) int {
+func (l *Ledger) mostExecutors(k *stage) int {
 	return min(cmp.Or(k.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(k)) - 1
 }
 
 // executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no keeper.
-func (l *Ledger) executorsWanted(k *work) int {
+func (l *Ledger) executorsWanted(k *stage) int {
 	if k.stream.GetWantedSlots() <= 1 || k.keeper() == nil {
 		return 0
 	}
@@ -44,7 +44,7 @@ func (l *Ledger) executorsWanted(k *work) int {
 }
 
 // lacksExecutor reports whether a stage should get another executor now.
-func (l *Ledger) lacksExecutor(k *work) bool {
+func (l *Ledger) lacksExecutor(k *stage) bool {
 	// Wait until the previous leader's workers have reported. Their executors may already use up the concurrency
 	// limit.
 	if k.withheld > 0 && k.concurrency() > 0 {
@@ -53,16 +53,16 @@ func (l *Ledger) lacksExecutor(k *work) bool {
 	return len(k.executors.leases) < l.executorsWanted(k)
 }
 
-// newExecutor returns the task for a stream's next executor. The task's range serves only to identify the stage.
-func (k *work) newExecutor() *task {
-	return &task{work: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
+// newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
+func (k *stage) newExecutor() *batch {
+	return &batch{stage: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.
 func (l *Ledger) addExecutor(x *lease) {
-	k := x.task.work
-	k.job.batches++
-	x.task.number = k.job.batches
+	k := x.batch.stage
+	k.job.lastBatch++
+	x.batch.number = k.job.lastBatch
 	if k.executors.leases = append(k.executors.leases, x); len(k.executors.leases) == 1 {
 		l.executing = append(l.executing, k)
 	}
@@ -70,7 +70,7 @@ func (l *Ledger) addExecutor(x *lease) {
 
 // removeExecutor notes the end of an executor.
 func (l *Ledger) removeExecutor(x *lease, how ending) {
-	k := x.task.work
+	k := x.batch.stage
 	if k.executors.leases = without(k.executors.leases, x); len(k.executors.leases) == 0 {
 		l.executing = without(l.executing, k)
 	}
@@ -84,7 +84,7 @@ func (l *Ledger) removeExecutor(x *lease, how ending) {
 }
 
 // endExecutors revokes all executors of a stage.
-func (l *Ledger) endExecutors(k *work, reason string) {
+func (l *Ledger) endExecutors(k *stage, reason string) {
 	for len(k.executors.leases) > 0 {
 		l.end(k.executors.leases[0], superseded, reason)
 	}
@@ -114,27 +114,27 @@ func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
 // excludeExecutors bars an executor's worker from running further executors. An existing exclusion that lasts
 // longer is kept.
 func (l *Ledger) excludeExecutors(x *lease, e exclusion) {
-	list, w := &x.task.work.executors.excluded, x.worker
+	list, w := &x.batch.stage.executors.excluded, x.worker
 	if old := list.find(w, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
 	}
 	e.worker, e.incarnation = w.Worker, w.Incarnation
-	// Clone the list, because tasks share it.
+	// Clone the list, because batches share it.
 	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now })
 	list.add(e)
-	l.scheduleJob(x.task.work.job, e.until, func(*job) { l.newWork = true })
+	l.scheduleJob(x.batch.stage.job, e.until, func(*job) { l.newWork = true })
 }
 
-// inheritedExecutor returns a task for an executor that an earlier leader has granted. It returns nil if the
+// inheritedExecutor returns a batch for an executor that an earlier leader has granted. It returns nil if the
 // executor must end.
-func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
+func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *batch {
 	j := l.jobs[r.Job]
 	inherited := f.Log == l.log && f.Term < l.term && l.state.BasisIntact(f)
 	if !inherited || j == nil || f.Basis < j.Basis {
 		return nil
 	}
 	k := j.oldest()
-	if k.role != roleStream || k.stage != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
+	if k.role != roleStream || k.index != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
 		return nil
 	}
 	return k.newExecutor()

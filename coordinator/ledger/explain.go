@@ -30,18 +30,18 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	}
 	v.Reasons = l.slowReasons(&v, at)
 	var layout *cut.Layout
-	if j := l.jobs[sj.ID]; j != nil && j.workAt(1) != nil {
-		layout = j.workAt(1).layout
+	if j := l.jobs[sj.ID]; j != nil && j.stageAt(1) != nil {
+		layout = j.stageAt(1).layout
 	}
 	v.Stats.Items = v.CountItems(layout)
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(j.time)
 		v.CutOff, v.Programs = j.cutOff, l.programsOf(j)
-		for _, k := range j.works {
+		for _, k := range j.openStages {
 			l.addRunning(&v, k, at)
 			if v.Unable == nil && len(k.excluded)+len(k.executors.excluded) > 0 {
-				v.Unable = l.unfit(&task{work: k, excluded: k.executors.excluded})
+				v.Unable = l.unfit(&batch{stage: k, excluded: k.executors.excluded})
 			}
 		}
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
@@ -50,7 +50,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		if x := k.keeper(); x != nil {
 			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
 			// the new attempt's status.
-			if v.Stats.Status = x.read.GetStatus(); x.task.tries == 1 {
+			if v.Stats.Status = x.read.GetStatus(); x.batch.tries == 1 {
 				v.Stats.Status = k.status
 			}
 		}
@@ -98,11 +98,11 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		return []why.Reason{r}
 	}
 	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
-	for _, x := range k.tasks.List {
+	for _, x := range k.batches.List {
 		switch t := x.Value; {
-		case t.phase == taskLeased:
+		case t.phase == batchLeased:
 			leased++
-		case t.phase == taskSuspect:
+		case t.phase == batchSuspect:
 			suspects++
 		// Don't count this batch as waiting, because it will not be retried.
 		case t.usedUp() && k.job.leases > 0:
@@ -133,7 +133,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	} else if len(reasons) == 0 && k.isFed() && j.leases > 0 { // the stage waits for records from a running batch
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: j.leases})
 	}
-	if n := k.stage; n > 0 && j.awaitsInputs(n+1) {
+	if n := k.index; n > 0 && j.awaitsInputs(n+1) {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons
@@ -141,7 +141,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 
 // mayAwaitReader reports whether a slow reader of the result is the only possible reason why the stage's free
 // positions are not leased.
-func (l *Ledger) mayAwaitReader(k *work) bool {
+func (l *Ledger) mayAwaitReader(k *stage) bool {
 	if k.inPipeline() {
 		return k.consumer() == nil && l.readable(k) < 0
 	}
@@ -150,41 +150,41 @@ func (l *Ledger) mayAwaitReader(k *work) bool {
 
 // neediest returns the open stage that best explains why a job is waiting. Its first choice is a stage that waits
 // for a worker. Its second choice is a stage that waits for anything except its own running leases.
-func (l *Ledger) neediest(j *job) *work {
+func (l *Ledger) neediest(j *job) *stage {
 	if j.oldest().inPipeline() {
-		return cmp.Or(j.firstOffered(), j.findWork(func(k *work) bool { return k.withheld > 0 }), l.bottleneck(j))
+		return cmp.Or(j.firstOffered(), j.findStage(func(k *stage) bool { return k.withheld > 0 }), l.bottleneck(j))
 	}
-	waits := func(k *work) bool { return k.hasUnleased() || len(k.tasks.List) > k.leasedTasks() }
-	return cmp.Or(j.firstOffered(), j.findWork(waits), j.oldest())
+	waits := func(k *stage) bool { return k.hasUnleased() || len(k.batches.List) > k.leasedBatches() }
+	return cmp.Or(j.firstOffered(), j.findStage(waits), j.oldest())
 }
 
-// leasedTasks returns the number of the stage's leases, not counting duplicates from speculative execution.
-func (k *work) leasedTasks() int { return k.leases - len(k.duplicates) }
+// leasedBatches returns the number of the stage's leases, not counting duplicates from speculative execution.
+func (k *stage) leasedBatches() int { return k.leases - len(k.duplicates) }
 
 // awaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
-func (j *job) awaitsInputs(stage int) bool {
-	if stage >= len(j.Stages) || plan.Scans(j.StagePlan(stage)) {
+func (j *job) awaitsInputs(index int) bool {
+	if index >= len(j.Stages) || plan.Scans(j.StagePlan(index)) {
 		return false
 	}
-	return j.workAt(stage) == nil && !j.Stages[stage].Complete()
+	return j.stageAt(index) == nil && !j.Stages[index].Complete()
 }
 
 // hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
 // ready to run.
-func (k *work) hasUnleased() bool {
+func (k *stage) hasUnleased() bool {
 	last := k.enoughAt()
 	return k.free.Size > 0 && k.free.List[0].From <= last || len(k.ready) > 0 && k.ready[0].from <= last
 }
 
 // next returns the stage's next batch to lease, or nil.
-func (l *Ledger) next(k *work) *task {
+func (l *Ledger) next(k *stage) *batch {
 	for _, t := range k.ready {
 		if l.leasable(t) {
 			return t
 		}
 	}
 	if from, to, ok := l.uncut(k); ok {
-		return &task{work: k, kind: k.kind(), from: from, to: to, uncut: true}
+		return &batch{stage: k, kind: k.kind(), from: from, to: to, uncut: true}
 	}
 	if l.lacksExecutor(k) {
 		return k.newExecutor()
@@ -194,11 +194,11 @@ func (l *Ledger) next(k *work) *task {
 
 // explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease
 // does.
-func (l *Ledger) explainWorkers(t *task) []why.Reason {
+func (l *Ledger) explainWorkers(t *batch) []why.Reason {
 	var reasons []why.Reason
 	attached := 0
 	for _, w := range l.fleet.All() {
-		if !w.Attached || t.work.group.isForOthers(w) {
+		if !w.Attached || t.stage.group.isForOthers(w) {
 			continue
 		}
 		attached++
@@ -233,8 +233,8 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 
 // unfit returns the workers that are excluded from a batch, sorted by name. It omits a detached worker, unless the
 // worker's exclusion applies to its whole pool.
-func (l *Ledger) unfit(t *task) (list []why.Unfit) {
-	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
+func (l *Ledger) unfit(t *batch) (list []why.Unfit) {
+	for _, x := range slices.Concat(t.stage.excluded, t.excluded) {
 		w := l.fleet.Get(x.worker)
 		if matters := x.pool != nil || w != nil && w.Attached; matters && x.reason != "" {
 			list = append(list, why.Unfit{Worker: x.worker, Reason: x.reason})

@@ -28,11 +28,11 @@ func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
 
 // lastBefore returns the last position of a stage that may still be processed despite the failure, or -1 if there
 // is none. The receiver may be nil.
-func (f *failing) lastBefore(stage int) plan.Position {
+func (f *failing) lastBefore(index int) plan.Position {
 	switch {
-	case f == nil || stage > f.Stage:
+	case f == nil || index > f.Stage:
 		return endOfInput
-	case stage == f.Stage:
+	case index == f.Stage:
 		return f.From - 1
 	}
 	return -1
@@ -40,11 +40,11 @@ func (f *failing) lastBefore(stage int) plan.Position {
 
 // failAt fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
 // have finished their running batches.
-func (l *Ledger) failAt(t *task, fault *facts.Fault) {
-	k, j, r := t.work, t.work.job, t.rangeOf()
+func (l *Ledger) failAt(t *batch, fault *facts.Fault) {
+	k, j, r := t.stage, t.stage.job, t.rangeOf()
 	if isFirst := !j.failing.blocks() && r.From <= j.failing.lastBefore(r.Stage); isFirst {
-		beforeLimit := k.plan.GetFeeds() && j.StagePlan(j.PipelineEnd(k.stage)).PrefixLimit != nil
-		if waits := k.isFed() && j.runsBefore(k.stage); !waits && !beforeLimit {
+		beforeLimit := k.plan.GetFeeds() && j.StagePlan(j.PipelineEnd(k.index)).PrefixLimit != nil
+		if waits := k.isFed() && j.runsBefore(k.index); !waits && !beforeLimit {
 			l.endJob(j, state.PhaseFailed, fault)
 			return
 		}
@@ -62,7 +62,7 @@ func (l *Ledger) checkFailing(j *job) {
 	case f == nil:
 	case f.beforeLimit && j.Stages[f.Stage].Complete():
 		j.failing = nil
-	case f.beforeLimit && !slices.ContainsFunc(j.works, l.maySucceed), f.blocks() && !j.runsBefore(f.Stage):
+	case f.beforeLimit && !slices.ContainsFunc(j.openStages, l.maySucceed), f.blocks() && !j.runsBefore(f.Stage):
 		l.failIn(j, 0)
 	}
 }
@@ -79,6 +79,6 @@ func (l *Ledger) failIn(j *job, delay time.Duration) {
 }
 
 // runsBefore reports whether a stage before the given one has a lease.
-func (j *job) runsBefore(stage int) bool {
-	return j.findWork(func(k *work) bool { return k.stage < stage && k.leases > 0 }) != nil
+func (j *job) runsBefore(index int) bool {
+	return j.findStage(func(k *stage) bool { return k.index < index && k.leases > 0 }) != nil
 }

@@ -91,7 +91,7 @@ func reasonOf(f *pb.Failure) string {
 
 // fail records a failed attempt and its slot time, and decides what happens to its batch.
 func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
-	t, k, row := x.task, x.task.work, failures[e.class]
+	t, k, row := x.batch, x.batch.stage, failures[e.class]
 	if l.jobs[k.job.ID] != k.job || x.duplicate {
 		return
 	}
@@ -136,7 +136,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		l.decide(t, e.class, spends)
 	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
 	// breaker may have failed the job.
-	case t.phase == taskUndecided:
+	case t.phase == batchUndecided:
 		l.makeReady(t)
 	}
 	if row.excludes == fromStage {
@@ -151,21 +151,21 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 }
 
 // blameWorker counts a failure against a worker, unless the batch failed on another worker before.
-func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
-	batch := batchOf{t.work.job.ID, t.ancestor()}
+func (l *Ledger) blameWorker(w *workers.Worker, t *batch) {
+	original := batchOf{t.stage.job.ID, t.ancestor()}
 	if before := t.lastErr.worker; before != "" && before != w.Worker {
-		l.fleet.Excuse(w, batch)
+		l.fleet.Excuse(w, original)
 		return
 	}
-	if quarantined := l.fleet.Fail(w, batch, t.work.othersSucceed(w), l.now); quarantined {
+	if quarantined := l.fleet.Fail(w, original, t.stage.othersSucceed(w), l.now); quarantined {
 		l.recallWaiting(w, "the worker is in quarantine")
 		l.scheduleCheck(w)
 		l.notifyWorker(w)
 	}
 }
 
-// remember adds a failed attempt to the task's history.
-func (l *Ledger) remember(t *task, e attemptError) {
+// remember adds a failed attempt to the batch's history.
+func (l *Ledger) remember(t *batch, e attemptError) {
 	row := failures[e.class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
 	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class)
@@ -202,7 +202,7 @@ func (l *Ledger) remember(t *task, e attemptError) {
 }
 
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
-func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
+func (l *Ledger) decide(t *batch, class plan.Class, spends bool) {
 	switch row := failures[class]; {
 	case row.ends:
 		l.failJobBy(t, FailedForGood)
@@ -210,7 +210,7 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.failForRoom(t, noSecondAttempt)
 	case class == plan.ClassNoRoom && isOfSharedDisk(t.noRoom.failure):
 		l.awaitRoom(t)
-	case spends && t.work.job.overBudget():
+	case spends && t.stage.job.overBudget():
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
 	// An outage is not caused by a bad record, so fail the job instead of setting records aside.
 	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)):
@@ -229,7 +229,7 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 }
 
 // retry schedules another attempt at the same batch, without splitting it, if the batch has an attempt left.
-func (l *Ledger) retry(t *task, spends bool) {
+func (l *Ledger) retry(t *batch, spends bool) {
 	switch {
 	case t.lastErr.class == plan.ClassKilledMemory && t.slots != allSlots:
 		// Give the batch all slots, so that it has all of a worker's memory.
@@ -247,11 +247,11 @@ func (l *Ledger) retry(t *task, spends bool) {
 
 // logFailure counts a failure and records it in the log. A failed merge is not logged, because its inputs still
 // exist and nothing is lost.
-func (l *Ledger) logFailure(t *task, f *facts.RangeFailed) {
+func (l *Ledger) logFailure(t *batch, f *facts.RangeFailed) {
 	if f.Spends {
 		t.spent++
 	}
-	if t.work.role != roleMerge && (f.Spends || f.Detail != nil) {
+	if t.stage.role != roleMerge && (f.Spends || f.Detail != nil) {
 		f.Range = t.rangeOf().Proto()
 		l.record(f)
 	}
@@ -263,8 +263,8 @@ type batchOf struct {
 	number uint32
 }
 
-// ancestor returns the number of the task's original batch: the task itself, or the batch that it was split from.
-func (t *task) ancestor() uint32 {
+// ancestor returns the number of the original batch: the batch itself, or the batch that it was split from.
+func (t *batch) ancestor() uint32 {
 	if t.partOf > 0 {
 		return t.partOf
 	}
@@ -273,7 +273,7 @@ func (t *task) ancestor() uint32 {
 
 // othersSucceed reports whether another worker has finished a batch of the stage since w began to
 // fail.
-func (k *work) othersSucceed(w *workers.Worker) bool {
+func (k *stage) othersSucceed(w *workers.Worker) bool {
 	for _, s := range k.recent {
 		if s.worker != nil && s.worker != w && s.at >= w.FailingSince() {
 			return true
@@ -292,28 +292,28 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 }
 
 // exclude bars a worker from the batch that has just failed on it, or from the batch's whole stage.
-func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
+func (l *Ledger) exclude(t *batch, w *workers.Worker, e attemptError) {
 	row := failures[e.class]
 	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
 		causes: e.failure.GetNotes()}
 	switch row.excludes {
 	case fromBatch:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
-		l.excludeFromTask(t, x)
+		l.excludeFromBatch(t, x)
 	case fromInput:
-		l.excludeFromTask(t, x)
+		l.excludeFromBatch(t, x)
 	case fromStage:
-		t.work.excluded.add(x)
-		l.excluding[t.work.job.ID] = true
+		t.stage.excluded.add(x)
+		l.excluding[t.stage.job.ID] = true
 	}
 }
 
-// excludeFromTask adds an exclusion to a task, and sets a timer for its end.
-func (l *Ledger) excludeFromTask(t *task, x exclusion) {
+// excludeFromBatch adds an exclusion to a batch, and sets a timer for its end.
+func (l *Ledger) excludeFromBatch(t *batch, x exclusion) {
 	t.excluded.add(x)
-	l.excluding[t.work.job.ID] = true
+	l.excluding[t.stage.job.ID] = true
 	if x.until != plan.Never {
-		l.schedule(x.until, func() { l.taskDue(t) })
+		l.schedule(x.until, func() { l.batchDue(t) })
 	}
 }
 
@@ -323,7 +323,7 @@ const FailedForGood = "a batch failed for good"
 
 const overBudget = ", and the job has used up its retry budget"
 
-func spentReason(t *task) string {
+func spentReason(t *batch) string {
 	times := ""
 	if t.spent > 1 {
 		times = fmt.Sprintf(" %d times", t.spent)
@@ -340,16 +340,16 @@ func spentReason(t *task) string {
 }
 
 // failJobAs is like failJobBy, but takes the reason as a note.
-func (l *Ledger) failJobAs(t *task, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
+func (l *Ledger) failJobAs(t *batch, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
 
 // failJobBy fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch is
 // parked instead, and the job continues.
-func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
+func (l *Ledger) failJobBy(t *batch, reason string, causes ...*pb.Note) {
 	if t.unneeded() {
-		l.park(t, taskParked)
+		l.park(t, batchParked)
 		return
 	}
-	k, last := t.work, &t.lastErr
+	k, last := t.stage, &t.lastErr
 	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.attempts() || k.job.overBudget()}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
 	if t.lastCall && k.calls().GetRetries() == 0 {
@@ -365,8 +365,8 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 
 // firstCause returns the first logged error of a batch, which is usually the cause of the later
 // ones. It returns nil if there is none, or if the last error says more.
-func (l *Ledger) firstCause(t *task) *state.Failure {
-	x := t.work.durable.Failed.Get(t.from, t.to)
+func (l *Ledger) firstCause(t *batch) *state.Failure {
+	x := t.stage.durable.Failed.Get(t.from, t.to)
 	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
 	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker }
 	switch last := t.lastErr.class; {
@@ -385,12 +385,12 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 
 // unneeded reports whether the job may be able to finish without this batch, because earlier batches may satisfy
 // its LIMIT.
-func (t *task) unneeded() bool { return t.work.limited() && t.from > t.work.durable.Front }
+func (t *batch) unneeded() bool { return t.stage.limited() && t.from > t.stage.durable.Front }
 
 // unpark retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
-func (l *Ledger) unpark(k *work) {
-	if i := k.tasks.After(k.durable.Front); i < len(k.tasks.List) {
-		if t := k.tasks.List[i].Value; t.phase == taskParked && t.from == k.durable.Front {
+func (l *Ledger) unpark(k *stage) {
+	if i := k.batches.After(k.durable.Front); i < len(k.batches.List) {
+		if t := k.batches.List[i].Value; t.phase == batchParked && t.from == k.durable.Front {
 			l.makeReady(t)
 			l.checkExcluded(t)
 		}
@@ -398,15 +398,15 @@ func (l *Ledger) unpark(k *work) {
 }
 
 // describeIn fills in the fields of a fault that identify the batch.
-func (t *task) describeIn(f *facts.Fault) {
+func (t *batch) describeIn(f *facts.Fault) {
 	const maxInputs = 100 // the most input splits that are kept for replaying the batch
 	splits := t.splits()
 	f.Kind, f.Range, f.Batch, f.Attempt = t.purpose(), t.rangeOf().Proto(), t.number, max(t.lastErr.attempt, 1)
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
-// purpose returns the task's original kind, even while the task is being halved or set aside.
-func (t *task) purpose() plan.Kind {
+// purpose returns the batch's original kind, even while the batch is being halved or set aside.
+func (t *batch) purpose() plan.Kind {
 	if plan.SearchesBadRecord(t.kind) {
 		return plan.KindProcess
 	}
@@ -415,11 +415,11 @@ func (t *task) purpose() plan.Kind {
 
 // backOff delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
-func (l *Ledger) backOff(t *task) {
+func (l *Ledger) backOff(t *batch) {
 	wait := l.cfg.BackoffMax
-	if n := max(t.spent, 1) - 1; t.inherited >= t.work.attempts() {
+	if n := max(t.spent, 1) - 1; t.inherited >= t.stage.attempts() {
 		wait = l.cfg.BackoffMin
-	} else if t.work.endless() { // keep the delay short, because the whole stream waits
+	} else if t.stage.endless() { // keep the delay short, because the whole stream waits
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)
@@ -440,26 +440,26 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 // worker is no longer available.
 func (l *Ledger) checkAllExcluded() {
 	for _, id := range slices.Sorted(maps.Keys(l.excluding)) {
-		for _, k := range l.jobs[id].works {
+		for _, k := range l.jobs[id].openStages {
 			l.checkStageExcluded(k)
 		}
 	}
 }
 
-func (l *Ledger) checkStageExcluded(k *work) {
-	uncut := &task{work: k, kind: k.kind()}
+func (l *Ledger) checkStageExcluded(k *stage) {
+	uncut := &batch{stage: k, kind: k.kind()}
 	l.checkDoubt(k.doubt, uncut)
 	l.checkDoubt(k.job.doubt, uncut)
 	// Don't use range, because the list is emptied if the job ends.
-	for i := 0; i < len(k.tasks.List); i++ {
-		l.checkExcluded(k.tasks.List[i].Value)
+	for i := 0; i < len(k.batches.List); i++ {
+		l.checkExcluded(k.batches.List[i].Value)
 	}
 }
 
 // checkExcluded checks whether all possible workers are barred from a waiting batch. If so, it applies the
 // fallback of the least severe exclusion.
-func (l *Ledger) checkExcluded(t *task) {
-	k := t.work
+func (l *Ledger) checkExcluded(t *batch) {
+	k := t.stage
 	if !t.pending() {
 		return
 	}
@@ -493,9 +493,9 @@ func (l *Ledger) checkExcluded(t *task) {
 
 // hasCandidate reports whether any worker could run the batch. Detached workers count only if the argument away is
 // true. Workers with a full disk never count.
-func (l *Ledger) hasCandidate(t *task, away bool) bool {
+func (l *Ledger) hasCandidate(t *batch, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
-		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+		startingHost := l.cfg.Planner != "" && !t.stage.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 		reachable := w.Attached || away && (w.Expected || startingHost)
 		takesWork := reachable && !w.Draining && !w.Cordoned
 		if !takesWork || t.foundFull(w) {
@@ -508,12 +508,12 @@ func (l *Ledger) hasCandidate(t *task, away bool) bool {
 }
 
 // failWithoutWorker fails a job because no worker can run one of its batches.
-func (l *Ledger) failWithoutWorker(t *task) {
+func (l *Ledger) failWithoutWorker(t *batch) {
 	if l.cfg.LoneWorker {
 		l.failJobBy(t, FailedForGood)
 		return
 	}
 	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(t)))
-	first := slices.Concat(t.excluded, t.work.excluded)[0]
+	first := slices.Concat(t.excluded, t.stage.excluded)[0]
 	l.failJobBy(t, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

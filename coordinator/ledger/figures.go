@@ -62,7 +62,7 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 	}
 	for _, j := range l.jobs {
 		f.Leased += j.leases
-		for _, k := range j.works {
+		for _, k := range j.openStages {
 			f.Ready += len(k.ready)
 		}
 		if j.queue != nil && !j.user.full() {
@@ -107,8 +107,8 @@ func (j *job) lag(at plan.Time) plan.Duration {
 	if j.queue != nil && j.leases == 0 {
 		lag += at.Sub(j.waitingSince)
 	}
-	if tasks := k.tasks.List; len(tasks) > 0 && tasks[0].Value.firstFailure > 0 {
-		lag = max(lag, at.Sub(tasks[0].Value.firstFailure))
+	if batches := k.batches.List; len(batches) > 0 && batches[0].Value.firstFailure > 0 {
+		lag = max(lag, at.Sub(batches[0].Value.firstFailure))
 	}
 	return lag
 }

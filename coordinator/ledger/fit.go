@@ -13,7 +13,7 @@ import (
 )
 
 // blocked returns the reason why no batch of a stage may be leased now, or why.Nothing.
-func (l *Ledger) blocked(k *work) why.Reason {
+func (l *Ledger) blocked(k *stage) why.Reason {
 	j, r := k.job, l.stageBlocked(k)
 	if r.Kind == why.Nothing && j.user.full() {
 		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
@@ -23,7 +23,7 @@ func (l *Ledger) blocked(k *work) why.Reason {
 
 // stageBlocked is like blocked, but ignores the user's quota, so that jobs stay queued while their user is at the
 // quota.
-func (l *Ledger) stageBlocked(k *work) why.Reason {
+func (l *Ledger) stageBlocked(k *stage) why.Reason {
 	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
 	switch {
@@ -53,8 +53,8 @@ func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
 // fit returns the first reason why a batch can't be leased to a worker now, or why.Nothing. It is used both to
 // grant leases and to explain why a job waits.
-func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
-	if r := l.blocked(t.work); r.Kind != why.Nothing {
+func (l *Ledger) fit(t *batch, w *workers.Worker) why.Reason {
+	if r := l.blocked(t.stage); r.Kind != why.Nothing {
 		return r
 	}
 	if r := l.canFinish(t, w); r.Kind != why.Nothing {
@@ -69,15 +69,15 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if l.reservedForOthers(w, t) {
 		return why.Reason{Kind: why.Reserved}
 	}
-	if l.needsNoSlot(t, w) || l.fillsCores(t.work, w) {
-		return why.Reason{Kind: why.Limit, N: t.work.job.leases}
+	if l.needsNoSlot(t, w) || l.fillsCores(t.stage, w) {
+		return why.Reason{Kind: why.Limit, N: t.stage.job.leases}
 	}
-	if l.wouldLoadAgain(t.work, w) {
+	if l.wouldLoadAgain(t.stage, w) {
 		return why.Reason{Kind: why.NotLoaded}
 	}
 	// A quarantined worker that is due for a trial batch has demand too.
 	if demand := w.Demand(); demand != workers.NoDemand {
-		if r := l.lacksRoom(t.work, w); r.Kind != why.Nothing {
+		if r := l.lacksRoom(t.stage, w); r.Kind != why.Nothing {
 			return r
 		}
 		mayWait := demand != workers.Ahead || l.mayWaitAt(t, w)
@@ -88,7 +88,7 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	}
 	switch w.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
-		if r := l.lacksRoom(t.work, w); r.Kind == why.GPUsTaken {
+		if r := l.lacksRoom(t.stage, w); r.Kind == why.GPUsTaken {
 			return r
 		}
 		return why.Reason{Kind: why.Busy}
@@ -106,7 +106,7 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
 // stream's keeper, because the batch would take the keeper's slot at the next checkpoint.
-func (l *Ledger) mayWaitAt(t *task, w *workers.Worker) bool {
+func (l *Ledger) mayWaitAt(t *batch, w *workers.Worker) bool {
 	h := l.loads[w]
 	prefetches := !h.stalled && h.keepers == 0
 	return prefetches && t.short(w) && l.endsInTime(t, w, w.Taken/w.Slots+1)
@@ -118,8 +118,8 @@ func (l *Ledger) occupied(w *workers.Worker) bool {
 }
 
 // canRun returns why a worker can't run a batch even with a free slot, or why.Nothing.
-func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
-	k := t.work
+func (l *Ledger) canRun(t *batch, w *workers.Worker) why.Reason {
+	k := t.stage
 	if r := k.group.missing(w); r.Kind != why.Nothing {
 		return r
 	}
@@ -179,7 +179,7 @@ func (list *exclusions) add(x exclusion) {
 }
 
 // uncut returns the stage's first free range, and whether it may be leased.
-func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
+func (l *Ledger) uncut(k *stage) (from, to plan.Position, ok bool) {
 	if !k.inputsFit() {
 		return 0, 0, false
 	}
@@ -196,13 +196,13 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 }
 
 // leasable reports whether a ready batch may be leased now, judging only by its position in the stage.
-func (l *Ledger) leasable(t *task) bool {
-	k := t.work
+func (l *Ledger) leasable(t *batch) bool {
+	k := t.stage
 	return t.from >= k.withheld && t.from <= l.readable(k) && k.inputsFit()
 }
 
 // inputsFit reports whether the stage's inputs are few and small enough to be sent in a lease.
-func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
+func (k *stage) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
 // unorderedLead is the factor by which UnreadOutputs is raised for an unordered result. Such a result needs a
 // higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
@@ -211,16 +211,16 @@ const unorderedLead = 50
 // readable returns the last position at which a batch may start. In a serial stage, that is the end of the
 // previous batch. For a read-once result, it applies backpressure: if too much of the result is unread, only the
 // batch that the reader needs next may start. Outputs that were already sent don't count toward UnreadOutputs.
-func (l *Ledger) readable(k *work) plan.Position {
+func (l *Ledger) readable(k *stage) plan.Position {
 	g := k.durable
 	if k.role == roleStream {
 		return g.Front
 	}
 	if consumer := k.consumer(); consumer != nil {
-		return min(l.feedable(k, consumer), k.job.failing.lastBefore(k.stage))
+		return min(l.feedable(k, consumer), k.job.failing.lastBefore(k.index))
 	}
 	read, most := max(k.job.Read, k.job.sent), l.cfg.UnreadOutputs
-	if k.job.Unordered(k.stage) {
+	if k.job.Unordered(k.index) {
 		most *= unorderedLead
 	}
 	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
@@ -235,10 +235,10 @@ func (l *Ledger) readable(k *work) plan.Position {
 }
 
 // cutFor returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
-// doesn't add the batch to the stage's tasks.
-func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
+// doesn't add the batch to the stage's batches.
+func (l *Ledger) cutFor(k *stage, w *workers.Worker, from, to plan.Position) batch {
 	ask := l.askFor(k, k.pace.of(w))
-	t := task{work: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
+	t := batch{stage: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
 		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
 		// position than requested.
@@ -250,7 +250,7 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 }
 
 // askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
-func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
+func (l *Ledger) askFor(k *stage, speed float64) cut.Ask {
 	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.wasRecut || k.runsUsersCode()}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.
@@ -265,7 +265,7 @@ func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
 }
 
 // batchEnd returns the end position for a new batch that starts at the beginning of a free range.
-func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Position {
+func (l *Ledger) batchEnd(k *stage, from, to plan.Position, ask cut.Ask) plan.Position {
 	switch {
 	case k.partitioned():
 		return k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
@@ -336,15 +336,15 @@ func (p *pace) withLink(w *workers.Worker) float64 {
 }
 
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
-func (t *task) estimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.withLink(w)) }
+func (t *batch) estimate(w *workers.Worker) plan.Duration { return t.timeAt(t.stage.pace.withLink(w)) }
 
 // ownEstimate is like estimate, but excludes the time spent waiting for a network link.
-func (t *task) ownEstimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.of(w)) }
+func (t *batch) ownEstimate(w *workers.Worker) plan.Duration { return t.timeAt(t.stage.pace.of(w)) }
 
 // timeAt returns the batch's duration at a pace, or 0 if it is unknown.
-func (t *task) timeAt(speed float64) plan.Duration {
+func (t *batch) timeAt(speed float64) plan.Duration {
 	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
-	if speed == 0 || t.kind != t.work.kind() {
+	if speed == 0 || t.kind != t.stage.kind() {
 		return 0
 	}
 	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)
@@ -352,7 +352,7 @@ func (t *task) timeAt(speed float64) plan.Duration {
 
 // short reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the
 // coordinator instead, where the next free slot on any worker can take them.
-func (t *task) short(w *workers.Worker) bool {
+func (t *batch) short(w *workers.Worker) bool {
 	d := t.estimate(w)
 	return d > 0 && d <= w.Ahead && !t.mayShare()
 }

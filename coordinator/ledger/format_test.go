@@ -78,9 +78,9 @@ var (
 
 func (h *harness) formatGrant(o ledger.Grant) string {
 	x := o.Lease
-	batch := fmt.Sprintf("%d/%d", x.Range.Job, x.Batch)
-	name := fmt.Sprintf("%s#%d", batch, x.Attempt)
-	h.leases[name], h.leases[batch] = x, x
+	batchName := fmt.Sprintf("%d/%d", x.Range.Job, x.Batch)
+	name := fmt.Sprintf("%s#%d", batchName, x.Attempt)
+	h.leases[name], h.leases[batchName] = x, x
 	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, kinds[x.Kind])
 	if x.Kind != plan.KindPlan && x.Kind != plan.KindExecute {
 		s += fmt.Sprintf(" stage %d [%d,%d)", x.Range.Stage, x.Range.From, x.Range.To)

@@ -88,9 +88,9 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 		return true
 	}
 	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
-	var whole *task
+	var whole *batch
 	for j := range l.fairTurns(w) {
-		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
+		if whole != nil && j.Settings.Priority < whole.stage.job.Settings.Priority {
 			break
 		}
 		switch t, busy := l.chooseOf(j, w); {
@@ -113,7 +113,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 
 // choose returns the stage's first batch that can run on a worker. It prefers a ready batch to cutting a new
 // batch. If the batch could run but the worker has no free slot, choose returns nil, and the result busy is true.
-func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
+func (l *Ledger) choose(k *stage, w *workers.Worker) (t *batch, busy bool) {
 	if l.lacksExecutor(k) {
 		t = k.newExecutor()
 		if reason := l.fit(t, w).Kind; reason != why.Nothing {
@@ -141,7 +141,7 @@ func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 }
 
 // chooseNew is like choose, but cuts a new batch from the stage's free positions.
-func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
+func (l *Ledger) chooseNew(k *stage, w *workers.Worker) (t *batch, busy bool) {
 	from, to, ok := l.uncut(k)
 	if !ok {
 		return nil, false
@@ -150,29 +150,29 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	if reason := l.fit(&next, w).Kind; reason != why.Nothing {
 		return nil, reason == why.Busy
 	}
-	return l.addTask(k, next.from, next.to), false
+	return l.addBatch(k, next.from, next.to), false
 }
 
 // spreads reports whether a batch should use several slots, because it covers its whole stage and is large enough.
-func (l *Ledger) spreads(t *task) bool {
+func (l *Ledger) spreads(t *batch) bool {
 	// Such a batch makes one call at a time, so it can't use more slots.
-	if t.work.mayStop() {
+	if t.stage.mayStop() {
 		return false
 	}
-	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
+	return t.lone() && (t.stage.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
 }
 
 // takesFreeSlots reports whether a batch that can use several slots gets all free slots of its worker. A batch
 // with many slots is the first to be preempted. So a batch gets only one slot if it was preempted before. The same
 // applies if the batch can't be rerun and other users may need the slots.
-func (l *Ledger) takesFreeSlots(t *task) bool {
+func (l *Ledger) takesFreeSlots(t *batch) bool {
 	mayRiskPreemption := !t.runsOnce() || l.cfg.LoneWorker
 	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
 }
 
 // grant leases a batch to a worker that has credit.
-func (l *Ledger) grant(t *task, w *workers.Worker) {
-	k, slots := t.work, t.work.slotsOn(w)
+func (l *Ledger) grant(t *batch, w *workers.Worker) {
+	k, slots := t.stage, t.stage.slotsOn(w)
 	if t.wantsAll() || l.takesFreeSlots(t) {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
@@ -187,9 +187,9 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 
 // grantSlots leases a batch with the given number of slots. The number is 0 for a guest, which shares another
 // lease's slot. All new leases are created here. Leases that a worker already has are taken over by adopt.
-func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
+func (l *Ledger) grantSlots(t *batch, w *workers.Worker, slots int) {
 	l.lastLease++
-	k := t.work
+	k := t.stage
 	if k.breaker.until > 0 {
 		k.breaker.began, k.breaker.ancestor = l.now, t.ancestor()
 		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
@@ -204,7 +204,7 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	x.gpus = gpus
 	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
-	g.Lease.PostponesLast = l.postponesLast(x.task, w)
+	g.Lease.PostponesLast = l.postponesLast(x.batch, w)
 	// A commit changes the output and can't be undone, so its grant must wait for the log.
 	if k.commits() {
 		g.After = k.basis
@@ -223,8 +223,8 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 // handOut logs a HandedOut fact, which raises the position up to which the stage may be leased. The position rises
 // in fixed steps. The fact is logged when the leases come within half a step of the current limit. So the fact is
 // usually durable before a grant needs it.
-func (l *Ledger) handOut(t *task) {
-	k := t.work
+func (l *Ledger) handOut(t *batch) {
+	k := t.stage
 	at, step := k.durable.HandedOut, k.durable.Step()
 	if t.to+step/2 <= at || at >= k.durable.Width {
 		return
@@ -245,7 +245,7 @@ type handOut struct {
 // handedOutBy returns how many facts must be durable before a lease may extend to the given position. If the lease
 // were sent earlier, the next leader might not know that the position was handed out, and would grant the range
 // again.
-func (k *work) handedOutBy(to plan.Position) uint64 {
+func (k *stage) handedOutBy(to plan.Position) uint64 {
 	for _, h := range slices.Backward(k.handOuts) {
 		if to > h.beyond {
 			return h.facts
@@ -255,14 +255,14 @@ func (k *work) handedOutBy(to plan.Position) uint64 {
 }
 
 // lone reports whether the batch covers its whole stage.
-func (t *task) lone() bool {
-	g := t.work.durable
+func (t *batch) lone() bool {
+	g := t.stage.durable
 	return t.kind == plan.KindProcess && t.to-t.from == g.Width && !g.Growing
 }
 
 // bytesOf is the size of a batch's input.
-func (l *Ledger) bytesOf(t *task) int64 {
-	k := t.work
+func (l *Ledger) bytesOf(t *batch) int64 {
+	k := t.stage
 	if k.hasRecords() {
 		return k.layout.SizeOf(t.from, t.to)
 	}
@@ -270,8 +270,8 @@ func (l *Ledger) bytesOf(t *task) int64 {
 }
 
 // assign creates a lease, and charges it to its worker, job and user.
-func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
-	x := &lease{fence: fence, task: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t), callFor: l.callFor(t)}
+func (l *Ledger) assign(t *batch, w *workers.Worker, fence plan.Fence, slots int) *lease {
+	x := &lease{fence: fence, batch: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t), callFor: l.callFor(t)}
 	if x.guest() {
 		x.running, x.began = true, l.now
 		l.chronicleBegin(x)
@@ -282,7 +282,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	x.alone = t.isolated && w.Leases == 0
-	t.enter(taskLeased)
+	t.enter(batchLeased)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence], l.lastGrant = x, l.now
 	h := l.loads[w]
@@ -292,7 +292,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 		h.leases[0].alone = false
 	}
 	h.leases = append(h.leases, x)
-	l.noteHost(t.work, w)
+	l.noteHost(t.stage, w)
 	if x.keeps() {
 		h.keepers++
 		// The stream now has a keeper, so other workers may get its executors.
@@ -304,8 +304,8 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	l.updateCrowded(w)
 	l.scheduleCheck(w)
 
-	j := t.work.job
-	t.work.leases++
+	j := t.stage.job
+	t.stage.leases++
 	j.leases, j.user.slots, j.waitingSince, j.runnableAt = j.leases+1, j.user.slots+slots, l.now, l.now
 	s := j.share
 	if s.owed {
@@ -321,13 +321,13 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 
 // describe builds the lease that is sent to the worker.
 func (l *Ledger) describe(x *lease) *workpb.Lease {
-	t := x.task
-	k, j := t.work, t.work.job
+	t := x.batch
+	k, j := t.stage, t.stage.job
 	d := &workpb.Lease{
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
-		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry, MayHold: j.MayHold(k.stage),
+		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry, MayHold: j.MayHold(k.index),
 	}
 	if bad, may := uint64(j.badRecords()), k.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
@@ -372,8 +372,8 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 
 // splits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
 // the result has only the first and the last split, without file names.
-func (t *task) splits() []*workpb.Split {
-	k, p := t.work, t.work.job.Plan
+func (t *batch) splits() []*workpb.Split {
+	k, p := t.stage, t.stage.job.Plan
 	switch {
 	case !k.scans():
 		return nil

@@ -65,7 +65,7 @@ func (g *group) missing(w *workers.Worker) why.Reason {
 }
 
 // acquireGroup returns the group for a stage, and creates it if necessary.
-func (l *Ledger) acquireGroup(k *work) *group {
+func (l *Ledger) acquireGroup(k *stage) *group {
 	labels, processors := needs.Union(k.needs.Labels, k.job.Settings.Labels), k.job.Settings.Requires
 	if k.plan != nil {
 		processors = k.plan.Requires
@@ -86,7 +86,7 @@ func (l *Ledger) acquireGroup(k *work) *group {
 }
 
 // plansOrCommits reports whether a stage lists or moves the user's files, or changes the plan.
-func (k *work) plansOrCommits() bool {
+func (k *stage) plansOrCommits() bool {
 	return k.plan == nil || k.plan.GetReplans() || k.plan.GetCommits()
 }
 
@@ -128,7 +128,7 @@ func (l *Ledger) leaveGroups(w *workers.Worker) {
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.
-func (l *Ledger) slotsFor(k *work) int {
+func (l *Ledger) slotsFor(k *stage) int {
 	if k.shared() {
 		return k.concurrency()
 	}
@@ -155,7 +155,7 @@ func (l *Ledger) slotsFor(k *work) int {
 }
 
 // coresFor returns the limit that Config.Cores sets on a stage's leases.
-func (l *Ledger) coresFor(k *work) int {
+func (l *Ledger) coresFor(k *stage) int {
 	if l.cfg.Cores == 0 || k.runsUsersCode() {
 		return math.MaxInt
 	}

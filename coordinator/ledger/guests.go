@@ -23,10 +23,10 @@ const callsPerAnchor = 64
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
-func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
+func (k *stage) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 
 // concurrency returns the maximum number of leases that the stage may have at once, or 0 for no limit.
-func (k *work) concurrency() int {
+func (k *stage) concurrency() int {
 	limit := int(k.limits.GetConcurrency())
 	if k.shared() {
 		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
@@ -35,38 +35,38 @@ func (k *work) concurrency() int {
 }
 
 // mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
-func (k *work) mostSlots() int {
+func (k *stage) mostSlots() int {
 	if k.shared() {
 		return (k.concurrency()-1)/callsPerAnchor + 1
 	}
 	return k.concurrency()
 }
 
-// mayShare reports whether the task's lease may share a slot with other leases, as an anchor or as a guest.
-func (t *task) mayShare() bool { return t.work.shared() && !t.wantsAll() }
+// mayShare reports whether the batch's lease may share a slot with other leases, as an anchor or as a guest.
+func (t *batch) mayShare() bool { return t.stage.shared() && !t.wantsAll() }
 
 // guest reports whether the lease has no slot of its own, and runs in the slot of another lease (its anchor).
 func (x *lease) guest() bool { return x.slots == 0 }
 
-// needsNoSlot reports whether a task should run as a guest instead of taking a slot on w. That is the case if w
-// already has an anchor that can take the task, or if the stage has enough such anchors elsewhere.
-func (l *Ledger) needsNoSlot(t *task, w *workers.Worker) bool {
+// needsNoSlot reports whether a batch should run as a guest instead of taking a slot on w. That is the case if w
+// already has an anchor that can take the batch, or if the stage has enough such anchors elsewhere.
+func (l *Ledger) needsNoSlot(t *batch, w *workers.Worker) bool {
 	if !t.mayShare() {
 		return false
 	}
 	anchors := 0
-	for _, x := range t.work.anchors {
+	for _, x := range t.stage.anchors {
 		if l.welcomes(x, t) {
 			if anchors++; x.worker == w {
 				return true
 			}
 		}
 	}
-	return anchors >= t.work.mostSlots()
+	return anchors >= t.stage.mostSlots()
 }
 
-// welcomes reports whether a task may run as the guest of an anchor.
-func (l *Ledger) welcomes(anchor *lease, t *task) bool {
+// welcomes reports whether a batch may run as the guest of an anchor.
+func (l *Ledger) welcomes(anchor *lease, t *batch) bool {
 	w := anchor.worker
 	if !anchor.running || !w.Ready() || !t.mayShare() {
 		return false
@@ -76,7 +76,7 @@ func (l *Ledger) welcomes(anchor *lease, t *task) bool {
 
 // addAnchor registers a lease that has a slot, so that guest leases can share the slot.
 func (l *Ledger) addAnchor(x *lease) {
-	k := x.task.work
+	k := x.batch.stage
 	if k.anchors = append(k.anchors, x); len(k.anchors) == 1 {
 		l.anchored = append(l.anchored, k)
 	}
@@ -84,7 +84,7 @@ func (l *Ledger) addAnchor(x *lease) {
 
 // removeAnchor notes the end of a lease, which may be an anchor.
 func (l *Ledger) removeAnchor(x *lease) {
-	k := x.task.work
+	k := x.batch.stage
 	if !slices.Contains(k.anchors, x) {
 		return
 	}
@@ -109,9 +109,9 @@ func (l *Ledger) inviteGuests() {
 	}
 }
 
-// nextGuest returns a ready or new task that may run in the slot of the given anchor lease, or nil.
-func (l *Ledger) nextGuest(anchor *lease) *task {
-	k := anchor.task.work
+// nextGuest returns a ready or new batch that may run in the slot of the given anchor lease, or nil.
+func (l *Ledger) nextGuest(anchor *lease) *batch {
+	k := anchor.batch.stage
 	if l.stageBlocked(k).Kind != why.Nothing {
 		return nil
 	}
@@ -125,7 +125,7 @@ func (l *Ledger) nextGuest(anchor *lease) *task {
 		return nil
 	}
 	if next := l.cutFor(k, anchor.worker, from, to); l.welcomes(anchor, &next) {
-		return l.addTask(k, next.from, next.to)
+		return l.addBatch(k, next.from, next.to)
 	}
 	return nil
 }

@@ -44,7 +44,7 @@ func (j *job) findHandOver(match func(*handOver) bool) *handOver {
 // holdersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
 // spent.
 func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
-	j, missed := x.task.work.job, plan.WorkerID(o.UnreachableHolders[0])
+	j, missed := x.batch.stage.job, plan.WorkerID(o.UnreachableHolders[0])
 	holders := j.Holders()
 	if h := j.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(x, h) {
 		l.restart(x, o, &facts.JobRestarted{LostHolder: string(missed)})

@@ -29,14 +29,14 @@ type hosts struct {
 
 // keepsHosts reports whether the stage's batches should wait for the workers that have already loaded its function
 // (delay scheduling).
-func (l *Ledger) keepsHosts(k *work) bool {
+func (l *Ledger) keepsHosts(k *stage) bool {
 	hasFewProcesses := k.needs.Warm > 0 && k.mostSlots() > 0
 	return !l.cfg.OneWorker && k.inPipeline() && hasFewProcesses
 }
 
 // awaitHosts is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
 // workers that have loaded its function.
-func (l *Ledger) awaitHosts(k *work) {
+func (l *Ledger) awaitHosts(k *stage) {
 	k.flow.offeredAt = l.now
 	if k.flow.hostsOnly = l.now.Add(max(hostWait, min(k.flow.loading, maxSlice))); !k.flow.hasTimer {
 		l.hostsDue(k)
@@ -45,13 +45,13 @@ func (l *Ledger) awaitHosts(k *work) {
 
 // hostsDue offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
 // its function.
-func (l *Ledger) hostsDue(k *work) {
+func (l *Ledger) hostsDue(k *stage) {
 	if l.now >= k.flow.hostsOnly && l.now < k.flow.offeredAt.Add(ownHostWait) && l.lendsSlot(k) {
 		k.flow.hostsOnly = l.now.Add(hostWait)
 	}
 	if k.flow.hasTimer = l.now < k.flow.hostsOnly; k.flow.hasTimer {
 		l.scheduleJob(k.job, k.flow.hostsOnly, func(j *job) {
-			if j.workAt(k.stage) == k {
+			if j.stageAt(k.index) == k {
 				l.hostsDue(k)
 			}
 		})
@@ -62,19 +62,19 @@ func (l *Ledger) hostsDue(k *work) {
 
 // lendsSlot reports whether another stage of the same job is running on a worker where this stage has an idle
 // process.
-func (l *Ledger) lendsSlot(k *work) bool {
+func (l *Ledger) lendsSlot(k *stage) bool {
 	return slices.ContainsFunc(k.group.members, func(w *workers.Worker) bool { return l.hasIdleProcess(k, w) && l.runsOn(k.job, w) })
 }
 
 // hasIdleProcess reports whether a worker has more processes for the stage than it has leases of the stage.
-func (l *Ledger) hasIdleProcess(k *work, w *workers.Worker) bool {
+func (l *Ledger) hasIdleProcess(k *stage, w *workers.Worker) bool {
 	most := k.flow.most[w.Worker]
 	return most > 0 && l.leasesOn(k, w) < most
 }
 
 // wouldLoadAgain reports whether a lease on this worker would start a new process although the stage already has
 // as many processes as it can use.
-func (l *Ledger) wouldLoadAgain(k *work, w *workers.Worker) bool {
+func (l *Ledger) wouldLoadAgain(k *stage, w *workers.Worker) bool {
 	if l.now >= k.flow.hostsOnly || l.hasIdleProcess(k, w) {
 		return false
 	}
@@ -82,7 +82,7 @@ func (l *Ledger) wouldLoadAgain(k *work, w *workers.Worker) bool {
 }
 
 // noteHost updates the stage's process count after a new lease on a worker.
-func (l *Ledger) noteHost(k *work, w *workers.Worker) {
+func (l *Ledger) noteHost(k *stage, w *workers.Worker) {
 	if l.keepsHosts(k) && l.leasesOn(k, w) > k.flow.most[w.Worker] {
 		k.flow.most[w.Worker]++
 		k.flow.processes++
@@ -90,9 +90,9 @@ func (l *Ledger) noteHost(k *work, w *workers.Worker) {
 }
 
 // leasesOn counts the leases of a stage that have a slot on a worker.
-func (l *Ledger) leasesOn(k *work, w *workers.Worker) (n int) {
+func (l *Ledger) leasesOn(k *stage, w *workers.Worker) (n int) {
 	for _, x := range l.loads[w].leases {
-		if x.task.work == k && !x.guest() {
+		if x.batch.stage == k && !x.guest() {
 			n++
 		}
 	}

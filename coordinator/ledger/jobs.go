@@ -23,17 +23,17 @@ import (
 // job is the state of a live job that exists only in the leader's memory.
 type job struct {
 	*state.Job
-	works []*work // one per open stage, oldest first; never empty
-	user  *user
-	share *share
-	queue *queue // nil while the job has nothing to lease
-	index int    // the job's index in queue
+	openStages []*stage // one per open stage, oldest first; never empty
+	user       *user
+	share      *share
+	queue      *queue // nil while the job has nothing to lease
+	index      int    // the job's index in queue
 	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as share
 	// and index.
 	virtualTime   float64
 	leases        int    // number of active leases
 	running       int    // the slots of the job's leases, not counting queued leases
-	batches       uint32 // the last batch number
+	lastBatch     uint32 // the last batch number
 	wasted        int64
 	lettersPacked plan.Position // dead letters up to here are being packed
 	time          plan.SlotTime // the slot time that is not logged yet
@@ -68,11 +68,11 @@ type job struct {
 	wantedAt  plan.Time // when the job's wanted slots were last sampled for its timeline
 }
 
-// work is the scheduling state of an open stage. Each position of the stage is done, belongs to a task, or is
+// stage is the scheduling state of an open stage. Each position of the stage is done, belongs to a batch, or is
 // free.
-type work struct {
+type stage struct {
 	job   *job
-	stage int // the stage number used in the ranges of this work's leases
+	index int // the stage number used in the ranges of this stage's leases
 	// opens is the number of the open stage. For a merge, this is the stage that will read the merged outputs.
 	opens   int
 	offered bool // the stage had a batch to lease when requeue last ran
@@ -90,10 +90,10 @@ type work struct {
 	// numbered maps positions to inputs, if the stage's positions are the records of earlier stages.
 	numbered   cut.Spans[*state.Span]
 	free       cut.Set // positions that are not cut yet
-	tasks      cut.Spans[*task]
+	batches    cut.Spans[*batch]
 	duplicates []*lease // leases whose ranges are also being processed by speculative attempts
 	raced      cut.Set  // ranges that have had a speculative attempt; each gets only one
-	ready      []*task  // the tasks in taskReady, by position
+	ready      []*batch // the batches in batchReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
@@ -113,7 +113,7 @@ type work struct {
 	called cut.Set
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
-	firstBad  *task
+	firstBad  *batch
 	failedRun *facts.Fault // describes the first failed run that this leader has seen; may be nil
 	// anchors are the leases that share their slots with guest leases. The first anchor gets the next guest.
 	anchors  []*lease
@@ -124,7 +124,7 @@ type work struct {
 	// hasGoodHost is true if a batch has succeeded under this leader. A batch that has skipped all its runs
 	// doesn't count.
 	hasGoodHost bool
-	suspects    bool       // some task may be in the phase taskSuspect
+	suspects    bool       // some batch may be in the phase batchSuspect
 	recent      [2]success // the latest successes of two different workers, newest first
 	status      string     // a stream's status, as last reported by any of its leases
 
@@ -132,7 +132,7 @@ type work struct {
 	executors executors
 	flow      flow
 
-	takesAtLeast time.Duration // the highest lower bound on a batch's duration (task.takesAtLeast)
+	takesAtLeast time.Duration // the highest lower bound on a batch's duration (batch.takesAtLeast)
 	worked       time.Duration // the total duration of the batches finished under this leader
 	// onSharedLink is the part of that duration that was spent on a shared link. More workers can't shorten it.
 	onSharedLink time.Duration
@@ -145,11 +145,11 @@ type success struct {
 	at     plan.Time
 }
 
-// lease is a worker's right to attempt a task.
+// lease is a worker's right to attempt a batch.
 type lease struct {
 	fence plan.Fence
-	task  *task
-	// kind is the task's kind at the time of the grant. If the lease is a duplicate, the task's kind may have
+	batch *batch
+	// kind is the batch's kind at the time of the grant. If the lease is a duplicate, the batch's kind may have
 	// changed since.
 	kind    plan.Kind
 	worker  *workers.Worker
@@ -202,10 +202,10 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	l.jobs[j.ID] = j
 	l.openChronicle(j)
 	for _, g := range sj.Stages {
-		j.batches += uint32(g.Total().Batches)
+		j.lastBatch += uint32(g.Total().Batches)
 	}
-	j.batches = max(j.batches, sj.Numbered)
-	l.openStages(j)
+	j.lastBatch = max(j.lastBatch, sj.Numbered)
+	l.updateOpenStages(j)
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
 		l.scheduleJob(j, max(sj.Submitted.Add(d), l.now), l.jobDue)
 	}
@@ -222,19 +222,19 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	return j
 }
 
-// beginWork sets up the scheduling state of an open stage. Ranges that have failed before become batches with the
-// same bounds. If the stage reads too many outputs, beginWork first sets up merges of those outputs.
-func (l *Ledger) beginWork(j *job, stage int) {
-	g := j.Stages[stage]
-	k := &work{job: j, stage: stage, opens: stage, role: roleOf(j.Job, stage), durable: g, plan: j.StagePlan(stage), basis: l.state.Facts, permits: map[uint32]int{}}
+// beginStage sets up the scheduling state of an open stage. Ranges that have failed before become batches with the
+// same bounds. If the stage reads too many outputs, beginStage first sets up merges of those outputs.
+func (l *Ledger) beginStage(j *job, index int) {
+	g := j.Stages[index]
+	k := &stage{job: j, index: index, opens: index, role: roleOf(j.Job, index), durable: g, plan: j.StagePlan(index), basis: l.state.Facts, permits: map[uint32]int{}}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	from, merges := l.merges(k)
 	switch {
-	case stage == 0: // planning has no inputs
+	case index == 0: // planning has no inputs
 	case len(merges) > 0:
-		k.stage, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
+		k.index, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
 		// A merge needs the stage's reads only to pack the inputs.
-		k.reads = plan.Reads(j.Plan, stage)
+		k.reads = plan.Reads(j.Plan, index)
 	default:
 		l.measureInputs(k)
 		k.needs = needs.Of(k.plan)
@@ -244,7 +244,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	} else if k.overRecords() && !k.isFed() {
 		k.numberInputs()
 	}
-	if j.InPipeline(stage) {
+	if j.InPipeline(index) {
 		l.beginFlow(k)
 	}
 	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), l.limitsOf(k)
@@ -252,10 +252,10 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	k.callPace.Calls, k.callPace.Haste, k.callPace.SparesRuns = k.calls(), k.haste(), k.sparesRuns()
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
-	j.works = append(j.works, k)
+	j.openStages = append(j.openStages, k)
 	if k.role == roleMerge {
 		for _, r := range merges {
-			l.makeReady(l.addTask(k, r[0], r[1]))
+			l.makeReady(l.addBatch(k, r[0], r[1]))
 		}
 		return
 	}
@@ -263,10 +263,10 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	for i := range g.Done.List {
 		x := &g.Done.List[i]
 		k.free.Cut(x.From, x.To)
-		l.packOne(k, stage, x, state.FullPile)
+		l.packOne(k, index, x, state.FullPile)
 	}
 	for _, x := range g.Failed.List {
-		t := l.addTask(k, x.From, x.To)
+		t := l.addBatch(k, x.From, x.To)
 		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
 		t.isolated = x.Value.Isolated
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
@@ -283,8 +283,8 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	}
 }
 
-// endWork releases the ledger's resources for a stage that has ended.
-func (l *Ledger) endWork(k *work) {
+// endStage releases the ledger's resources for a stage that has ended.
+func (l *Ledger) endStage(k *stage) {
 	l.endProcesses(k)
 	l.releaseGroup(k.group)
 	if k.flow.anyGroup != nil {
@@ -300,7 +300,7 @@ func (l *Ledger) requeue(j *job) {
 	if live {
 		l.checkFailing(j)
 	}
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)
 		l.newWork = l.newWork || offered && !k.offered
 		if offered && !k.offered && l.keepsHosts(k) {
@@ -326,15 +326,15 @@ func (l *Ledger) requeue(j *job) {
 
 // needsAll reports whether a ready batch needs a whole worker and can run on w.
 func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
-	could := func(t *task) bool {
-		leasable := t.work.offered && l.leasable(t)
+	could := func(t *batch) bool {
+		leasable := t.stage.offered && l.leasable(t)
 		return t.wantsAll() && leasable && l.canFinish(t, w).Kind == why.Nothing
 	}
 	return j.findReady(could) != nil
 }
 
 // hasLeasable reports whether a stage has a batch that could be leased now.
-func (l *Ledger) hasLeasable(k *work) bool {
+func (l *Ledger) hasLeasable(k *stage) bool {
 	_, _, ok := l.uncut(k)
 	return ok || slices.ContainsFunc(k.ready, l.leasable) || l.lacksExecutor(k)
 }
@@ -344,8 +344,8 @@ func (l *Ledger) hasLeasable(k *work) bool {
 func (j *job) placing() bool { return j.oldest().role == rolePlace && j.oldest().begun() }
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
-func (k *work) begun() bool {
-	return k.withheld > 0 || slices.ContainsFunc(k.tasks.List, func(s cut.Span[*task]) bool { return s.Value.tries > 0 })
+func (k *stage) begun() bool {
+	return k.withheld > 0 || slices.ContainsFunc(k.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
 }
 
 // jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
@@ -355,12 +355,12 @@ func (l *Ledger) jobDue(j *job) {
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
-	if k := j.findWork(func(k *work) bool { return k.tooManyInputs }); k != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(k.job.Plan, k.stage), l.cfg.MaxOutputs)
+	if k := j.findStage(func(k *stage) bool { return k.tooManyInputs }); k != nil {
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(k.job.Plan, k.index), l.cfg.MaxOutputs)
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		l.checkStageExcluded(k)
 	}
 	l.requeue(j)
@@ -378,7 +378,7 @@ func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
 func (l *Ledger) endOf(j *job, phase state.Phase, why *facts.Fault) *facts.JobEnded {
 	return &facts.JobEnded{
 		At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why,
-		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.batches,
+		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.lastBatch,
 	}
 }
 
@@ -429,11 +429,11 @@ func (j *job) suspends(why *facts.Fault) bool {
 // endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller
 // then continues the job with a retry, which allows changing the job before any batch runs.
 func (l *Ledger) endInterrupted(j *job) {
-	hasStarted := func(k *work) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
+	hasStarted := func(k *stage) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
 	switch {
 	// Leave the job running, because a retry could not continue it.
 	case j.Settings.Stream, j.oldest().endless(), j.oldest().role == rolePlace, j.Uploading, j.PlanOnly:
-	case j.findWork(hasStarted) != nil:
+	case j.findStage(hasStarted) != nil:
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
 	default:
 		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted", Interrupted: true})
@@ -442,7 +442,7 @@ func (l *Ledger) endInterrupted(j *job) {
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.
 func (l *Ledger) closeJob(j *job) {
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		l.keepFindings(k)
 	}
 	l.listLoneHost(j)
@@ -451,8 +451,8 @@ func (l *Ledger) closeJob(j *job) {
 	l.keepChronicle(j)
 	l.totals.countEnd(j.PublicState())
 	l.requeue(j)
-	for _, k := range j.works {
-		l.endWork(k)
+	for _, k := range j.openStages {
+		l.endStage(k)
 	}
 	delete(l.excluding, j.ID)
 	if j.user.jobs--; j.user.jobs == 0 {

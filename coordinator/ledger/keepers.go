@@ -24,28 +24,28 @@ type seat struct {
 }
 
 // keeper returns the lease of a stream's keeper, or nil.
-func (k *work) keeper() *lease {
-	if k.role != roleStream || len(k.tasks.List) == 0 {
+func (k *stage) keeper() *lease {
+	if k.role != roleStream || len(k.batches.List) == 0 {
 		return nil
 	}
-	return k.tasks.List[0].Value.lease
+	return k.batches.List[0].Value.lease
 }
 
 // leavesSeat reports whether the slots of a successful lease should be reserved for the next keeper lease of its
 // job. Besides keeper leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
 func (x *lease) leavesSeat() bool {
-	return x.keeps() || x.kind == plan.KindPlan && x.task.work.job.Settings.Replaces != 0
+	return x.keeps() || x.kind == plan.KindPlan && x.batch.stage.job.Settings.Replaces != 0
 }
 
 // holdSeat reserves the slots of an ended lease for the next keeper lease of its job.
 func (l *Ledger) holdSeat(x *lease) {
 	h := l.loads[x.worker]
-	h.seats = append(h.seats, seat{x.task.work.job, x.slots})
+	h.seats = append(h.seats, seat{x.batch.stage.job, x.slots})
 }
 
 // nextKeeper returns a stream's next batch if the stream is waiting for a keeper lease, and nil otherwise.
-func (l *Ledger) nextKeeper(j *job) *task {
+func (l *Ledger) nextKeeper(j *job) *batch {
 	if k := j.oldest(); j.queue != nil && k.role == roleStream && k.keeper() == nil {
 		return l.next(k)
 	}
@@ -69,7 +69,7 @@ func (l *Ledger) fillSeat(w *workers.Worker) bool {
 			return true
 		}
 		if t.uncut {
-			t = l.addTask(k, t.from, l.cutFor(k, w, t.from, t.to).to)
+			t = l.addBatch(k, t.from, l.cutFor(k, w, t.from, t.to).to)
 		}
 		w.Credit--
 		l.grantSlots(t, w, max(k.slotsOn(w), k.needs.Slots(s.slots)))
@@ -79,13 +79,13 @@ func (l *Ledger) fillSeat(w *workers.Worker) bool {
 }
 
 // maySit reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
-func (l *Ledger) maySit(t *task, w *workers.Worker) bool {
+func (l *Ledger) maySit(t *batch, w *workers.Worker) bool {
 	return !t.wantsAll() && l.isolating(w) == nil && l.canFinish(t, w).Kind == why.Nothing
 }
 
 // unseatedBy checks whether another job takes precedence over a stream for the stream's reserved slots on w. It
 // returns that job's batch, or nil.
-func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *task {
+func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *batch {
 	for j := range l.turns(w) {
 		if l.unseats(j, stream) {
 			if t, _ := l.choose(j.firstOffered(), w); t != nil {
@@ -113,10 +113,10 @@ func (l *Ledger) unseats(j, stream *job) bool {
 
 // starves reports whether a batch would never get a slot on a worker, because streams' keepers occupy all slots
 // and the batch can't displace any keeper.
-func (l *Ledger) starves(t *task, w *workers.Worker) bool {
-	j := t.work.job
+func (l *Ledger) starves(t *batch, w *workers.Worker) bool {
+	j := t.stage.job
 	yields := func(x *lease) bool {
-		stream := x.task.work.job
+		stream := x.batch.stage.job
 		return stream == j || plan.JobID(j.Settings.Replaces) == stream.ID || j.Settings.Priority > stream.Settings.Priority
 	}
 	return w.Taken >= w.Slots && !l.occupied(w) && !slices.ContainsFunc(l.loads[w].leases, yields)
@@ -142,7 +142,7 @@ func (l *Ledger) seatKeepers() {
 }
 
 // executorToReplace returns one of the stream's executors whose slot the keeper could take now, or nil.
-func (l *Ledger) executorToReplace(k *work) *lease {
+func (l *Ledger) executorToReplace(k *stage) *lease {
 	t := l.nextKeeper(k.job)
 	awaitsCredit := func(w *workers.Worker) bool {
 		return w.Ready() && slices.ContainsFunc(l.loads[w].seats, func(s seat) bool { return s.job == k.job })

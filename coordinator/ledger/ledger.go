@@ -47,8 +47,8 @@ type Ledger struct {
 	candidates heapOf[*job]        // scratch space for the method turns
 	excluding  map[plan.JobID]bool // jobs whose open stages may have excluded a worker
 	leases     map[plan.Fence]*lease
-	anchored   []*work // the stages whose leases share their slots with guests
-	executing  []*work // the stages that have executors
+	anchored   []*stage // the stages whose leases share their slots with guests
+	executing  []*stage // the stages that have executors
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease
 

@@ -16,7 +16,7 @@ const anyConcurrency = 1 << 16
 // limitsOf returns the limits of a stage's batches. If several steps run in the same batches, the lowest of their
 // concurrencies applies. The exception is a cluster with only one worker, where the worker can enforce each step's
 // concurrency exactly.
-func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
+func (l *Ledger) limitsOf(k *stage) *pb.StepLimits {
 	all := k.job.limits
 	limits := all.OfBatches(k.plan)
 	switch {
@@ -31,10 +31,10 @@ func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
 }
 
 // maxAttempts returns the max_attempts setting that applies to the stage.
-func (k *work) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
+func (k *stage) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
 
 // countedLeases returns the number of leases that count against the stage's concurrency limit.
-func (k *work) countedLeases() int {
+func (k *stage) countedLeases() int {
 	if len(k.steps) > 0 && k.role != roleStream || k.inPipeline() {
 		return k.leases
 	}
@@ -42,7 +42,7 @@ func (k *work) countedLeases() int {
 }
 
 // full reports whether the stage is at its concurrency limit.
-func (k *work) full() bool {
+func (k *stage) full() bool {
 	limit := k.concurrency()
 	return limit > 0 && k.countedLeases() >= limit
 }
@@ -50,7 +50,7 @@ func (k *work) full() bool {
 // fillsCores reports whether a stage without a concurrency limit already uses one slot for each of a worker's
 // cores. The stage should get no more slots there, because the worker has extra slots only to satisfy the
 // concurrency of another step.
-func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
+func (l *Ledger) fillsCores(k *stage, w *workers.Worker) bool {
 	hasAddedSlots := w.Cores > 0 && w.Cores < w.Slots
 	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {
 		return false
@@ -60,7 +60,7 @@ func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
 	}
 	taken := 0
 	for _, x := range l.loads[w].leases {
-		if x.task.work == k {
+		if x.batch.stage == k {
 			taken += x.slots
 		}
 	}

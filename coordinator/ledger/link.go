@@ -27,7 +27,7 @@ type linkReport struct {
 func (l *Ledger) noteLink(x *lease, wait *workpb.LinkWait, ran time.Duration) {
 	x.link = linkReport{wait, l.now}
 	if waited := linkTime(wait); waited > 0 && waited >= ran/linkDivisor {
-		x.task.work.job.linksMatter = true
+		x.batch.stage.job.linksMatter = true
 	}
 }
 
@@ -46,7 +46,7 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 // known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
 func (x *lease) heldUp(at plan.Time) time.Duration {
 	held := linkTime(x.link.wait)
-	if x.task.work.job.linksMatter {
+	if x.batch.stage.job.linksMatter {
 		held += min(at.Sub(cmp.Or(x.link.at, x.began, x.granted)), 2*x.worker.Heartbeat)
 	}
 	return min(held, x.age(at))
@@ -56,7 +56,7 @@ func (x *lease) heldUp(at plan.Time) time.Duration {
 func (x *lease) ownTime(at plan.Time) time.Duration {
 	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
 	// in the same slot.
-	if x.task.work.job.linksMatter {
+	if x.batch.stage.job.linksMatter {
 		return x.age(at) - x.heldUp(at)
 	}
 	return at.Sub(x.granted) - x.heldUp(at)

@@ -12,15 +12,15 @@ import (
 
 // merges returns the next round of merges that a stage needs before it starts. The results are the earlier stage
 // whose outputs must be merged, and the ranges to merge.
-func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
+func (l *Ledger) merges(k *stage) (from int, runs [][2]plan.Position) {
 	if !k.partitioned() {
-		return k.stage - 1, l.rangesToCombine(k)
+		return k.index - 1, l.rangesToCombine(k)
 	}
 	if k.durable.Done.Size > 0 {
 		return 0, nil
 	}
 	j := k.job
-	input, _ := j.inputOf(k.stage)
+	input, _ := j.inputOf(k.index)
 	for _, n := range j.keyedInputs(k.plan) {
 		g := j.Stages[n]
 		if runs := input.Merges(g.Done.List, &g.Aside, &l.cfg.Sizes); len(runs) > 0 && !j.numbersRecordsOf(n) {
@@ -55,19 +55,19 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 // which would otherwise take twice the space. It also applies to a stage that may run again, because dropReleased
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
-func (k *work) dropsMerged() bool {
+func (k *stage) dropsMerged() bool {
 	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
-	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.stage))
+	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.index))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
 // merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
-func (l *Ledger) rangesToCombine(k *work) (runs [][2]plan.Position) {
-	if k.stage < 2 || !plan.Collects(k.job.Plan, k.stage) {
+func (l *Ledger) rangesToCombine(k *stage) (runs [][2]plan.Position) {
+	if k.index < 2 || !plan.Collects(k.job.Plan, k.index) {
 		return nil
 	}
-	before := k.job.Stages[k.stage-1]
-	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
+	before := k.job.Stages[k.index-1]
+	if k.job.StagePlan(k.index-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
 	// Outputs above this size are not merged, because the merge would only copy them.

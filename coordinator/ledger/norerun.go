@@ -20,25 +20,25 @@ const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a seco
 
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
-func (k *work) runsOnce() bool {
+func (k *stage) runsOnce() bool {
 	return k.maxAttempts() == 1 && k.runsUsersCode() && k.role != roleStream
 }
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
-func (k *work) runsUsersCode() bool {
+func (k *stage) runsUsersCode() bool {
 	return k.runsSteps() && plan.RunsUsersCode(k.plan)
 }
 
-// runsOnce reports whether the task may be started only once.
-func (t *task) runsOnce() bool { return t.kind == plan.KindProcess && t.work.runsOnce() }
+// runsOnce reports whether the batch may be started only once.
+func (t *batch) runsOnce() bool { return t.kind == plan.KindProcess && t.stage.runsOnce() }
 
-// usedUp reports whether the task may not be started again, because it has had its only attempt or its record has
+// usedUp reports whether the batch may not be started again, because it has had its only attempt or its record has
 // had its last call.
-func (t *task) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
+func (t *batch) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
 
 // interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
 // itself.
-func (l *Ledger) interrupt(t *task, worker plan.WorkerID, reason string) {
+func (l *Ledger) interrupt(t *batch, worker plan.WorkerID, reason string) {
 	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: t.tries}
 	l.logFailure(t, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(t)
@@ -46,8 +46,8 @@ func (l *Ledger) interrupt(t *task, worker plan.WorkerID, reason string) {
 
 // abandon handles a batch that has used its only allowed attempt. If that attempt was interrupted, the job fails
 // only after its other batches have finished. Failing at once would interrupt those batches too.
-func (l *Ledger) abandon(t *task) {
-	j, interrupted := t.work.job, t.lastErr.class == plan.ClassExpired
+func (l *Ledger) abandon(t *batch) {
+	j, interrupted := t.stage.job, t.lastErr.class == plan.ClassExpired
 	switch {
 	case t.lastCall:
 		l.giveUpCall(t)
@@ -66,12 +66,12 @@ func (l *Ledger) abandon(t *task) {
 
 // logStart records in the log that a batch that may run only once has been leased.
 func (l *Ledger) logStart(x *lease) {
-	l.record(&facts.RangeStarted{Range: x.task.rangeOf().Proto(), Worker: string(x.worker.Worker), Incarnation: x.worker.Incarnation, Fence: x.fence.Proto()})
+	l.record(&facts.RangeStarted{Range: x.batch.rangeOf().Proto(), Worker: string(x.worker.Worker), Incarnation: x.worker.Incarnation, Fence: x.fence.Proto()})
 }
 
 // inheritStarts collects the attempts of a job whose start an earlier leader has logged.
 func (l *Ledger) inheritStarts(j *job) {
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		for _, x := range k.durable.Started.List {
 			l.starts = append(l.starts, x.Value)
 		}
@@ -82,10 +82,10 @@ func (l *Ledger) inheritStarts(j *job) {
 // neither a lease nor an outcome for that attempt.
 func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 	r := plan.RangeOf(s.Range)
-	if l.jobs[r.Job] == nil || l.workOf(r) == nil || l.leases[plan.FenceOf(s.Fence)] != nil {
+	if l.jobs[r.Job] == nil || l.stageOf(r) == nil || l.leases[plan.FenceOf(s.Fence)] != nil {
 		return false
 	}
-	x := l.workOf(r).durable.Started.Get(r.From, r.To)
+	x := l.stageOf(r).durable.Started.Get(r.From, r.To)
 	return x != nil && x.Value == s
 }
 
@@ -115,9 +115,9 @@ func (l *Ledger) interruptUnreported() {
 			continue
 		}
 		r := plan.RangeOf(s.Range)
-		k := l.workOf(r)
+		k := l.stageOf(r)
 		l.cancelRange(k, r.From, r.To, noSecondAttempt)
-		l.interrupt(l.addTask(k, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
+		l.interrupt(l.addBatch(k, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
 		l.requeue(k.job)
 	}
 	l.starts = nil

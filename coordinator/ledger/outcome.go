@@ -56,7 +56,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 		if refused == "" && o.Output.GetHolder() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
 			refused = "its output must be in the store"
 		}
-		if early := o.Stop != nil || o.ReleasedFrom > 0; refused == "" && early && !l.workOf(r).mayStop() {
+		if early := o.Stop != nil || o.ReleasedFrom > 0; refused == "" && early && !l.stageOf(r).mayStop() {
 			l.refuseStop(x, w, o)
 			return
 		}
@@ -79,8 +79,8 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 		}
 		if x != nil {
 			l.end(x, reported, "")
-			l.cancelRange(x.task.work, x.task.from, x.task.to, refused)
-			l.requeue(x.task.work.job)
+			l.cancelRange(x.batch.stage, x.batch.from, x.batch.to, refused)
+			l.requeue(x.batch.stage.job)
 		}
 	case plan.Succeeded(o.Class) && o.Stop != nil:
 		l.batchStopped(x, w, o)
@@ -121,7 +121,7 @@ func (x *lease) whyNotOf(o *workpb.Outcome) string {
 	// Also accept a shorter range: if a lease is adopted after it has stopped early, it covers only the positions
 	// up to the stop.
 	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo()))
-	if own := x.task.rangeOf(); o.Kind == x.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
+	if own := x.batch.rangeOf(); o.Kind == x.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
 		return ""
 	}
 	return "its lease was granted for other work"
@@ -142,7 +142,7 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Basis < l.state.Job(r.Job).Basis {
 		return "it predates the job's retry or restart"
 	}
-	if k := l.workOf(r); k == nil || !k.grants(kind) {
+	if k := l.stageOf(r); k == nil || !k.grants(kind) {
 		return "it was not requested"
 	}
 	return ""
@@ -153,7 +153,7 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	j := l.jobs[r.Job]
-	k := j.workAt(r.Stage)
+	k := j.stageAt(r.Stage)
 	took := o.Elapsed.AsDuration()
 	if x != nil {
 		l.end(x, reported, "")
@@ -170,7 +170,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if reason := j.whyFatal(o); reason != "" {
 		fault := &facts.Fault{Class: plan.ClassFatal, Reason: reason, Causes: note.Add(nil, j.tooManyWith(o)), Detail: o.Failure}
 		if x != nil {
-			x.task.describeIn(fault)
+			x.batch.describeIn(fault)
 		}
 		l.endJob(j, state.PhaseFailed, fault)
 		return
@@ -182,7 +182,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	case plan.KindHalve:
 		j.time.Bisected += took
 		if x != nil {
-			l.halved(x.task, o)
+			l.halved(x.batch, o)
 		}
 		return
 	case plan.KindSetAside:
@@ -200,7 +200,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 
 // misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
-func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
+func (k *stage) misspelled(o *workpb.Outcome) *pb.Note {
 	r, g := plan.RangeOf(o.Range), k.durable
 	if completes := g.Done.Size+r.To-r.From == g.Width && !g.Growing; !completes || k.job.Before != nil {
 		return nil
@@ -217,7 +217,7 @@ func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
 }
 
 // rangeDone logs the range of a successful attempt, and advances its job.
-func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
+func (l *Ledger) rangeDone(k *stage, w *workers.Worker, o *workpb.Outcome) {
 	j, r := k.job, plan.RangeOf(o.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := k.misspelled(o); cause != nil {
@@ -264,12 +264,12 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 }
 
 // mayEndWith reports whether finishing the given range could complete the stage.
-func (k *work) mayEndWith(r plan.Range) bool {
+func (k *stage) mayEndWith(r plan.Range) bool {
 	return k.durable.Done.Size+r.To-r.From == k.durable.Width || k.limited()
 }
 
 // limited reports whether the stage ends once it has enough records for a LIMIT.
-func (k *work) limited() bool { return k.plan != nil && k.plan.PrefixLimit != nil }
+func (k *stage) limited() bool { return k.plan != nil && k.plan.PrefixLimit != nil }
 
 // replace is called when a new stream has taken over from an old stream. It cancels the old stream, and all
 // earlier jobs in the same chain of replacements.
@@ -283,7 +283,7 @@ func (l *Ledger) replace(by *job) {
 }
 
 // succeeded updates the speed estimates after a successful attempt, and closes the stage's circuit breaker.
-func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outcome) {
+func (l *Ledger) succeeded(k *stage, x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if x != nil {
 		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
 		k.meter.Reported(o)
@@ -338,7 +338,7 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 // tooManyWith checks whether an outcome's bad records take the job over its limit. If so, it returns a note that
 // explains the failure. Otherwise it returns nil.
 func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.workAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesRuns() {
+	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.stageAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesRuns() {
 		return tooMany(bad, j.MaxBad())
 	}
 	return nil
@@ -358,7 +358,7 @@ func cutsInside(o *workpb.Outcome) bool {
 
 // advance moves a job forward after a range has finished. Depending on the job's state, it packs outputs, opens
 // the next stages, or closes the job.
-func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
+func (l *Ledger) advance(j *job, k *stage, o *workpb.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
 	l.pack(k, plan.Position(o.Range.From))
@@ -371,11 +371,11 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		l.closeJob(j)
 		return
 	// Other merges of this round are still unfinished, so the next stage can't open yet.
-	case k.role == roleMerge && len(k.tasks.List) > 0:
+	case k.role == roleMerge && len(k.batches.List) > 0:
 		// A merge granted by an earlier leader may have replaced a pile that was being packed. Restart the
 		// packing, because the other merges wait for it.
 		if k.unpacked {
-			delete(k.packing, plan.Range{Stage: k.stage, From: plan.Position(o.Range.From)})
+			delete(k.packing, plan.Range{Stage: k.index, From: plan.Position(o.Range.From)})
 			l.packInputs(k)
 		}
 	case k.role == roleMerge || g.Complete():
@@ -383,7 +383,7 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		for _, k := range ended {
 			l.cancelRange(k, 0, endOfInput, "the records before it are enough")
 		}
-		l.openStages(j, ended...)
+		l.updateOpenStages(j, ended...)
 		l.newWork = true
 	case k.stopsEarly():
 		l.endJob(j, state.PhaseFailed, k.faultOfRuns(note.NoRunSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstRuns))))
@@ -397,7 +397,7 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		l.unpark(k)
 		l.settleSuspects(k)
 	}
-	for _, other := range j.works {
+	for _, other := range j.openStages {
 		// The suspect batches of another stage in the pipeline may have been waiting for this outcome.
 		if other.inPipeline() && !j.Phase.Over() {
 			l.settleSuspects(other)

@@ -42,20 +42,20 @@ type flow struct {
 	hosts
 }
 
-func (k *work) inPipeline() bool { return k.flow.anyGroup != nil }
-func (k *work) isFed() bool      { return k.runsSteps() && k.job.IsFed(k.stage) }
+func (k *stage) inPipeline() bool { return k.flow.anyGroup != nil }
+func (k *stage) isFed() bool      { return k.runsSteps() && k.job.IsFed(k.index) }
 
 // consumer returns the stage that reads this stage's records through a queue, or nil.
-func (k *work) consumer() *work {
+func (k *stage) consumer() *stage {
 	if !k.plan.GetFeeds() {
 		return nil
 	}
-	return k.job.workAt(k.stage + 1)
+	return k.job.stageAt(k.index + 1)
 }
 
 // beginFlow sets up a stage of a pipeline.
-func (l *Ledger) beginFlow(k *work) {
-	anyStage := &work{job: k.job, plan: &workpb.StagePlan{}}
+func (l *Ledger) beginFlow(k *stage) {
+	anyStage := &stage{job: k.job, plan: &workpb.StagePlan{}}
 	k.flow = flow{width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: hosts{most: map[plan.WorkerID]int{}}}
 	if k.isFed() {
 		l.grow(k)
@@ -63,7 +63,7 @@ func (l *Ledger) beginFlow(k *work) {
 }
 
 // passOn updates a producer's consumer after the producer has finished a range.
-func (l *Ledger) passOn(k, consumer *work) {
+func (l *Ledger) passOn(k, consumer *stage) {
 	if k.durable.Batches == 1 {
 		k.flow.startUpEnd = l.now.Add(startUp)
 		l.scheduleJob(k.job, k.flow.startUpEnd, l.requeue)
@@ -72,7 +72,7 @@ func (l *Ledger) passOn(k, consumer *work) {
 }
 
 // grow extends a consumer's free range after its producer has added records to the queue.
-func (l *Ledger) grow(k *work) {
+func (l *Ledger) grow(k *stage) {
 	g := k.durable
 	if n := len(g.Queue.List); n > 0 {
 		last := g.Queue.List[n-1]
@@ -89,19 +89,19 @@ func (l *Ledger) grow(k *work) {
 
 // endingWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
 // that are now complete too.
-func (j *job) endingWith(k *work) []*work {
+func (j *job) endingWith(k *stage) []*stage {
 	if !k.inPipeline() {
-		return []*work{k}
+		return []*stage{k}
 	}
-	return slices.DeleteFunc(slices.Clone(j.works), func(other *work) bool { return !other.durable.Complete() })
+	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.Complete() })
 }
 
 // callPositions returns the number of positions that one call of the user's code processes.
-func (k *work) callPositions() plan.Position { return plan.Position(max(k.calls().GetPositions(), 1)) }
+func (k *stage) callPositions() plan.Position { return plan.Position(max(k.calls().GetPositions(), 1)) }
 
 // wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
 // last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
-func (k *work) wholeCalls(from, to plan.Position) plan.Position {
+func (k *stage) wholeCalls(from, to plan.Position) plan.Position {
 	if !k.durable.Growing || to < k.durable.Width || k.job.failing != nil {
 		return to
 	}
@@ -114,13 +114,13 @@ func (k *work) wholeCalls(from, to plan.Position) plan.Position {
 }
 
 // yield returns how many output records the stage produces per input position, or 0 if that is unknown.
-func (k *work) yield() float64 {
+func (k *stage) yield() float64 {
 	return float64(k.durable.Sum.GetRecordsOut()) / float64(max(k.durable.Done.Size, 1))
 }
 
 // sizeQueues updates the target size of each queue of a job. Each size depends on the size of the next queue.
 func (l *Ledger) sizeQueues(j *job) {
-	for _, k := range slices.Backward(j.works) {
+	for _, k := range slices.Backward(j.openStages) {
 		if consumer := k.consumer(); consumer != nil {
 			consumer.flow.queueSize = l.queueSize(k, consumer)
 		}
@@ -128,7 +128,7 @@ func (l *Ledger) sizeQueues(j *job) {
 }
 
 // queueSize returns how many records should wait between two stages, so that neither runs out of work.
-func (l *Ledger) queueSize(producer, consumer *work) float64 {
+func (l *Ledger) queueSize(producer, consumer *stage) float64 {
 	writers, readers := float64(l.slotsFor(producer)), float64(l.slotsFor(consumer))
 	calls := max(readers*float64(consumer.callPositions()), writers*float64(producer.callPositions())*producer.yield())
 	// Keep the queue minimal until the consumer has finished a batch, because it may still be loading its model.
@@ -143,7 +143,7 @@ func (l *Ledger) queueSize(producer, consumer *work) float64 {
 }
 
 // usualBatch returns how many records a consumer's batch has when the queue holds plenty of records.
-func (l *Ledger) usualBatch(k *work) float64 {
+func (l *Ledger) usualBatch(k *stage) float64 {
 	most := l.mostFor(k)
 	if k.sizedByCalls() {
 		return float64(k.callPace.Usual(&l.cfg.Sizes, most))
@@ -153,7 +153,7 @@ func (l *Ledger) usualBatch(k *work) float64 {
 
 // mostFor returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no
 // more than a LIMIT needs, and no more than its share of the consumer's queue.
-func (l *Ledger) mostFor(k *work) plan.Position {
+func (l *Ledger) mostFor(k *stage) plan.Position {
 	switch c := k.consumer(); {
 	case k.limited():
 		return k.callsForLimit(l.slotsFor(k))
@@ -166,16 +166,16 @@ func (l *Ledger) mostFor(k *work) plan.Position {
 
 // feedable applies backpressure to a producer. It returns the last position at which the producer may start a
 // batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
-func (l *Ledger) feedable(k, consumer *work) plan.Position {
+func (l *Ledger) feedable(k, consumer *stage) plan.Position {
 	g, next, size := k.durable, consumer.durable, consumer.flow.queueSize
 	tooMuch := func(bytes float64, outputs int) bool {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
 	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
-	isStarting := l.now < k.flow.startUpEnd && k.job.Stages[k.job.PipelineEnd(k.stage)].Batches == 0
+	isStarting := l.now < k.flow.startUpEnd && k.job.Stages[k.job.PipelineEnd(k.index)].Batches == 0
 	ahead := float64(g.Sum.GetRecordsOut() - int64(next.Width))
 	switch {
-	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.tasks.List) > 0:
+	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.batches.List) > 0:
 		return -1
 	case tooMuch(float64(g.Bytes), len(g.Done.List)-g.Done.After(g.Front)), isStarting && ahead >= size:
 		return g.Front
@@ -185,8 +185,8 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 
 // offeredGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
 // that has a batch to lease.
-func (j *job) offeredGroup(first *work) *group {
-	if j.findWork(func(k *work) bool { return k.offered && k.group != first.group }) == nil {
+func (j *job) offeredGroup(first *stage) *group {
+	if j.findStage(func(k *stage) bool { return k.offered && k.group != first.group }) == nil {
 		return first.group
 	}
 	return cmp.Or(first.flow.anyGroup, first.group)
@@ -194,9 +194,9 @@ func (j *job) offeredGroup(first *work) *group {
 
 // badShare returns how many records a stage may set aside under a percentage limit. The stages of a pipeline share
 // one limit.
-func (k *work) badShare() uint64 {
+func (k *stage) badShare() uint64 {
 	j, good := k.job, 1.0
-	for n := k.stage - 1; j.Feeds(n); n-- {
+	for n := k.index - 1; j.Feeds(n); n-- {
 		sum := j.Stages[n].Sum
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}

@@ -82,7 +82,7 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 		}
 	}
 	for _, x := range waiting {
-		m.add(x.work, x.leases)
+		m.add(x.stage, x.leases)
 	}
 	return m
 }
@@ -92,7 +92,7 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 func (m *placement) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
 	for _, x := range running {
-		if b, k := m.attached[x.worker], x.task.work; b != nil && n < most {
+		if b, k := m.attached[x.worker], x.batch.stage; b != nil && n < most {
 			b.slots, b.gpus = b.slots+x.slots, b.gpus+k.needs.GPUs
 			m.slots[k.job.user] += x.slots
 			n++
@@ -102,12 +102,12 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 }
 
 // add places n more leases of a stage, as far as its user's quota and the pools allow.
-func (m *placement) add(k *work, n int) {
+func (m *placement) add(k *stage, n int) {
 	u, each := k.job.user, max(k.needs.CPUs, 1)
 	if u.quota > 0 {
 		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
 	}
-	t := cmp.Or(m.l.next(k), &task{work: k, kind: k.kind()})
+	t := cmp.Or(m.l.next(k), &batch{stage: k, kind: k.kind()})
 	left := m.fillAttached(t, n)
 	for i := 0; i < len(m.growths) && left > 0; i++ {
 		left = m.grow(&m.growths[i], t, left)
@@ -117,8 +117,8 @@ func (m *placement) add(k *work, n int) {
 
 // fillAttached places up to n leases with the same needs as t on attached workers. It returns how many leases
 // remain unplaced.
-func (m *placement) fillAttached(t *task, n int) int {
-	k := t.work
+func (m *placement) fillAttached(t *batch, n int) int {
+	k := t.stage
 	open, known := m.open[k.group]
 	if !known {
 		for _, w := range k.group.members {
@@ -148,8 +148,8 @@ func (m *placement) fillAttached(t *task, n int) int {
 
 // grow places up to n leases with the same needs as t on new workers of a pool. It returns how many leases remain
 // unplaced.
-func (m *placement) grow(g *growth, t *task, n int) int {
-	k := t.work
+func (m *placement) grow(g *growth, t *batch, n int) int {
+	k := t.stage
 	if m.l.poolUnfit(g.pool, t).Kind != why.Nothing {
 		return n
 	}
@@ -171,7 +171,7 @@ func (m *placement) grow(g *growth, t *task, n int) int {
 }
 
 // take places up to n leases of a stage on the bin's worker, and returns how many it has placed.
-func (b *bin) take(k *work, n int) int {
+func (b *bin) take(k *stage, n int) int {
 	each := k.needs.Slots(b.worker.Slots)
 	n = min(n, (b.worker.Slots-b.slots)/each)
 	if k.needs.GPUs > 0 {

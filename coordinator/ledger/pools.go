@@ -185,7 +185,7 @@ func (l *Ledger) takeSample(w *workers.Worker) {
 // newWorker returns a model of the worker that a pool would start now. The model is based on the pool's last
 // worker, but the pool's machines may have changed since that worker left. So the model is assumed to meet the
 // stage's needs, unless the last worker has been attached at some time since the job began.
-func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
+func (l *Ledger) newWorker(p *pool, k *stage) *workers.Worker {
 	w := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: k.group.processors}}
 	if p.declaresGPUs() {
 		w.GPUs = p.gpus()
@@ -213,21 +213,21 @@ func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 // poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. A failure on one worker
 // usually disqualifies the whole pool. It doesn't if another of the pool's workers is running a batch of the job,
 // or if the pool can still try another host.
-func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
+func (l *Ledger) poolUnfit(p *pool, t *batch) why.Reason {
 	runsThere := func(x *lease) bool { return x.started && l.poolOf(x.worker) == p }
-	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.work.job), runsThere) {
+	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.stage.job), runsThere) {
 		return why.Reason{Kind: why.Unable, Name: cmp.Or(x.reason, "one has failed")}
 	}
-	return l.canFinish(t, l.newWorker(p, t.work))
+	return l.canFinish(t, l.newWorker(p, t.stage))
 }
 
 // exclusionOf looks for a worker of the pool that is barred from the batch because it lacks the batch's program or
 // input. It returns that worker's exclusion, or nil.
-func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
+func (l *Ledger) exclusionOf(p *pool, t *batch) *exclusion {
 	if d := l.awaitedDoubt(t); d != nil && p.offersOther(d.host) {
 		return nil
 	}
-	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
+	for _, x := range slices.Concat(t.stage.excluded, t.excluded) {
 		if x.pool == p && plan.OfWorker(x.class) {
 			return &x
 		}
@@ -237,7 +237,7 @@ func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
 
 // acquitPool is called when a worker finishes a batch, and stops blaming the worker's pool for the stage's earlier
 // failures. The success shows that individual machines caused those failures.
-func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
+func (l *Ledger) acquitPool(k *stage, w *workers.Worker) {
 	for i := range k.excluded {
 		if x := &k.excluded[i]; x.pool != nil && x.pool == l.poolOf(w) {
 			x.pool = nil
@@ -247,7 +247,7 @@ func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 
 // fitPool returns the first pool whose new workers could run the batch, or nil. It skips pools in which the batch
 // has already failed.
-func (l *Ledger) fitPool(t *task) *pool {
+func (l *Ledger) fitPool(t *batch) *pool {
 	for _, p := range l.pools {
 		if l.exclusionOf(p, t) == nil && l.poolUnfit(p, t).Kind == why.Nothing {
 			return p
@@ -257,7 +257,7 @@ func (l *Ledger) fitPool(t *task) *pool {
 }
 
 // expectedSlots returns how many batches of a stage the pools could run at once.
-func (l *Ledger) expectedSlots(k *work) (n int) {
+func (l *Ledger) expectedSlots(k *stage) (n int) {
 	for _, p := range l.pools {
 		if w := l.newWorker(p, k); k.group.missing(w).Kind == why.Nothing {
 			n += int(p.Max) * min(k.group.leasesAtOnce(w), maxExpectedSlots)
@@ -268,7 +268,7 @@ func (l *Ledger) expectedSlots(k *work) (n int) {
 
 // explainPools describes the state of the pools that could run a batch. If no pool could run it, the result says
 // why.
-func (l *Ledger) explainPools(t *task) []why.Reason {
+func (l *Ledger) explainPools(t *batch) []why.Reason {
 	var fit, unfit []why.Reason
 	for _, p := range l.pools {
 		if r := l.poolUnfit(p, t); r.Kind == why.Nothing {

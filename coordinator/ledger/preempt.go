@@ -28,10 +28,10 @@ func (l *Ledger) preempt() {
 		if x != nil {
 			// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
 			if !x.executes() {
-				x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
+				x.batch.stage.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			}
-			x.task.slots = max(x.task.slots, oneSlot)
-			if x.task.wantsAll() {
+			x.batch.slots = max(x.batch.slots, oneSlot)
+			if x.batch.wantsAll() {
 				l.loads[x.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(x))
 			}
 			l.end(x, preempted, "another user has waited for its slot")
@@ -64,7 +64,7 @@ func (l *Ledger) victim(s *share) (found *lease) {
 // preemptAfter returns the minimum time before a lease may be preempted. The lease must have run for that long,
 // and another user must have waited for that long.
 func (l *Ledger) preemptAfter(x *lease) time.Duration {
-	if x.task.runsOnce() || x.task.wantsAll() {
+	if x.batch.runsOnce() || x.batch.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
 	}
 	if x.keeps() {
@@ -76,9 +76,9 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 // mustYield reports whether a lease may be preempted in favour of a waiting share. The lease's user must have at
 // least two more slots than the waiting user. Otherwise the two users would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
-	j := x.task.work.job
+	j := x.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
-	if !x.running || x.guest() || x.task.work.commits() {
+	if !x.running || x.guest() || x.batch.stage.commits() {
 		return false
 	}
 	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority
@@ -86,17 +86,17 @@ func (l *Ledger) mustYield(x *lease, s *share) bool {
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
-	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(b.task.work.job.user.running, a.task.work.job.user.running),
+	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(b.batch.stage.job.user.running, a.batch.stage.job.user.running),
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 
 // canUse reports whether one of the share's jobs could run on the worker if the worker had a free slot.
 func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
-	lacksSlot := func(k *work) bool {
+	lacksSlot := func(k *stage) bool {
 		t := l.next(k)
 		return t != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(t, w).Kind)
 	}
-	needsSlot := func(j *job) bool { return slices.ContainsFunc(j.works, lacksSlot) }
+	needsSlot := func(j *job) bool { return slices.ContainsFunc(j.openStages, lacksSlot) }
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
 		return q.group.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
 	})
@@ -107,7 +107,7 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 // then preempt in turn.
 func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	stays := func(x *lease) bool {
-		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
+		return !l.mustYield(x, s) || x.batch.stage.job.user.running-w.Taken+1 < s.user.running+w.Slots
 	}
 	return l.reservedFor(s, w) && !slices.ContainsFunc(l.loads[w].leases, stays)
 }

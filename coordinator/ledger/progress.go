@@ -30,19 +30,19 @@ const (
 
 // addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
 // slow.
-func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
+func (l *Ledger) addRunning(v *why.Job, k *stage, at plan.Time) {
 	if !k.runsSteps() || k.role == roleStream {
 		return
 	}
 	var positions float64
 	var records int64
 	var slow []*lease
-	for _, span := range k.tasks.List {
+	for _, span := range k.batches.List {
 		t := span.Value
 		if v.Stats.Retrying == "" && t.spent > 0 && !t.runsOnce() {
 			v.Stats.Retrying = t.lastErr.reason
 		}
-		if t.phase != taskLeased || t.kind != plan.KindProcess {
+		if t.phase != batchLeased || t.kind != plan.KindProcess {
 			continue
 		}
 		positions, records = positions+l.positionsRead(t.lease), records+t.lease.read.GetRecords()
@@ -51,7 +51,7 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 		}
 	}
 	v.Slow = l.viewLeases(slow, maxSlow, at)
-	v.Stats.AddRunning(v.Job, k.stage, positions)
+	v.Stats.AddRunning(v.Job, k.index, positions)
 	switch items := &v.Stats.Items; {
 	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
 	case k.durable.Growing:
@@ -69,12 +69,12 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 
 // positionsRead estimates how many positions a lease has processed.
 func (l *Ledger) positionsRead(x *lease) float64 {
-	t, bytes := x.task, x.read.GetBytes()
+	t, bytes := x.batch, x.read.GetBytes()
 	width := float64(t.to - t.from)
 	if share := x.shareDone(); share > 0 {
 		return width * share
 	}
-	switch calls := t.work.plan.Calls; {
+	switch calls := t.stage.plan.Calls; {
 	case calls == nil:
 		bytes -= readAhead
 	case calls.Positions == 1:
@@ -88,7 +88,7 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 
 // noteStream stores a stream's status report, which may be nil. The report covers only the current lease, so
 // noteStream adds the counts of earlier leases. If the report has no checkpoint, it also adds the last checkpoint.
-func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
+func (l *Ledger) noteStream(k *stage, s *pb.StreamStatus) {
 	if s == nil || k.role != roleStream {
 		return
 	}
@@ -116,7 +116,7 @@ func (x *lease) shareDone() float64 {
 
 // isSlow reports whether a lease of the user's code takes unusually long.
 func (x *lease) isSlow(at plan.Time) bool {
-	k, limit := x.task.work, slowFirstAfter
+	k, limit := x.batch.stage, slowFirstAfter
 	if g := k.durable; g.Batches > 0 {
 		limit = max(slowAfter, slowTimes*g.Elapsed/plan.Duration(g.Batches))
 	}
@@ -128,7 +128,7 @@ func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 	x.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
 	moved := !sameProgress(p, x.read) || p.ShareDone != x.share
 	x.share = p.ShareDone
-	if k := x.task.work; k.role != roleStream && (moved || x.isSlow(l.now)) {
+	if k := x.batch.stage; k.role != roleStream && (moved || x.isSlow(l.now)) {
 		l.notifyJob(k.job.ID)
 	}
 }
@@ -137,7 +137,7 @@ func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 func (l *Ledger) showPrograms(x *lease, programs []*pb.RunningProgram) {
 	if len(x.programs)+len(programs) > 0 {
 		x.programs = programs
-		l.notifyJob(x.task.work.job.ID)
+		l.notifyJob(x.batch.stage.job.ID)
 	}
 }
 

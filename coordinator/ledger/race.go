@@ -29,13 +29,13 @@ func (l *Ledger) race() {
 	}
 	l.raceAt = l.now.Add(l.raceIn())
 	l.tickAt(l.raceAt)
-	works, slots := l.racing(), 0
+	stages, slots := l.racing(), 0
 	for w := range l.loads {
 		slots += w.Slots
 	}
 	for _, h := range []workers.Demand{workers.Idle, workers.Spare} {
 		for w := range l.fleet.WithDemand(h) {
-			t := l.slowest(w, works, slots)
+			t := l.slowest(w, stages, slots)
 			if t == nil {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
 				break
@@ -45,7 +45,7 @@ func (l *Ledger) race() {
 		}
 	}
 	if !l.catchingUp() {
-		for _, k := range works {
+		for _, k := range stages {
 			l.cancelSuperseded(k)
 			l.recut(k)
 		}
@@ -55,7 +55,7 @@ func (l *Ledger) race() {
 
 // speculates reports whether the stage's batches may get speculative attempts, so that a batch runs twice at the
 // same time. If the stage runs the user's code, which may have side effects, the user must have allowed this.
-func (k *work) speculates() bool {
+func (k *stage) speculates() bool {
 	if given := k.job.Settings.Speculate; given != nil {
 		return *given
 	}
@@ -63,22 +63,22 @@ func (k *work) speculates() bool {
 }
 
 // racing returns the stages that have leases and allow speculation, sorted by job and stage.
-func (l *Ledger) racing() (works []*work) {
-	found := map[*work]bool{}
+func (l *Ledger) racing() (stages []*stage) {
+	found := map[*stage]bool{}
 	for _, x := range l.leases {
-		if k := x.task.work; !found[k] && k.speculates() {
+		if k := x.batch.stage; !found[k] && k.speculates() {
 			found[k] = true
-			works = append(works, k)
+			stages = append(stages, k)
 		}
 	}
-	slices.SortFunc(works, func(a, b *work) int { return cmp.Or(cmp.Compare(a.job.ID, b.job.ID), cmp.Compare(a.stage, b.stage)) })
-	return works
+	slices.SortFunc(stages, func(a, b *stage) int { return cmp.Or(cmp.Compare(a.job.ID, b.job.ID), cmp.Compare(a.index, b.index)) })
+	return stages
 }
 
 // cancelSuperseded cancels the original attempt of a straggler whose range is being rerun in parts. It does so if
 // that attempt makes no progress and its slot is needed. The slot is needed if no slot is free, or if a batch
 // waits for that whole worker.
-func (l *Ledger) cancelSuperseded(k *work) {
+func (l *Ledger) cancelSuperseded(k *stage) {
 	for _, x := range slices.Clone(k.duplicates) {
 		needed := l.fleet.Free == 0 || l.loads[x.worker].reservation.job != nil
 		if needed && l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
@@ -89,29 +89,29 @@ func (l *Ledger) cancelSuperseded(k *work) {
 
 // speculate starts a speculative attempt at a running batch. The original lease continues, but the batch's range
 // becomes free and is cut again. The worker w gets the first part.
-func (l *Ledger) speculate(t *task, w *workers.Worker) {
-	k := t.work
+func (l *Ledger) speculate(t *batch, w *workers.Worker) {
+	k := t.stage
 	// Mark the range so that it is not raced twice. An oversized batch is exempt, because its parts may straggle
 	// too.
 	if !l.tooLarge(t, w, t.ownEstimate(w)) {
 		k.raced.Add(t.from, t.to)
 	}
 	l.detachLease(t)
-	t.enter(taskDropped)
+	t.enter(batchDropped)
 	k.free.Add(t.from, t.to)
 	next := l.cutFor(k, w, t.from, t.to)
-	l.grant(l.addTask(k, next.from, next.to), w)
+	l.grant(l.addBatch(k, next.from, next.to), w)
 	l.newWork = true
 	l.requeue(k.job)
 }
 
-// detachLease separates a running lease from its task, and turns the lease into a duplicate. The lease's outcome
+// detachLease separates a running lease from its batch, and turns the lease into a duplicate. The lease's outcome
 // still counts if it is the first to arrive for the range.
-func (l *Ledger) detachLease(t *task) {
+func (l *Ledger) detachLease(t *batch) {
 	t.lease.duplicate = true
 	t.lease.noteCalled()
-	t.work.duplicates = append(t.work.duplicates, t.lease)
-	t.enter(taskUndecided)
+	t.stage.duplicates = append(t.stage.duplicates, t.lease)
+	t.enter(batchUndecided)
 }
 
 // silentFor returns how long a lease has made no progress, or 0 if the lease has not started.
@@ -124,15 +124,15 @@ func (l *Ledger) silentFor(x *lease) time.Duration {
 
 // slowest returns the running batch for which a speculative attempt on w would save the most time. It returns nil
 // if no batch is worth it, or if there are already too many duplicate leases.
-func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *task) {
+func (l *Ledger) slowest(w *workers.Worker, stages []*stage, slots int) (found *batch) {
 	shared, most := 0, time.Duration(0)
-	for _, k := range works {
+	for _, k := range stages {
 		if k.role == roleMerge || k.runsOnce() {
 			continue
 		}
 		shared += len(k.duplicates)
-		for i := range k.tasks.List {
-			t := k.tasks.List[i].Value
+		for i := range k.batches.List {
+			t := k.batches.List[i].Value
 			if saved := l.timeSaved(t, w); saved > most {
 				found, most = t, saved
 			}
@@ -148,9 +148,9 @@ func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *ta
 const raceDivisor = 2
 
 // mayRace reports whether a batch is running and may get a speculative attempt.
-func (t *task) mayRace() bool {
-	switch k := t.work; {
-	case t.phase != taskLeased || t.lease.waits():
+func (t *batch) mayRace() bool {
+	switch k := t.stage; {
+	case t.phase != batchLeased || t.lease.waits():
 		return false
 	// A stream is never raced: it is slow only because it waits for input.
 	case k.endless():
@@ -163,12 +163,12 @@ func (t *task) mayRace() bool {
 	case t.firstFailure > 0 || t.isolated:
 		return false
 	}
-	return !t.work.raced.Overlaps(t.from, t.to)
+	return !t.stage.raced.Overlaps(t.from, t.to)
 }
 
 // timeSaved returns how much sooner a running batch would finish if the worker w ran it from the start. It returns
 // 0 if the gain is too small.
-func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
+func (l *Ledger) timeSaved(t *batch, w *workers.Worker) time.Duration {
 	x := t.lease
 	if !t.mayRace() || x.worker == w {
 		return 0
@@ -200,11 +200,11 @@ func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 
 // tooLarge reports whether a batch is oversized: with the speed that is known by now, its range would be cut into
 // several batches.
-func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool {
-	if takes < 2*l.cfg.Sizes.Target || !t.ofRecords() || !t.work.cutsAnywhere() {
+func (l *Ledger) tooLarge(t *batch, w *workers.Worker, takes time.Duration) bool {
+	if takes < 2*l.cfg.Sizes.Target || !t.ofRecords() || !t.stage.cutsAnywhere() {
 		return false
 	}
-	next := l.cutFor(t.work, w, t.from, t.to)
+	next := l.cutFor(t.stage, w, t.from, t.to)
 	return next.kind == plan.KindProcess && next.to-t.from < (t.to-t.from)/2
 }
 
@@ -213,8 +213,8 @@ func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool 
 // overdue or makes no progress is expected to take as long again as it has already run.
 func (l *Ledger) timeLeft(x *lease) time.Duration {
 	age := x.ownTime(l.now)
-	usual := x.task.ownEstimate(x.worker)
-	if size := l.bytesOf(x.task); x.read.GetBytes() > 0 && x.read.GetBytes() < size {
+	usual := x.batch.ownEstimate(x.worker)
+	if size := l.bytesOf(x.batch); x.read.GetBytes() > 0 && x.read.GetBytes() < size {
 		whole := time.Duration(float64(x.ownAtProgress) * float64(size) / float64(x.read.GetBytes()))
 		return max(whole-age, usual-age, age-x.ownAtProgress-2*x.worker.Heartbeat)
 	}
@@ -228,7 +228,7 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 func (l *Ledger) progress(x *lease, p *workpb.Progress) {
 	// Update the status only when it changes within a lease. A new lease has no status at first, and must not
 	// erase the previous status.
-	if k := x.task.work; k.role == roleStream && p.Status != x.read.GetStatus() {
+	if k := x.batch.stage; k.role == roleStream && p.Status != x.read.GetStatus() {
 		k.status = p.Status
 		l.notifyJob(k.job.ID)
 	}
@@ -244,11 +244,11 @@ func sameProgress(a, b *workpb.Progress) bool {
 
 // estimatePace guesses a stage's pace from a running batch, if there is no measurement yet.
 func (l *Ledger) estimatePace(x *lease) {
-	t := x.task
-	if t.kind != plan.KindProcess || t.work.pace.mean > 0 {
+	t := x.batch
+	if t.kind != plan.KindProcess || t.stage.pace.mean > 0 {
 		return
 	}
 	if size := l.bytesOf(t); x.read.GetBytes() < size {
-		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), x.ownAtProgress)
+		t.stage.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), x.ownAtProgress)
 	}
 }

@@ -45,14 +45,14 @@ func (j *job) rateOf(step uint32) *rate {
 	return &j.rates[step]
 }
 
-// workOfStep returns the open stage that contains a step, or the oldest open stage if none does.
-func (j *job) workOfStep(step uint32) *work {
-	return j.works[max(slices.IndexFunc(j.works, func(k *work) bool { return k.hasStep(step) }), 0)]
+// stageOfStep returns the open stage that contains a step, or the oldest open stage if none does.
+func (j *job) stageOfStep(step uint32) *stage {
+	return j.openStages[max(slices.IndexFunc(j.openStages, func(k *stage) bool { return k.hasStep(step) }), 0)]
 }
 
 // hasStep reports whether the stage contains the step with the given number. A stage without a program or function
 // counts as containing step 0.
-func (k *work) hasStep(step uint32) bool {
+func (k *stage) hasStep(step uint32) bool {
 	return step == 0 && len(k.steps) == 0 || slices.ContainsFunc(k.steps, func(s *workpb.Step) bool { return s.JobStage == step })
 }
 
@@ -95,7 +95,7 @@ func (l *Ledger) permit(j *job, step uint32) {
 			calls += (due - calls) / 2
 		}
 		r.next = r.next.Add(time.Duration(calls) * r.interval)
-		j.workOfStep(step).permits[step] += calls
+		j.stageOfStep(step).permits[step] += calls
 		l.order(Permit{ask.Worker, ask.Session, j.ID, step, calls})
 	}
 	if len(r.asks) > 0 {
@@ -105,5 +105,5 @@ func (l *Ledger) permit(j *job, step uint32) {
 
 // runsOn reports whether a job has a lease on a worker. The worker may be nil.
 func (l *Ledger) runsOn(j *job, w *workers.Worker) bool {
-	return w != nil && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return x.task.work.job == j })
+	return w != nil && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return x.batch.stage.job == j })
 }

@@ -13,20 +13,20 @@ import (
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
-func (k *work) scans() bool { return k.runsSteps() && plan.Scans(k.plan) }
+func (k *stage) scans() bool { return k.runsSteps() && plan.Scans(k.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (k *work) overRecords() bool { return k.runsSteps() && plan.OverRecords(k.plan) }
+func (k *stage) overRecords() bool { return k.runsSteps() && plan.OverRecords(k.plan) }
 
 // hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
-func (k *work) hasRecords() bool { return k.scans() || k.overRecords() }
+func (k *stage) hasRecords() bool { return k.scans() || k.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (k *work) partitioned() bool { return k.runsSteps() && plan.Partitioned(k.plan) }
+func (k *stage) partitioned() bool { return k.runsSteps() && plan.Partitioned(k.plan) }
 
-// repeats reports whether the work is part of a round of an iteration.
-func (k *work) repeats() bool {
+// repeats reports whether the stage is part of a round of an iteration.
+func (k *stage) repeats() bool {
 	step := plan.IterationOf(k.job.Plan, k.opens)
 	return step != nil && k.opens >= int(step.First)
 }
@@ -51,9 +51,9 @@ func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 }
 
 // inputOf returns the total sizes and the number of the outputs that a stage reads.
-func (j *job) inputOf(stage int) (input cut.Exchange, count int) {
-	input = cut.Exchange{Cut: j.StagePlan(stage).Cut, Width: j.Stages[stage].Width}
-	for _, r := range plan.Reads(j.Plan, stage) {
+func (j *job) inputOf(index int) (input cut.Exchange, count int) {
+	input = cut.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
+	for _, r := range plan.Reads(j.Plan, index) {
 		sum := &input.Shared
 		if plan.Divided(r) {
 			sum = &input.Divided
@@ -75,9 +75,9 @@ const mostCounted = 1 << 22
 
 // measureInputs records the size of a stage's inputs. If the stage reads too many outputs, jobDue later fails the
 // job.
-func (l *Ledger) measureInputs(k *work) {
-	input, count := k.job.inputOf(k.stage)
-	if k.reads, k.input = plan.Reads(k.job.Plan, k.stage), input; count > l.cfg.MaxOutputs {
+func (l *Ledger) measureInputs(k *stage) {
+	input, count := k.job.inputOf(k.index)
+	if k.reads, k.input = plan.Reads(k.job.Plan, k.index), input; count > l.cfg.MaxOutputs {
 		k.reads, k.tooManyInputs = nil, true
 		l.scheduleJob(k.job, l.now, l.jobDue)
 	}
@@ -89,7 +89,7 @@ func (l *Ledger) measureInputs(k *work) {
 const sharedInlineDivisor = 32
 
 // packInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
-func (l *Ledger) packInputs(k *work) {
+func (l *Ledger) packInputs(k *stage) {
 	inline, limit := 0, l.cfg.MaxInline
 	if k.hasRecords() || k.partitioned() || k.repeats() {
 		limit /= sharedInlineDivisor
@@ -103,15 +103,15 @@ func (l *Ledger) packInputs(k *work) {
 		return
 	}
 	for _, r := range k.reads {
-		for stage, x := range k.job.outputs(r) {
-			l.packOne(k, stage, x, 1)
+		for index, x := range k.job.outputs(r) {
+			l.packOne(k, index, x, 1)
 		}
 	}
 }
 
 // numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
 // there are no records, the stage gets one position with an empty output, from which it learns the columns.
-func (k *work) numberInputs() {
+func (k *stage) numberInputs() {
 	k.layout = cut.OfRecords(k.plan.Cut, k.durable.Width, k.input.Divided)
 	var last *state.Span
 	for _, last = range k.job.outputs(k.plan.Reads[0]) {
@@ -126,14 +126,14 @@ func (k *work) numberInputs() {
 
 // numberedInputs returns the outputs that contain a batch's records. It also returns the position of the first
 // record of the first output.
-func (t *task) numberedInputs() (list []*workpb.Output, from int64) {
-	if t.work.isFed() {
-		return inputsAt(t, &t.work.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
+func (t *batch) numberedInputs() (list []*workpb.Output, from int64) {
+	if t.stage.isFed() {
+		return inputsAt(t, &t.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
 	}
-	return inputsAt(t, &t.work.numbered, func(x *state.Span) *workpb.Output { return x.Value })
+	return inputsAt(t, &t.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
 }
 
-func inputsAt[T any](t *task, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
+func inputsAt[T any](t *batch, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
 	for _, x := range all.List[all.After(t.from):] {
 		if x.From >= t.to {
 			break
@@ -146,8 +146,8 @@ func inputsAt[T any](t *task, all *cut.Spans[T], outputOf func(T) *workpb.Output
 }
 
 // inputs returns the outputs that a batch receives from the read r.
-func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
-	j := t.work.job
+func (t *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
+	j := t.stage.job
 	if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 		for _, x := range j.outputs(r) {
 			list = append(list, x.Value)
@@ -160,7 +160,7 @@ func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 		total += size(x)
 	}
 	for _, x := range j.outputs(r) {
-		if at := cut.Forwarded(before, size(x), total, t.work.durable.Width); t.from <= at && at < t.to {
+		if at := cut.Forwarded(before, size(x), total, t.stage.durable.Width); t.from <= at && at < t.to {
 			list = append(list, x.Value)
 		}
 		before += size(x)

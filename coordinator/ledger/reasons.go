@@ -13,10 +13,10 @@ import (
 // not logged, so they begin again after a failover.
 
 // startMeter begins to measure a stage.
-func (k *work) startMeter() {
+func (k *stage) startMeter() {
 	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.limits}
 	if k.runsSteps() && !k.commits() {
-		k.meter.Number = k.stage
+		k.meter.Number = k.index
 	}
 	if k.scans() {
 		k.meter.Layout = k.layout
@@ -24,7 +24,7 @@ func (k *work) startMeter() {
 }
 
 // waitOf returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
-func (l *Ledger) waitOf(k *work) slow.Wait {
+func (l *Ledger) waitOf(k *stage) slow.Wait {
 	switch j := k.job; {
 	case j.queue != nil && j.leases == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
@@ -37,7 +37,7 @@ func (l *Ledger) waitOf(k *work) slow.Wait {
 		return slow.Room
 	case k.breaker.until > 0:
 		return slow.Backoff
-	case !k.hasUnleased() && len(k.tasks.List) > k.leasedTasks():
+	case !k.hasUnleased() && len(k.batches.List) > k.leasedBatches():
 		return slow.Backoff
 	case !k.hasUnleased():
 		return slow.Tail
@@ -51,7 +51,7 @@ func (l *Ledger) waitOf(k *work) slow.Wait {
 
 // hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible
 // workers have.
-func (l *Ledger) hasSpareSlots(k *work) bool {
+func (l *Ledger) hasSpareSlots(k *stage) bool {
 	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
 }
 
@@ -59,25 +59,25 @@ func (l *Ledger) hasSpareSlots(k *work) bool {
 // stage.
 func (l *Ledger) meterWait(j *job) {
 	slowest, running := l.bottleneck(j), 0
-	for _, k := range j.works {
-		if running += k.leasedTasks(); k != slowest {
-			k.meter.Enter(l.now, slow.Nothing, k.leasedTasks())
+	for _, k := range j.openStages {
+		if running += k.leasedBatches(); k != slowest {
+			k.meter.Enter(l.now, slow.Nothing, k.leasedBatches())
 		}
 	}
 	slowest.meter.Enter(l.now, l.waitOf(slowest), running)
 }
 
 // bottleneck returns the job's oldest stage that is not held back by backpressure from its consumer.
-func (l *Ledger) bottleneck(j *job) *work {
-	return j.findWork(func(k *work) bool { return k.consumer() == nil || l.readable(k) >= 0 })
+func (l *Ledger) bottleneck(j *job) *stage {
+	return j.findStage(func(k *stage) bool { return k.consumer() == nil || l.readable(k) >= 0 })
 }
 
 // meterSlots notes how many batches of a stage could run at once.
-func (l *Ledger) meterSlots(k *work) { k.meter.Slots = min(l.slotsFor(k), l.coresFor(k)) }
+func (l *Ledger) meterSlots(k *stage) { k.meter.Slots = min(l.slotsFor(k), l.coresFor(k)) }
 
 // measured returns a lease's measurements in the form that package slow uses.
 func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
-	b := slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
+	b := slow.Batch{Number: x.batch.number, Worker: x.worker.Worker, From: x.batch.from, To: to, Slots: x.slots, Records: records, Took: took}
 	b.Input, b.OnLink = cmp.Or(x.report.GetInput(), x.attempt.Input()), linkTime(x.link.wait)
 	for _, call := range x.report.GetCalls() {
 		if call.Time.AsDuration() > took/2 {
@@ -88,7 +88,7 @@ func (x *lease) measured(to plan.Position, records int64, took plan.Duration) sl
 }
 
 // withStage analyses why an open stage is slow, and returns these findings combined with the earlier findings.
-func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Findings {
+func (l *Ledger) withStage(earlier slow.Findings, k *stage, at plan.Time) slow.Findings {
 	j := k.job
 	if k.meter.Brief(at) {
 		return earlier
@@ -101,10 +101,10 @@ func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Fi
 		}
 		m.RunningTime += max(x.link.at.Sub(x.began), 0)
 		if m.RunningOnLinks.Add(x.link.wait); x.link.wait != nil {
-			m.HeldUp = append(m.HeldUp, x.measured(x.task.to, 0, 0))
+			m.HeldUp = append(m.HeldUp, x.measured(x.batch.to, 0, 0))
 		}
 		if own := at.Sub(x.began) - x.heldUp(at); own > m.Oldest.Took {
-			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), own)
+			m.Oldest = x.measured(x.batch.to, x.read.GetRecords(), own)
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
 		}
 	}
@@ -116,7 +116,7 @@ func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Fi
 }
 
 // keepFindings is called when a stage ends, and saves the reasons why the stage was slow.
-func (l *Ledger) keepFindings(k *work) {
+func (l *Ledger) keepFindings(k *stage) {
 	if found := l.withStage(l.findings[k.job.ID], k, l.now); len(found) > 0 {
 		l.findings[k.job.ID] = found
 	}
@@ -130,7 +130,7 @@ func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
 	case j.oldest().role == roleStream: // for a stream, only the current state matters, not its history
 		found, elapsed = l.withStage(nil, j.oldest(), at), 0
 	default:
-		for _, k := range j.works {
+		for _, k := range j.openStages {
 			found = l.withStage(found, k, at)
 		}
 	}

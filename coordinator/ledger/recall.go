@@ -51,7 +51,7 @@ func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 		list = list[:len(list)-1]
 	}
 	x := list[len(list)-1]
-	if !l.mayRecall(x) || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
+	if !l.mayRecall(x) || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.batch, w).Kind != why.Nothing {
 		return false
 	}
 	l.recallLease(x, "another worker is idle")

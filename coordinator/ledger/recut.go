@@ -21,15 +21,15 @@ const (
 
 // recut stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
 // slots are idle while most of the stage runs much longer than its size suggests. A stage is recut at most once.
-func (l *Ledger) recut(k *work) {
+func (l *Ledger) recut(k *stage) {
 	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
 		return
 	}
 	ask := l.askFor(k, 0)
 	ask.Left, ask.Costly = k.durable.Width, true
-	var costly []*task
+	var costly []*batch
 	var positions plan.Position
-	for _, span := range k.tasks.List {
+	for _, span := range k.batches.List {
 		if t := span.Value; l.isCostly(t) && l.batchEnd(k, t.from, t.to, ask)-t.from <= (t.to-t.from)/leastParts {
 			costly, positions = append(costly, t), positions+t.to-t.from
 		}
@@ -48,7 +48,7 @@ func (l *Ledger) recut(k *work) {
 }
 
 // sizedByPieces reports whether the stage's number of batches is limited by the size of an exchange.
-func (k *work) sizedByPieces() bool {
+func (k *stage) sizedByPieces() bool {
 	if !k.runsSteps() || k.wasRecut || k.runsUsersCode() {
 		return false
 	}
@@ -56,8 +56,8 @@ func (k *work) sizedByPieces() bool {
 }
 
 // isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.
-func (l *Ledger) isCostly(t *task) bool {
-	if t.phase != taskLeased || t.lease.waits() {
+func (l *Ledger) isCostly(t *batch) bool {
+	if t.phase != batchLeased || t.lease.waits() {
 		return false
 	}
 	s, healthy := &l.cfg.Sizes, t.firstFailure == 0 && !t.isolated

@@ -10,25 +10,25 @@ import (
 // lease repeats which records were released.
 
 // mayRelease reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
-// next leader recreates the range's task from the log.
+// next leader recreates the range's batch from the log.
 func (x *lease) mayRelease() bool {
-	t := x.task
-	return x.callFor > 0 && t.to-t.from > 1 && !t.work.durable.Failed.Overlaps(t.from, t.to)
+	t := x.batch
+	return x.callFor > 0 && t.to-t.from > 1 && !t.stage.durable.Failed.Overlaps(t.from, t.to)
 }
 
-// canEndAt reports whether a task can be shortened to end at the given position.
-func (t *task) canEndAt(at plan.Position) bool {
+// canEndAt reports whether a batch can be shortened to end at the given position.
+func (t *batch) canEndAt(at plan.Position) bool {
 	inside := t.from < at && at < t.to
-	return inside && t.kind == plan.KindProcess && t.work.mayStop()
+	return inside && t.kind == plan.KindProcess && t.stage.mayStop()
 }
 
 // release shrinks a lease if its worker has given back more of the lease's positions.
 func (l *Ledger) release(x *lease, from int64) {
-	t, at := x.task, plan.Position(from)
+	t, at := x.batch, plan.Position(from)
 	if !t.canEndAt(at) {
 		return
 	}
-	// Don't free the positions of a duplicate lease. Its task is already dropped, and other tasks own the
+	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the
 	// positions.
 	if x.duplicate {
 		t.to = at
@@ -40,12 +40,12 @@ func (l *Ledger) release(x *lease, from int64) {
 	}
 }
 
-// shrink shortens a task to end at the given position, and frees the rest. Slow records are often adjacent, so the
+// shrink shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
 // next batches start small again.
-func (l *Ledger) shrink(t *task, at plan.Position) {
-	k := t.work
-	k.tasks.RemoveOverlapping(t.from, t.to)
-	k.tasks.Put(t.from, at, t)
+func (l *Ledger) shrink(t *batch, at plan.Position) {
+	k := t.stage
+	k.batches.RemoveOverlapping(t.from, t.to)
+	k.batches.Put(t.from, at, t)
 	k.free.Add(at, t.to)
 	t.to, k.releasedAt, l.newWork = at, l.now, true
 	k.callPace.Restart()
@@ -63,11 +63,11 @@ func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
 	return kept
 }
 
-// shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's task to
+// shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
-func (l *Ledger) shrinkWaiting(k *work, h *workpb.HeldLease) {
+func (l *Ledger) shrinkWaiting(k *stage, h *workpb.HeldLease) {
 	r, at := plan.RangeOf(h.Range), plan.Position(h.ReleasedFrom)
-	if x := k.tasks.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
+	if x := k.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}
 }

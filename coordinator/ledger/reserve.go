@@ -50,15 +50,15 @@ func (l *Ledger) unreserve(j *job) {
 
 // reservedForOthers reports whether a reservation bars a batch from a worker. It never bars a batch
 // that needs a whole worker.
-func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
-	h, j := l.loads[w], t.work.job
+func (l *Ledger) reservedForOthers(w *workers.Worker, t *batch) bool {
+	h, j := l.loads[w], t.stage.job
 	if h == nil || t.wantsAll() || !h.reservation.outranks(j.Settings.Priority, l.now) {
 		return false
 	}
 	// Don't bar other users while the reserving user has a batch running on this worker, because that batch may
 	// never end.
 	user := h.reservation.job.user
-	own := func(x *lease) bool { return x.task.work.job.user == user && x.task.work.role != roleStream }
+	own := func(x *lease) bool { return x.batch.stage.job.user == user && x.batch.stage.role != roleStream }
 	return j.user == user || !slices.ContainsFunc(h.leases, own)
 }
 

@@ -7,8 +7,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// mayRestart reports whether an attempt at the task can make its job start again.
-func (t *task) mayRestart() bool { return t.ofRecords() && t.work.job.MayRestart() }
+// mayRestart reports whether an attempt at the batch can make its job start again.
+func (t *batch) mayRestart() bool { return t.ofRecords() && t.stage.job.MayRestart() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *workpb.Outcome) bool {
@@ -19,23 +19,23 @@ func asksForWiderTypes(o *workpb.Outcome) bool {
 // for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which must
 // not change the types of the result.
 func (x *lease) restartsJob() bool {
-	return !x.duplicate && x.task.mayRestart() && !x.task.unneeded()
+	return !x.duplicate && x.batch.mayRestart() && !x.batch.unneeded()
 }
 
 // restart ends an attempt, and starts its job again from the beginning. The caller sets only the cause in the fact
 // f, and restart fills in the other fields.
 func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
-	j := x.task.work.job
+	j := x.batch.stage.job
 	l.end(x, reported, "")
 	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())
 	l.cancelAll(j, "the job starts again")
 	l.dropStages(j.Stages)
 	l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
-	f.Job, f.Time, f.Numbered = uint64(j.ID), l.takeSlotTime(j), j.batches
+	f.Job, f.Time, f.Numbered = uint64(j.ID), l.takeSlotTime(j), j.lastBatch
 	l.record(f)
 	j.lettersPacked, j.sent, j.handOvers = 0, 0, nil
 	j.chronicle.Restart()
-	l.openStages(j, j.works...)
+	l.updateOpenStages(j, j.openStages...)
 	l.newWork = true
 	l.requeue(j)
 }

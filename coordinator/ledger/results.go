@@ -14,15 +14,15 @@ import (
 // remaining piles are packed too. This keeps the state small, and a million tiny batches need only a few objects.
 
 // pack moves the pile of small outputs at a position into an object, if the pile is full.
-func (l *Ledger) pack(k *work, at plan.Position) {
+func (l *Ledger) pack(k *stage, at plan.Position) {
 	if i := k.durable.Done.After(at); i < len(k.durable.Done.List) {
-		l.packOne(k, k.stage, &k.durable.Done.List[i], state.FullPile)
+		l.packOne(k, k.index, &k.durable.Done.List[i], state.FullPile)
 	}
 }
 
 // packOne moves a pile of small outputs into an object, if the pile has at least the given size.
-func (l *Ledger) packOne(k *work, stage int, x *state.Span, least int) {
-	start := plan.Range{Stage: stage, From: x.From}
+func (l *Ledger) packOne(k *stage, index int, x *state.Span, least int) {
+	start := plan.Range{Stage: index, From: x.From}
 	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || k.packing[start] {
 		return
 	}
@@ -30,7 +30,7 @@ func (l *Ledger) packOne(k *work, stage int, x *state.Span, least int) {
 		k.packing = map[plan.Range]bool{}
 	}
 	k.packing[start] = true
-	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.GetData()})
+	l.order(Pack{plan.Range{Job: k.job.ID, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 }
 
 // packRest moves the remaining inline outputs of an ended job into objects.
@@ -46,14 +46,14 @@ func (l *Ledger) packRest(j *state.Job) {
 }
 
 // packAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
-func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
+func (l *Ledger) packAll(id plan.JobID, index int, g *state.Stage) {
 	bytes := 0
 	for i := range g.Done.List {
 		bytes += len(g.Done.List[i].Value.GetData())
 	}
 	for i := range g.Done.List {
 		if x := &g.Done.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
-			l.order(Pack{plan.Range{Job: id, Stage: stage, From: x.From, To: x.To}, x.Value.GetData()})
+			l.order(Pack{plan.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -83,7 +83,7 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 	}
 	l.record(&facts.RangePacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.jobs[j.ID]; live != nil {
-		for _, k := range live.works {
+		for _, k := range live.openStages {
 			if k.unpacked {
 				l.packInputs(k)
 			}
@@ -168,14 +168,14 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 // retain keeps the outputs of a live job that its client has already read. It packs small outputs into objects,
 // because they would otherwise fill the memory.
 func (l *Ledger) retain(j *job, to plan.Position) {
-	if j == nil || j.workAt(j.ResultStage()) == nil || to <= j.retained {
+	if j == nil || j.stageAt(j.ResultStage()) == nil || to <= j.retained {
 		return
 	}
-	k := j.workAt(j.ResultStage())
-	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: k.stage, From: j.retained, To: to}.Proto(), Retained: true})
+	k := j.stageAt(j.ResultStage())
+	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: k.index, From: j.retained, To: to}.Proto(), Retained: true})
 	done := &k.durable.Done
 	for i := done.After(j.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
-		l.packOne(k, k.stage, &done.List[i], state.FullPile)
+		l.packOne(k, k.index, &done.List[i], state.FullPile)
 	}
 	j.retained = to
 }

@@ -20,7 +20,7 @@ const (
 	roleSend                   // sends the result in epochs; can stop, and resume after its last epoch
 )
 
-// roles has the properties of each role. See work.kind, work.endless and work.commits.
+// roles has the properties of each role. See stage.kind, stage.endless and stage.commits.
 var roles = [...]struct {
 	kind             plan.Kind
 	endless, commits bool
@@ -36,17 +36,17 @@ var roles = [...]struct {
 }
 
 // roleOf returns the role of a stage, assuming that its inputs don't have to be merged first.
-func roleOf(j *state.Job, stage int) role {
-	switch p := j.StagePlan(stage); {
-	case stage == 0 && j.Settings.Stream:
+func roleOf(j *state.Job, index int) role {
+	switch p := j.StagePlan(index); {
+	case index == 0 && j.Settings.Stream:
 		return rolePlanStream
-	case stage == 0:
+	case index == 0:
 		return rolePlan
 	case p.Cut.GetSerial():
 		return roleStream
 	case plan.Sends(p):
 		return roleSend
-	case p.Commits && stage == len(j.Plan.Stages):
+	case p.Commits && index == len(j.Plan.Stages):
 		return rolePlace
 	case p.Commits:
 		return rolePrepare
@@ -55,24 +55,24 @@ func roleOf(j *state.Job, stage int) role {
 }
 
 // kind returns the kind of the stage's new batches.
-func (k *work) kind() plan.Kind { return roles[k.role].kind }
+func (k *stage) kind() plan.Kind { return roles[k.role].kind }
 
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
-func (k *work) endless() bool { return roles[k.role].endless }
+func (k *stage) endless() bool { return roles[k.role].endless }
 
 // commits reports whether the stage is one of the steps that commit the job's output files.
-func (k *work) commits() bool { return roles[k.role].commits }
+func (k *stage) commits() bool { return roles[k.role].commits }
 
 // runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
-func (k *work) runsSteps() bool { return k.kind() == plan.KindProcess }
+func (k *stage) runsSteps() bool { return k.kind() == plan.KindProcess }
 
 // grants reports whether the stage's batches can have leases of a kind.
-func (k *work) grants(kind plan.Kind) bool {
+func (k *stage) grants(kind plan.Kind) bool {
 	return kind == k.kind() || k.runsSteps() && plan.SearchesBadRecord(kind)
 }
 
 // keeps reports whether the lease is a stream's keeper.
-func (x *lease) keeps() bool { return x.task.work.role == roleStream && !x.executes() }
+func (x *lease) keeps() bool { return x.batch.stage.role == roleStream && !x.executes() }
 
 // executes reports whether the lease is one of a stream's executors.
 func (x *lease) executes() bool { return x.kind == plan.KindExecute }

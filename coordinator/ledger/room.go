@@ -16,21 +16,21 @@ import (
 // awaited is a reservation of a worker's slots or GPUs for a job that has no lease yet. Without it, smaller
 // batches would take each slot or share of a GPU as it becomes free, and the job would starve.
 type awaited struct {
-	work  *work    // the stage that waits; nil if nothing is reserved
+	stage *stage   // the stage that waits; nil if nothing is reserved
 	lacks why.Kind // what the stage lacks: FewSlots or GPUsTaken
 }
 
 // bars reports whether the reservation forbids the stage k to use the reserved slots or GPUs.
-func (a awaited) bars(k *work) bool {
-	return a.work != nil && a.work != k && (a.lacks == why.FewSlots || k.needs.GPUs > 0)
+func (a awaited) bars(k *stage) bool {
+	return a.stage != nil && a.stage != k && (a.lacks == why.FewSlots || k.needs.GPUs > 0)
 }
 
 // await reserves a worker's slots or GPUs for a stage, if they are all that the stage lacks to run there. The
 // reservation lasts until the worker is next offered leases.
-func (l *Ledger) await(k *work, w *workers.Worker) {
+func (l *Ledger) await(k *stage, w *workers.Worker) {
 	h := l.loads[w]
 	fitsAnySlot := k.needs.CPUs <= 1 && k.needs.GPUs == 0
-	if h.awaited.work != nil || k.job.leases > 0 || fitsAnySlot {
+	if h.awaited.stage != nil || k.job.leases > 0 || fitsAnySlot {
 		return
 	}
 	t := l.next(k)
@@ -45,7 +45,7 @@ func (l *Ledger) await(k *work, w *workers.Worker) {
 
 // lacksRoom checks whether a worker has enough free GPUs and slots for a stage's next lease. It returns what is
 // missing, or why.Nothing.
-func (l *Ledger) lacksRoom(k *work, w *workers.Worker) why.Reason {
+func (l *Ledger) lacksRoom(k *stage, w *workers.Worker) why.Reason {
 	switch {
 	case k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0:
 		return why.Reason{Kind: why.GPUsTaken, Name: k.needs.GPUs.String()}
@@ -60,7 +60,7 @@ func (l *Ledger) lacksRoom(k *work, w *workers.Worker) why.Reason {
 }
 
 // slotsOn returns the slots for a stage's next lease on a worker.
-func (k *work) slotsOn(w *workers.Worker) int {
+func (k *stage) slotsOn(w *workers.Worker) int {
 	free := w.Free()
 	if u := k.job.user; u.quota > 0 {
 		free = min(free, u.quota-u.slots)
@@ -70,7 +70,7 @@ func (k *work) slotsOn(w *workers.Worker) int {
 
 // freeGPUs returns the GPUs for a stage's next lease on a worker. The result is empty if the GPUs are taken or the
 // stage needs none. It prefers the GPUs of an idle process of the stage, and then the least used GPUs.
-func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
+func (l *Ledger) freeGPUs(k *stage, w *workers.Worker) (chosen needs.Devices) {
 	share := k.needs.GPUs
 	if share == 0 || share.Devices() > w.GPUs {
 		return 0
@@ -82,10 +82,10 @@ func (l *Ledger) freeGPUs(k *work, w *workers.Worker) (chosen needs.Devices) {
 	}
 	var kept needs.Usage
 	for _, p := range h.idle {
-		if p.work == k && p.gpus != 0 && used.Lacking(p.gpus, share) == 0 {
+		if p.stage == k && p.gpus != 0 && used.Lacking(p.gpus, share) == 0 {
 			return p.gpus
 		}
-		kept.Add(p.gpus, p.work.needs.GPUs)
+		kept.Add(p.gpus, p.stage.needs.GPUs)
 	}
 	order := slices.Collect(allGPUs(w).All())
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(kept[a], kept[b])) })
@@ -102,10 +102,10 @@ func allGPUs(w *workers.Worker) needs.Devices { return 1<<w.GPUs - 1 }
 
 // gpuUsage returns how much of each GPU the worker's leases use. If a stage's leases share a process, their GPUs
 // are counted only once. The second result lists the GPUs of each such stage.
-func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*work]needs.Devices) {
-	shared = map[*work]needs.Devices{}
+func (h *workerLoad) gpuUsage() (used needs.Usage, shared map[*stage]needs.Devices) {
+	shared = map[*stage]needs.Devices{}
 	for _, x := range h.leases {
-		k := x.task.work
+		k := x.batch.stage
 		used.Add(x.gpus&^shared[k], k.needs.GPUs)
 		if k.plan.GetCalls().GetShared() {
 			shared[k] = x.gpus

@@ -22,7 +22,7 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 	list := make([]why.Lease, min(len(leases), limit))
 	for i := range list {
 		x := leases[i]
-		t := x.task
+		t := x.batch
 		usual := t.estimate(x.worker)
 		// Estimate how much longer the lease will wait for a network link.
 		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0)
@@ -30,8 +30,8 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
 			Age: max(at, l.now).Sub(x.granted), Usual: usual, Left: l.timeLeft(x) + onLink, Waits: x.waits(), Read: x.read,
 		}
-		if t.kind == plan.KindProcess && t.work.scans() {
-			list[i].Ends = t.work.layout.Ends(t.from, t.to)
+		if t.kind == plan.KindProcess && t.stage.scans() {
+			list[i].Ends = t.stage.layout.Ends(t.from, t.to)
 		}
 	}
 	return list
@@ -42,17 +42,17 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	if j == nil || j.leases == 0 {
 		return nil
 	}
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		leases = append(leases, k.activeLeases()...)
 	}
 	return leases
 }
 
 // activeLeases returns a stage's leases, in no order.
-func (k *work) activeLeases() []*lease {
+func (k *stage) activeLeases() []*lease {
 	leases := slices.Concat(k.duplicates, k.executors.leases)
-	for _, x := range k.tasks.List {
-		if x.Value.phase == taskLeased {
+	for _, x := range k.batches.List {
+		if x.Value.phase == batchLeased {
 			leases = append(leases, x.Value.lease)
 		}
 	}
@@ -67,7 +67,7 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	}
 	for _, x := range l.leasesOf(j) {
 		switch share := x.shareDone(); {
-		case x.duplicate || x.task.work.role == roleStream:
+		case x.duplicate || x.batch.stage.role == roleStream:
 		case share > 0:
 			bySpeed = max(bySpeed, plan.Duration(float64(x.age(l.now))*(1-share)/max(share, 1-mostDone)))
 		default:
@@ -84,10 +84,10 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 	if j == nil {
 		return nil
 	}
-	for _, k := range j.works {
-		for _, x := range k.tasks.List {
+	for _, k := range j.openStages {
+		for _, x := range k.batches.List {
 			if t := x.Value; t.lastErr.attempt > 0 {
-				d := l.describe(&lease{task: t, slots: 1})
+				d := l.describe(&lease{batch: t, slots: 1})
 				d.Kind, d.Attempt = t.purpose(), t.lastErr.attempt
 				return d
 			}
@@ -100,8 +100,8 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 // holds the lease as a stream's keeper or executor.
 func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
 	x := l.leases[fence]
-	if x == nil || x.worker != l.fleet.Get(worker) || x.task.work.role != roleStream {
+	if x == nil || x.worker != l.fleet.Get(worker) || x.batch.stage.role != roleStream {
 		return 0, 0, false
 	}
-	return x.task.work.job.ID, x.kind, true
+	return x.batch.stage.job.ID, x.kind, true
 }

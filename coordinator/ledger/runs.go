@@ -23,23 +23,23 @@ import (
 // have all failed.
 const firstRuns = 20
 
-// failedAsRun reports whether an error means that a run of the task's program has failed.
-func (t *task) failedAsRun(e attemptError) bool {
+// failedAsRun reports whether an error means that a run of the batch's program has failed.
+func (t *batch) failedAsRun(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
 	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal
-	return t.work.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
+	return t.stage.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 
 // repeatsRun reports whether a batch gets another attempt after its program's run has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (t *task) repeatsRun(class plan.Class) bool {
-	return class != plan.ClassFatal && t.spent+1 < t.work.maxAttempts()
+func (t *batch) repeatsRun(class plan.Class) bool {
+	return class != plan.ClassFatal && t.spent+1 < t.stage.maxAttempts()
 }
 
 // lastRunFailed handles a batch whose run has failed and gets no further attempt. If the batch is a file, it is
 // set aside as an item. Any other batch, such as a reducer's batch, fails its job.
-func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
-	if t.work.plan.Runs.OfItems {
+func (l *Ledger) lastRunFailed(t *batch, w *workers.Worker, e attemptError) {
+	if t.stage.plan.Runs.OfItems {
 		l.callFailed(t, w, e)
 	} else {
 		l.totals.countFailure(e.class)
@@ -47,12 +47,12 @@ func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
 		t.lastErr = e
 		l.failJobBy(t, FailedForGood)
 	}
-	l.requeue(t.work.job)
+	l.requeue(t.stage.job)
 }
 
 // giveUpRun sets aside the item for which a program's run has failed.
-func (l *Ledger) giveUpRun(t *task) {
-	k := t.work
+func (l *Ledger) giveUpRun(t *batch) {
+	k := t.stage
 	t.lastErr.failure = t.blameLoneHost(t.lastErr.failure)
 	if k.failedRun == nil || int64(t.from) < k.failedRun.Range.From {
 		k.failedRun = &facts.Fault{Class: t.lastErr.class, Detail: t.lastErr.failure}
@@ -61,27 +61,27 @@ func (l *Ledger) giveUpRun(t *task) {
 	l.setAside(t)
 }
 
-// excusesRun reports whether the task is a failed run that can be set aside although the job has no limit on bad
+// excusesRun reports whether the batch is a failed run that can be set aside although the job has no limit on bad
 // records.
-func (t *task) excusesRun() bool {
-	return t.lastCall && t.failedAsRun(t.lastErr) && t.work.job.ExcusesRuns()
+func (t *batch) excusesRun() bool {
+	return t.lastCall && t.failedAsRun(t.lastErr) && t.stage.job.ExcusesRuns()
 }
 
 // maySkipRuns reports whether the worker may skip a failed run and continue with the batch (Lease.may_skip_runs).
 // A retry never repeats a skipped record, so a stage that needs every run must not skip any.
-func (t *task) maySkipRuns() bool {
-	k := t.work
+func (t *batch) maySkipRuns() bool {
+	k := t.stage
 	mayLackRuns := t.kind == plan.KindSetAside || k.whyAllRuns() == ""
 	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && mayLackRuns
 }
 
 // whyAllRuns returns the reason why every run of the stage must succeed, or "" if the job can tolerate failed
 // runs.
-func (k *work) whyAllRuns() string {
+func (k *stage) whyAllRuns() string {
 	switch runs := k.plan.GetRuns(); {
 	// The retry reruns the whole stage. A run that fails now may have succeeded before, and its result would be
 	// lost.
-	case k.job.RedoesStage(k.stage):
+	case k.job.RedoesStage(k.index):
 		return "the retry would replace the earlier result"
 	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these runs.
 	case k.job.Before != nil:
@@ -96,7 +96,7 @@ func (k *work) whyAllRuns() string {
 
 // runsFault is called for an outcome that may complete the stage. It decides whether the stage's failed runs make
 // the whole job fail, and returns the fault or nil.
-func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
+func (k *stage) runsFault(o *workpb.Outcome) *facts.Fault {
 	if k.plan.GetRuns() == nil || !k.mayEndWith(plan.RangeOf(o.Range)) || !k.job.ExcusesRuns() {
 		return nil
 	}
@@ -120,13 +120,13 @@ func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 }
 
 // allRunsFailed reports whether all finished ranges of the stage were set aside.
-func (k *work) allRunsFailed() bool {
+func (k *stage) allRunsFailed() bool {
 	return k.durable.Done.Size == k.durable.Aside.Size && k.job.Before == nil
 }
 
 // stopsEarly reports whether the stage's first runs have all failed. It looks at the first runs in input order,
 // not the first to finish, because failures are often faster than successes. A retry never stops early.
-func (k *work) stopsEarly() bool {
+func (k *stage) stopsEarly() bool {
 	if k.failedRun == nil || k.job.Reopened != 0 || !k.job.ExcusesRuns() {
 		return false
 	}
@@ -135,7 +135,7 @@ func (k *work) stopsEarly() bool {
 
 // faultOfRuns returns the fault for a job that fails because of failed runs. It includes the details of the
 // stage's first failed run, if this leader has seen that run.
-func (k *work) faultOfRuns(cause *pb.Note) *facts.Fault {
+func (k *stage) faultOfRuns(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: plan.ClassRetryable}
 	if k.failedRun != nil {
 		fault = plan.Copy(k.failedRun)

@@ -405,8 +405,8 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "report": // several outcomes in one message, each as VERB:LEASE
 		e := ledger.OutcomesReported{Worker: w, Session: s}
 		for _, word := range a.positional[1:] {
-			verb, lease, _ := strings.Cut(word, ":")
-			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, lease))
+			verb, name, _ := strings.Cut(word, ":")
+			e.Outcomes = append(e.Outcomes, h.outcome(args{verb: verb, named: a.named}, name))
 		}
 		return e
 	}
@@ -490,12 +490,12 @@ var classes = map[string]plan.Class{
 	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
 
-func (h *harness) outcome(a args, lease string) *workpb.Outcome {
+func (h *harness) outcome(a args, name string) *workpb.Outcome {
 	class, known := classes[a.verb]
 	if !known {
 		h.t.Fatalf("unknown command %q", a.verb)
 	}
-	x := h.lease(lease)
+	x := h.lease(name)
 	records := x.Range.To - x.Range.From
 	if a.named["stop"] != "" {
 		records = a.num("stop") - x.Range.From

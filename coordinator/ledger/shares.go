@@ -94,8 +94,8 @@ func (l *Ledger) fillSlots(w *workers.Worker) {
 		if taken += x.slots; !x.running {
 			x.running, x.began = true, l.now
 			l.chronicleBegin(x)
-			x.task.work.job.running += x.slots
-			x.task.work.job.user.run(x.slots, l.now)
+			x.batch.stage.job.running += x.slots
+			x.batch.stage.job.user.run(x.slots, l.now)
 		}
 	}
 }

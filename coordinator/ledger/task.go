@@ -9,18 +9,18 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// task is a batch that has been cut from its stage's input, and is not done yet.
-type task struct {
-	work     *work
+// batch is a range of positions that has been cut from its stage's input, and is not done yet.
+type batch struct {
+	stage    *stage
 	kind     plan.Kind
 	from, to plan.Position
 	number   uint32
-	// uncut marks a placeholder task. It stands for the first batch of a free range, which has not been cut yet.
+	// uncut marks a placeholder. It stands for the first batch of a free range, which has not been cut yet.
 	uncut bool
 
-	phase   taskPhase // changed only by the method enter
-	lease   *lease    // set if and only if the phase is taskLeased
-	retryAt plan.Time // set if and only if the phase is taskDelayed
+	phase   batchPhase // changed only by the method enter
+	lease   *lease     // set if and only if the phase is batchLeased
+	retryAt plan.Time  // set if and only if the phase is batchDelayed
 
 	slots    slotRule
 	isolated bool // the batch may crash workers, so it runs alone
@@ -28,25 +28,25 @@ type task struct {
 	// doubt is the suspicion against the host on which the batch first failed, or nil. If the batch is split, its
 	// parts share the doubt.
 	doubt *doubt
-	history
+	attemptHistory
 	bisection
 }
 
-// history is the record of a task's attempts.
-type history struct {
+// attemptHistory is the record of a batch's attempts.
+type attemptHistory struct {
 	tries        uint32 // the number of leases so far
-	spent        uint32 // the attempts spent since the task's kind last changed
-	lost         uint32 // how many times in a row the task has lost its worker
+	spent        uint32 // the attempts spent since the batch's kind last changed
+	lost         uint32 // how many times in a row the batch has lost its worker
 	crashes      uint32 // how often its worker crashed
 	lastErr      attemptError
-	firstFailure plan.Time // when the task or its original batch first failed; 0 for never
-	lastCall     bool      // the task is one record whose calls have used up their retries
-	ran          bool      // the task has started, and may not start again
+	firstFailure plan.Time // when the batch or its original batch first failed; 0 for never
+	lastCall     bool      // the batch is one record whose calls have used up their retries
+	ran          bool      // the batch has started, and may not start again
 
-	// noRoom is the task's last failure, if that failure was a full disk. A later failure clears it, unless the
-	// worker couldn't even start the task.
+	// noRoom is the batch's last failure, if that failure was a full disk. A later failure clears it, unless the
+	// worker couldn't even start the batch.
 	noRoom    attemptError
-	fullSince plan.Time // when the task first waited for disk space; 0 for never
+	fullSince plan.Time // when the batch first waited for disk space; 0 for never
 
 	firstRetry uint32 // the retry number that the next lease starts at; see Lease.first_retry
 	// retryLogged is the number of facts up to and including the fact that postponed this retry.
@@ -57,15 +57,15 @@ type history struct {
 	takesAtLeast time.Duration
 }
 
-// bisection is a task's state in the search for a bad record, which repeatedly halves a failed batch.
+// bisection is a batch's state in the search for a bad record, which repeatedly halves a failed batch.
 type bisection struct {
-	partOf          uint32 // the number of the original batch; 0 if the task is not a part
-	inherited       uint32 // attempts spent before the task was split off
+	partOf          uint32 // the number of the original batch; 0 if the batch is not a part
+	inherited       uint32 // attempts spent before the batch was split off
 	processFailures uint32 // attempts spent on processing, before the search began
 	indivisible     bool   // a worker found no place at which to split the batch
 }
 
-// slotRule says how many slots a task's leases take. A task can only move to a higher slotRule, never back.
+// slotRule says how many slots a batch's leases take. A batch can only move to a higher slotRule, never back.
 type slotRule uint8
 
 const (
@@ -74,134 +74,134 @@ const (
 	allSlots                   // the batch needs all of a worker's memory
 )
 
-// taskPhase is the state of a task in its life cycle. The package comment has a diagram.
-type taskPhase uint8
+// batchPhase is the state of a batch in its life cycle. The package comment has a diagram.
+type batchPhase uint8
 
 const (
-	// The task is new, or its lease has just ended. It leaves this phase within the same step.
-	taskUndecided taskPhase = iota
-	// The task is in work.ready, and waits for a worker.
-	taskReady
-	// A worker is attempting the task.
-	taskLeased
-	// The task is backing off until retryAt, when taskDue runs.
-	taskDelayed
-	// The task has no attempt left. It waits to see whether other batches succeed, which would rule out an outage.
-	taskSuspect
-	// The task has failed for good. It fails the job only if the job's LIMIT turns out to need it.
-	taskParked
-	// The task has left work.tasks. Timers and duplicate leases may still point to it.
-	taskDropped
+	// The batch is new, or its lease has just ended. It leaves this phase within the same step.
+	batchUndecided batchPhase = iota
+	// The batch is in stage.ready, and waits for a worker.
+	batchReady
+	// A worker is attempting the batch.
+	batchLeased
+	// The batch is backing off until retryAt, when batchDue runs.
+	batchDelayed
+	// The batch has no attempt left. It waits to see whether other batches succeed, which would rule out an outage.
+	batchSuspect
+	// The batch has failed for good. It fails the job only if the job's LIMIT turns out to need it.
+	batchParked
+	// The batch has left stage.batches. Timers and duplicate leases may still point to it.
+	batchDropped
 )
 
-func (p taskPhase) String() string {
+func (p batchPhase) String() string {
 	return [...]string{"undecided", "ready", "leased", "delayed", "suspect", "parked", "dropped"}[p]
 }
 
 // transitions lists the phases that may follow each phase.
 //
-// Some transitions are unusual. A waiting task becomes leased when a worker attaches that already has a lease for
-// it (see adopt). A waiting task is dropped when a late attempt finishes its range, or when its stage ends. A task
+// Some transitions are unusual. A waiting batch becomes leased when a worker attaches that already has a lease for
+// it (see adopt). A waiting batch is dropped when a late attempt finishes its range, or when its stage ends. A batch
 // that has used its only attempt becomes delayed instead of ready (see makeReady).
-var transitions = [...][]taskPhase{
-	taskUndecided: {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped},
-	taskReady:     {taskLeased, taskDelayed, taskParked, taskDropped}, // checkExcluded may delay or park a ready task
-	taskLeased:    {taskUndecided},
-	// The function abandon may turn a delayed task into a suspect.
-	taskDelayed: {taskReady, taskLeased, taskDelayed, taskSuspect, taskParked, taskDropped},
+var transitions = [...][]batchPhase{
+	batchUndecided: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
+	batchReady:     {batchLeased, batchDelayed, batchParked, batchDropped}, // checkExcluded may delay or park a ready batch
+	batchLeased:    {batchUndecided},
+	// The function abandon may turn a delayed batch into a suspect.
+	batchDelayed: {batchReady, batchLeased, batchDelayed, batchSuspect, batchParked, batchDropped},
 	// The function settleSuspects makes a suspect undecided.
-	taskSuspect: {taskReady, taskLeased, taskDelayed, taskUndecided, taskDropped},
-	taskParked:  {taskReady, taskLeased, taskDelayed, taskDropped},
-	taskDropped: {},
+	batchSuspect: {batchReady, batchLeased, batchDelayed, batchUndecided, batchDropped},
+	batchParked:  {batchReady, batchLeased, batchDelayed, batchDropped},
+	batchDropped: {},
 }
 
-// enter changes a task's phase, and is the only function that does so. It updates the stage's lists, and clears
+// enter changes a batch's phase, and is the only function that does so. It updates the stage's lists, and clears
 // the fields of the old phase. The caller sets the lease or the retry time for the new phase.
-func (t *task) enter(next taskPhase) {
+func (t *batch) enter(next batchPhase) {
 	if !slices.Contains(transitions[t.phase], next) {
-		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", t.number, t.work.job.ID, t.phase, next))
+		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", t.number, t.stage.job.ID, t.phase, next))
 	}
-	k := t.work
-	if t.phase == taskReady {
+	k := t.stage
+	if t.phase == batchReady {
 		i := k.readyIndex(t)
 		k.ready = slices.Delete(k.ready, i, i+1)
 	}
 	t.phase, t.lease, t.retryAt = next, nil, 0
 	switch next {
-	case taskReady:
+	case batchReady:
 		k.ready = slices.Insert(k.ready, k.readyIndex(t), t)
-	case taskSuspect:
+	case batchSuspect:
 		k.suspects = true
-	case taskDropped:
-		i := k.tasks.After(t.from)
-		k.tasks.Remove(i, i+1)
+	case batchDropped:
+		i := k.batches.After(t.from)
+		k.batches.Remove(i, i+1)
 	}
 }
 
-// readyIndex returns the task's place in the list of ready tasks.
-func (k *work) readyIndex(t *task) int {
-	i, _ := slices.BinarySearchFunc(k.ready, t, func(a, b *task) int { return cmp.Compare(a.from, b.from) })
+// readyIndex returns the batch's place in the list of ready batches.
+func (k *stage) readyIndex(t *batch) int {
+	i, _ := slices.BinarySearchFunc(k.ready, t, func(a, b *batch) int { return cmp.Compare(a.from, b.from) })
 	return i
 }
 
-// pending reports whether the task waits only for a worker, or for its delay to pass.
-func (t *task) pending() bool { return t.phase == taskReady || t.phase == taskDelayed }
+// pending reports whether the batch waits only for a worker, or for its delay to pass.
+func (t *batch) pending() bool { return t.phase == batchReady || t.phase == batchDelayed }
 
-// waitsForOthers reports whether the task waits for the outcomes of other batches.
-func (t *task) waitsForOthers() bool { return t.phase == taskSuspect || t.phase == taskParked }
+// waitsForOthers reports whether the batch waits for the outcomes of other batches.
+func (t *batch) waitsForOthers() bool { return t.phase == batchSuspect || t.phase == batchParked }
 
-// addTask cuts a batch from the stage's free positions, and returns its task. The caller must then set the task's
+// addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's
 // phase.
-func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
-	k.job.batches++
-	t := &task{work: k, kind: k.kind(), from: from, to: to, number: k.job.batches}
+func (l *Ledger) addBatch(k *stage, from, to plan.Position) *batch {
+	k.job.lastBatch++
+	t := &batch{stage: k, kind: k.kind(), from: from, to: to, number: k.job.lastBatch}
 	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
 	// file names, so it must not repeat.
 	for _, x := range k.duplicates {
-		if x.task.from < to && from < x.task.to {
-			t.tries = max(t.tries, x.task.tries)
+		if x.batch.from < to && from < x.batch.to {
+			t.tries = max(t.tries, x.batch.tries)
 		}
 	}
 	k.free.Cut(from, to)
-	k.tasks.Put(from, to, t)
+	k.batches.Put(from, to, t)
 	return t
 }
 
-// makeReady offers a task to the workers, unless it has had its only attempt.
-func (l *Ledger) makeReady(t *task) {
+// makeReady offers a batch to the workers, unless it has had its only attempt.
+func (l *Ledger) makeReady(t *batch) {
 	if t.usedUp() {
-		// Let taskDue call abandon in a later step, because abandon may end the job.
+		// Let batchDue call abandon in a later step, because abandon may end the job.
 		l.delay(t, 1)
 		return
 	}
-	t.enter(taskReady)
+	t.enter(batchReady)
 	l.newWork = true
 }
 
-// delay makes a task wait for the given duration, after which taskDue handles it.
-func (l *Ledger) delay(t *task, d time.Duration) {
-	t.enter(taskDelayed)
+// delay makes a batch wait for the given duration, after which batchDue handles it.
+func (l *Ledger) delay(t *batch, d time.Duration) {
+	t.enter(batchDelayed)
 	t.retryAt = l.now.Add(d)
-	l.schedule(t.retryAt, func() { l.taskDue(t) })
+	l.schedule(t.retryAt, func() { l.batchDue(t) })
 }
 
-// taskDue runs when a task's delay ends, or when a worker's exclusion from the task ends.
-func (l *Ledger) taskDue(t *task) {
+// batchDue runs when a batch's delay ends, or when a worker's exclusion from the batch ends.
+func (l *Ledger) batchDue(t *batch) {
 	switch {
 	case !t.pending() || t.retryAt > l.now:
 		return
-	// A worker's exclusion has ended, so that worker may now take the task.
-	case t.phase == taskReady:
+	// A worker's exclusion has ended, so that worker may now take the batch.
+	case t.phase == batchReady:
 		l.newWork = true
 	case t.usedUp():
 		l.abandon(t)
 	default:
 		l.makeReady(t)
 	}
-	l.requeue(t.work.job)
+	l.requeue(t.stage.job)
 }
 
-// rangeOf returns the task's range.
-func (t *task) rangeOf() plan.Range {
-	return plan.Range{Job: t.work.job.ID, Stage: t.work.stage, From: t.from, To: t.to}
+// rangeOf returns the batch's range.
+func (t *batch) rangeOf() plan.Range {
+	return plan.Range{Job: t.stage.job.ID, Stage: t.stage.index, From: t.from, To: t.to}
 }

@@ -10,41 +10,41 @@ import (
 )
 
 func TestAnIllegalTransitionPanics(t *testing.T) {
-	l, k := &Ledger{}, &work{job: &job{Job: &state.Job{ID: 7}}}
-	task := l.addTask(k, 0, 1)
-	task.enter(taskLeased)
+	l, k := &Ledger{}, &stage{job: &job{Job: &state.Job{ID: 7}}}
+	batch := l.addBatch(k, 0, 1)
+	batch.enter(batchLeased)
 	defer func() {
 		if got, want := recover(), "ledger: batch 1 of job 7 is leased, and can't become dropped"; got != want {
 			t.Errorf("got the panic %q, want %q", got, want)
 		}
 	}()
-	task.enter(taskDropped)
+	batch.enter(batchDropped)
 }
 
-// After each legal transition, the stage's lists and the task's fields agree with the phase.
+// After each legal transition, the stage's lists and the batch's fields agree with the phase.
 func TestTransitionsKeepTheListsInStep(t *testing.T) {
 	for from, allowed := range transitions {
 		for _, to := range allowed {
-			l, k := &Ledger{}, &work{job: &job{Job: &state.Job{}}}
-			before, task, after := l.addTask(k, 0, 1), l.addTask(k, 1, 2), l.addTask(k, 2, 3)
-			after.enter(taskReady)
-			before.enter(taskReady)
-			if taskPhase(from) != taskUndecided {
-				task.enter(taskPhase(from))
+			l, k := &Ledger{}, &stage{job: &job{Job: &state.Job{}}}
+			before, batch, after := l.addBatch(k, 0, 1), l.addBatch(k, 1, 2), l.addBatch(k, 2, 3)
+			after.enter(batchReady)
+			before.enter(batchReady)
+			if batchPhase(from) != batchUndecided {
+				batch.enter(batchPhase(from))
 			}
-			task.lease, task.retryAt = &lease{}, 1
-			task.enter(to)
+			batch.lease, batch.retryAt = &lease{}, 1
+			batch.enter(to)
 
-			ready := slices.Index(k.ready, task) == 1
-			listed := k.tasks.Get(1, 2) != nil
-			if ready != (to == taskReady) || listed != (to != taskDropped) {
-				t.Errorf("%v to %v: ready is %t and listed is %t", taskPhase(from), to, ready, listed)
+			ready := slices.Index(k.ready, batch) == 1
+			listed := k.batches.Get(1, 2) != nil
+			if ready != (to == batchReady) || listed != (to != batchDropped) {
+				t.Errorf("%v to %v: ready is %t and listed is %t", batchPhase(from), to, ready, listed)
 			}
 			if k.ready[0] != before || k.ready[len(k.ready)-1] != after {
-				t.Errorf("%v to %v: the other ready tasks have changed", taskPhase(from), to)
+				t.Errorf("%v to %v: the other ready batches have changed", batchPhase(from), to)
 			}
-			if task.lease != nil || task.retryAt != 0 {
-				t.Errorf("%v to %v: the old phase's fields remain", taskPhase(from), to)
+			if batch.lease != nil || batch.retryAt != 0 {
+				t.Errorf("%v to %v: the old phase's fields remain", batchPhase(from), to)
 			}
 		}
 	}

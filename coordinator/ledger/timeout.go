@@ -12,18 +12,18 @@ import (
 
 // timeout returns the time limit for an attempt at a batch, or 0 for none. The operator's limit doesn't apply to
 // commits. Nor does it apply to streams, which wait for their input.
-func (l *Ledger) timeout(t *task) time.Duration {
+func (l *Ledger) timeout(t *batch) time.Duration {
 	// Sending has no time limit, because its duration grows with the result. The sink has its own limit for each
 	// epoch.
-	if t.work.role == roleSend {
+	if t.stage.role == roleSend {
 		return 0
 	}
-	limit := t.work.limits.GetTimeout().AsDuration()
+	limit := t.stage.limits.GetTimeout().AsDuration()
 	// Here the job's timeout applies to each call, so the batch as a whole has no limit.
-	if t.work.calls().GetTimed() || t.work.job.Settings.Stream {
+	if t.stage.calls().GetTimed() || t.stage.job.Settings.Stream {
 		limit = 0
 	}
-	if t.work.endless() || t.work.commits() {
+	if t.stage.endless() || t.stage.commits() {
 		return limit
 	}
 	if t.kind == plan.KindPlan {

@@ -25,12 +25,12 @@ const (
 )
 
 // canFinish is like canRun, but also checks that the worker has enough time left.
-func (l *Ledger) canFinish(t *task, w *workers.Worker) why.Reason {
+func (l *Ledger) canFinish(t *batch, w *workers.Worker) why.Reason {
 	if r := l.canRun(t, w); r.Kind != why.Nothing || w.Until == 0 {
 		return r
 	}
 	if t.uncut {
-		t = new(l.cutFor(t.work, w, t.from, t.to))
+		t = new(l.cutFor(t.stage, w, t.from, t.to))
 	}
 	if l.endsInTime(t, w, 1) || l.mayEndInTime(t, w) {
 		return why.Reason{}
@@ -40,22 +40,22 @@ func (l *Ledger) canFinish(t *task, w *workers.Worker) why.Reason {
 
 // endsInTime reports whether n batches like t, run one after another, are expected to finish before the worker's
 // allocation ends.
-func (l *Ledger) endsInTime(t *task, w *workers.Worker, n int) bool {
+func (l *Ledger) endsInTime(t *batch, w *workers.Worker, n int) bool {
 	if w.Until == 0 {
 		return true
 	}
 	takes := max(t.usualTime(w), t.leastTime(w))
 	// Assume at least the mean batch time, because a program's running time may not depend on the size of its
 	// file.
-	if t.work.plan.GetCut().GetWholeFiles() {
-		takes = max(takes, t.work.meanBatchTime())
+	if t.stage.plan.GetCut().GetWholeFiles() {
+		takes = max(takes, t.stage.meanBatchTime())
 	}
 	return float64(n)*endMargin*float64(takes) < float64(w.Until.Sub(l.now)-endSlack)
 }
 
 // mayEndInTime reports whether a batch is worth trying on a worker despite a high estimate. The worker must be
 // fresh, and the batch must not be known to take too long for it.
-func (l *Ledger) mayEndInTime(t *task, w *workers.Worker) bool {
+func (l *Ledger) mayEndInTime(t *batch, w *workers.Worker) bool {
 	left := w.Until.Sub(l.now)
 	fresh := w.Life > 0 && left >= w.Life-w.Life/freshDivisor
 	return fresh && t.leastTime(w) < left
@@ -63,26 +63,26 @@ func (l *Ledger) mayEndInTime(t *task, w *workers.Worker) bool {
 
 // usualTime returns a batch's expected duration on a worker. Unlike estimate, it is not capped at an hour. It
 // returns 0 for a stream, which can stop at any time.
-func (t *task) usualTime(w *workers.Worker) time.Duration {
+func (t *batch) usualTime(w *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
-	speed := t.work.pace.withLink(w)
-	if speed == 0 || t.kind != plan.KindProcess || t.work.role == roleStream {
+	speed := t.stage.pace.withLink(w)
+	if speed == 0 || t.kind != plan.KindProcess || t.stage.role == roleStream {
 		return 0
 	}
 	return time.Duration(min(float64(t.to-t.from)/speed, year) * 1e9)
 }
 
 // leastTime returns a lower bound on a batch's duration, based on earlier attempts.
-func (t *task) leastTime(w *workers.Worker) time.Duration {
-	if t.work.durable.Batches == 0 {
-		return t.work.takesAtLeast
+func (t *batch) leastTime(w *workers.Worker) time.Duration {
+	if t.stage.durable.Batches == 0 {
+		return t.stage.takesAtLeast
 	}
-	return max(t.takesAtLeast, min(t.usualTime(w), t.work.meanBatchTime()))
+	return max(t.takesAtLeast, min(t.usualTime(w), t.stage.meanBatchTime()))
 }
 
 // noteCutOff records an attempt that was lost because its worker left.
 func (l *Ledger) noteCutOff(x *lease, how ending) {
-	t, k, w := x.task, x.task.work, x.worker
+	t, k, w := x.batch, x.batch.stage, x.worker
 	leaves := w.Draining || w.Until > 0 && l.now >= w.Until
 	interrupted := how == stopped || how == lost || how == expired
 	if !leaves || !interrupted || k.role == roleStream {

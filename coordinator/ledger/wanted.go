@@ -31,9 +31,9 @@ type activity struct {
 	positions plan.Position // total positions of the running batches
 }
 
-func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
+func (l *Ledger) activityOf(k *stage, at plan.Time) (a activity) {
 	last := l.readable(k)
-	for _, span := range k.tasks.List {
+	for _, span := range k.batches.List {
 		switch t, x := span.Value, span.Value.lease; {
 		case t.waitsForOthers(), x != nil && x.guest():
 		// Don't count a batch that may not be leased yet.
@@ -61,7 +61,7 @@ func (x *lease) age(at plan.Time) time.Duration { return at.Sub(cmp.Or(x.began, 
 
 // want is how many leases a stage should have at once.
 type want struct {
-	work    *work
+	stage   *stage
 	leases  int
 	running []*lease
 }
@@ -71,7 +71,7 @@ type want struct {
 // their slots.
 func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	long, given := 0, 0
-	for i, k := range j.works {
+	for i, k := range j.openStages {
 		a := l.activityOf(k, at)
 		if i > 0 && long+len(a.running) == 0 && !k.isFed() {
 			continue
@@ -93,7 +93,7 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 
 // leasesWanted returns how many batches of a stage should run at once. The result is limited by the argument most,
 // but is never less than the number of long batches that are already running.
-func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
+func (l *Ledger) leasesWanted(k *stage, a activity, most int, at plan.Time) int {
 	j := k.job
 	switch {
 	case j.Uploading, j.Paused, l.earlierOf(j) != nil, at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
@@ -110,7 +110,7 @@ func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 }
 
 // countUncut returns how many new batches could be cut and leased now. It stops counting at the given maximum.
-func (l *Ledger) countUncut(k *work, most int) (n int) {
+func (l *Ledger) countUncut(k *stage, most int) (n int) {
 	ask, last := l.askFor(k, k.pace.mean), l.readable(k)
 	for _, free := range k.free.List {
 		for from := free.From; from < free.To; from = l.batchEnd(k, from, free.To, ask) {
@@ -126,7 +126,7 @@ func (l *Ledger) countUncut(k *work, most int) (n int) {
 // leasesForWork returns how many slots a job's remaining work justifies: that work divided by the time that each
 // slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
-func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
+func (l *Ledger) leasesForWork(k *stage, a activity, at plan.Time) float64 {
 	switch {
 	case k.runsSteps() && k.durable.Done.Size > 0:
 		return k.secondsLeft(a) / l.timePerSlot(k, at).Seconds()
@@ -141,7 +141,7 @@ func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 // secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. At least one batch
 // of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
 // slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
-func (k *work) secondsLeft(a activity) float64 {
+func (k *stage) secondsLeft(a activity) float64 {
 	g := k.durable
 	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
 	perPosition *= 1 - float64(k.onSharedLink)/float64(max(k.worked, 1))
@@ -149,11 +149,11 @@ func (k *work) secondsLeft(a activity) float64 {
 	if a.costly > 0 {
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
-	left := k.job.ExpectedWidth(k.stage) - float64(g.Done.Size)
+	left := k.job.ExpectedWidth(k.index) - float64(g.Done.Size)
 	if made := g.Sum.GetRecordsOut(); k.limited() && made > 0 {
 		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
 	}
-	for _, later := range k.job.Stages[k.stage+1:] {
+	for _, later := range k.job.Stages[k.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
 		if k == k.job.oldest() && later.Done.Size == 0 {
 			left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
@@ -164,7 +164,7 @@ func (k *work) secondsLeft(a activity) float64 {
 
 // timePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
 // duration of as many whole batches as can finish before that deadline.
-func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
+func (l *Ledger) timePerSlot(k *stage, at plan.Time) time.Duration {
 	by, began := plan.Time(k.job.Settings.FinishBy), k.job.Began()
 	if by == 0 {
 		return worthASlot
@@ -175,14 +175,14 @@ func (l *Ledger) timePerSlot(k *work, at plan.Time) time.Duration {
 }
 
 // meanBatchTime returns the mean duration of the stage's finished batches, or 0 if no batch has finished.
-func (k *work) meanBatchTime() time.Duration {
+func (k *stage) meanBatchTime() time.Duration {
 	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
 }
 
 // leasesForRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
 // the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
 // call is waiting.
-func (k *work) leasesForRate(a activity) float64 {
+func (k *stage) leasesForRate(a activity) float64 {
 	most := math.Inf(1)
 	for step, r := range k.job.rates {
 		switch permits := k.permits[uint32(step)]; {

@@ -23,22 +23,22 @@ const (
 // idleProcess is a process that the ledger believes a worker has kept running after a lease finished. If that
 // belief is wrong, the only cost is loading the function again.
 type idleProcess struct {
-	work     *work
+	stage    *stage
 	gpus     needs.Devices
 	sliceEnd plan.Time
 }
 
 // keepProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
 func (l *Ledger) keepProcess(x *lease, loading time.Duration) {
-	if x == nil || x.task.work.needs.Warm == 0 || x.guest() {
+	if x == nil || x.batch.stage.needs.Warm == 0 || x.guest() {
 		return
 	}
-	x.task.work.flow.loading = max(x.task.work.flow.loading, loading)
+	x.batch.stage.flow.loading = max(x.batch.stage.flow.loading, loading)
 	if x.sliceEnd == 0 {
 		x.sliceEnd = l.now.Add(slicePerLoad * min(max(loading, minSlice/slicePerLoad), maxSlice/slicePerLoad))
 	}
 	h := l.loads[x.worker]
-	h.idle = append(h.idle, idleProcess{x.task.work, x.gpus, x.sliceEnd})
+	h.idle = append(h.idle, idleProcess{x.batch.stage, x.gpus, x.sliceEnd})
 	h.idle = slices.Delete(h.idle, 0, max(len(h.idle)-x.worker.Slots, 0))
 }
 
@@ -47,8 +47,8 @@ func (l *Ledger) takeProcess(x *lease) {
 	if x.guest() {
 		return
 	}
-	k, h := x.task.work, l.loads[x.worker]
-	if i := slices.IndexFunc(h.idle, func(p idleProcess) bool { return p.work == k && p.gpus == x.gpus }); i >= 0 {
+	k, h := x.batch.stage, l.loads[x.worker]
+	if i := slices.IndexFunc(h.idle, func(p idleProcess) bool { return p.stage == k && p.gpus == x.gpus }); i >= 0 {
 		x.sliceEnd = h.idle[i].sliceEnd
 		h.idle = slices.Delete(h.idle, i, i+1)
 	} else if k.displaces() {
@@ -57,39 +57,39 @@ func (l *Ledger) takeProcess(x *lease) {
 }
 
 // endProcesses ends the processes of a stage that has ended.
-func (l *Ledger) endProcesses(k *work) {
+func (l *Ledger) endProcesses(k *stage) {
 	if k.needs.Warm == 0 {
 		return
 	}
 	// If the whole job has ended, no order is needed, because JobEnded stops the processes too.
 	if !k.job.Phase.Over() {
-		l.order(StageEnded{k.job.ID, k.stage})
+		l.order(StageEnded{k.job.ID, k.index})
 	}
 	for _, w := range k.group.members {
 		h := l.loads[w]
-		h.idle = slices.DeleteFunc(h.idle, func(p idleProcess) bool { return p.work == k })
+		h.idle = slices.DeleteFunc(h.idle, func(p idleProcess) bool { return p.stage == k })
 	}
 }
 
 // displaces reports whether starting a lease of this stage may end another stage's idle process.
-func (k *work) displaces() bool { return k.needs.Warm > 0 || k.needs.GPUs > 0 }
+func (k *stage) displaces() bool { return k.needs.Warm > 0 || k.needs.GPUs > 0 }
 
 // chooseWarm is like choose, but first serves a stage whose idle process on the worker is still within its time
 // slice.
-func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
+func (l *Ledger) chooseWarm(k *stage, w *workers.Worker) (t *batch, busy bool) {
 	if !k.displaces() || k.role == roleStream {
 		return l.choose(k, w)
 	}
 	h := l.loads[w]
-	other := func(x *lease) bool { return x.task.work != k && x.task.work.needs.Warm > 0 }
+	other := func(x *lease) bool { return x.batch.stage != k && x.batch.stage.needs.Warm > 0 }
 	if w.Demand() == workers.Ahead && slices.ContainsFunc(h.leases, other) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
 		return nil, true
 	}
 	for _, p := range h.idle {
-		displaced := p.work.job != k.job || p.work == k // stages of the same job don't displace each other
-		if displaced && l.now < p.sliceEnd && p.work.job.Settings.Priority >= k.job.Settings.Priority {
-			if t, _ := l.choose(p.work, w); t != nil {
+		displaced := p.stage.job != k.job || p.stage == k // stages of the same job don't displace each other
+		if displaced && l.now < p.sliceEnd && p.stage.job.Settings.Priority >= k.job.Settings.Priority {
+			if t, _ := l.choose(p.stage, w); t != nil {
 				return t, false
 			}
 		}

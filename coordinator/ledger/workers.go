@@ -92,12 +92,12 @@ func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 		}
 		return x.worker == w
 	}
-	t := l.taskToAdopt(w, h)
+	t := l.batchToAdopt(w, h)
 	if t == nil {
 		return false
 	}
 	slots := int(min(max(h.Slots, 1), uint32(w.Slots)))
-	if h.Guest && t.work.shared() {
+	if h.Guest && t.stage.shared() {
 		slots = 0
 	}
 	x := l.assign(t, w, fence, slots)
@@ -112,9 +112,9 @@ func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	return true
 }
 
-// taskToAdopt returns the task for a lease that a worker reports but the ledger doesn't know. It returns nil if
+// batchToAdopt returns the batch for a lease that a worker reports but the ledger doesn't know. It returns nil if
 // the lease must end.
-func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
+func (l *Ledger) batchToAdopt(w *workers.Worker, h *workpb.HeldLease) *batch {
 	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
 	if h.Kind == plan.KindExecute {
 		return l.inheritedExecutor(fence, r)
@@ -122,19 +122,19 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
 		return nil
 	}
-	k := l.workOf(r)
+	k := l.stageOf(r)
 	l.shrinkWaiting(k, h)
-	var t *task
-	switch known := k.tasks.Get(r.From, r.To); {
+	var t *batch
+	switch known := k.batches.Get(r.From, r.To); {
 	// Don't adopt this merge, because another merge may have deleted some of its inputs.
 	case k.dropsMerged():
 		return nil
-	case known != nil && known.Value.phase != taskLeased:
+	case known != nil && known.Value.phase != batchLeased:
 		t = known.Value
-	case k.role == roleMerge || k.tasks.Overlaps(r.From, r.To):
+	case k.role == roleMerge || k.batches.Overlaps(r.From, r.To):
 		return nil
 	default:
-		t = l.addTask(k, r.From, r.To)
+		t = l.addBatch(k, r.From, r.To)
 	}
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
@@ -158,7 +158,7 @@ func (l *Ledger) withhold(j *job) {
 	if len(l.awaited) == 0 || j.Uploading {
 		return
 	}
-	for _, k := range j.works {
+	for _, k := range j.openStages {
 		k.withheld = k.durable.HandedOut
 		if k.scans() {
 			k.withheld = k.layout.Start(k.withheld)
@@ -185,7 +185,7 @@ func (l *Ledger) endGrace() {
 	l.interruptUnreported()
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
-			for _, k := range j.works {
+			for _, k := range j.openStages {
 				k.withheld = 0
 			}
 			l.requeue(j)
@@ -347,10 +347,10 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 			}
 			l.release(x, p.ReleasedFrom)
 			l.noteLink(x, p.LinkWait, x.age(l.now))
-			l.noteStream(x.task.work, p.Stream)
-			l.meterWait(x.task.work.job)
+			l.noteStream(x.batch.stage, p.Stream)
+			l.meterWait(x.batch.stage.job)
 			// Recount the stage's slots, because workers may come and go during a long batch.
-			l.meterSlots(x.task.work)
+			l.meterSlots(x.batch.stage)
 			l.showProgress(x, p)
 			l.progress(x, p)
 			l.chronicleProgress(x, p)

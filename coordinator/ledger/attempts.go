@@ -7,8 +7,8 @@ import (
 )
 
 // attempts returns how many attempts each batch of the stage is allowed.
-func (k *stage) attempts() uint32 {
-	if most := k.maxAttempts(); most > 0 {
+func (stage *stage) attempts() uint32 {
+	if most := stage.maxAttempts(); most > 0 {
 		return most
 	}
 	return 4
@@ -42,28 +42,28 @@ type allowance struct {
 
 // allowanceOf returns the limits on a batch's failures, which depend on its kind of work. The first matching case
 // wins.
-func (l *Ledger) allowanceOf(t *batch) allowance {
-	k, usual := t.stage, t.stage.attempts()
-	own := max(usual, t.inherited+min(usual, partAttempts))
-	startsStream := k.role == rolePlanStream && !k.job.PlanOnly
+func (l *Ledger) allowanceOf(batch *batch) allowance {
+	stage, usual := batch.stage, batch.stage.attempts()
+	own := max(usual, batch.inherited+min(usual, partAttempts))
+	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
 	switch {
-	case k.job.placing():
+	case stage.job.placing():
 		return allowance{attempts: max(usual, leastPlacings), losses: unlimited, insists: true}
-	case k.commits():
+	case stage.commits():
 		return allowance{attempts: max(usual, leastCommits), losses: unlimited, insists: true}
-	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
+	case batch.kind == plan.KindPlan && batch.lastErr.class == plan.ClassKilledTime:
 		return allowance{attempts: timedPlans, losses: unlimited}
 	// Retry whatever lastErr says. That error comes from processing the batch, not from this search for the bad
 	// record.
-	case plan.SearchesBadRecord(t.kind):
+	case plan.SearchesBadRecord(batch.kind):
 		return allowance{attempts: usual, losses: unlimited, insists: true}
 	// The stream can't start because its output is unavailable. Keep trying until the outage ends.
-	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0:
+	case startsStream && batch.lastErr.class == plan.ClassUnavailable && stage.job.Settings.MaxAttempts == 0:
 		return allowance{attempts: unlimited, losses: unlimited}
-	case !t.ofRecords():
+	case !batch.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
 	// By default, a stream has unlimited attempts, so that it survives an outage.
-	case k.role == roleStream && k.job.Settings.MaxAttempts == 0:
+	case stage.role == roleStream && stage.job.Settings.MaxAttempts == 0:
 		return allowance{attempts: unlimited, losses: lostStreams - 1}
 	}
 	// Limit the lost workers, because repeated losses suggest that the batch kills its workers.
@@ -71,14 +71,14 @@ func (l *Ledger) allowanceOf(t *batch) allowance {
 }
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
-func (l *Ledger) exhausted(t *batch) bool {
-	may, last := l.allowanceOf(t), failures[t.lastErr.class]
+func (l *Ledger) exhausted(batch *batch) bool {
+	may, last := l.allowanceOf(batch), failures[batch.lastErr.class]
 	useless := last.certain && !may.insists
-	crashesWorkers := last.free && t.lost > may.losses
-	return t.spent >= may.attempts || useless || crashesWorkers
+	crashesWorkers := last.free && batch.lost > may.losses
+	return batch.spent >= may.attempts || useless || crashesWorkers
 }
 
 // overBudget reports whether the job has exceeded its retry budget.
-func (j *job) overBudget() bool {
-	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
+func (job *job) overBudget() bool {
+	return job.Settings.Limits.GetRetryBudget() > 0 && uint64(job.Retries-job.EarlierRetries) > job.Settings.Limits.GetRetryBudget()
 }

@@ -67,32 +67,32 @@ func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until
 
 // isOneOfSeveral reports whether the cluster may have hosts besides the worker's own host. That is the case if the
 // worker belongs to a pool, or if another worker runs on a different host.
-func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
+func (l *Ledger) isOneOfSeveral(worker *workers.Worker) bool {
 	isElsewhere := func(other *workers.Worker) bool {
-		hasOtherHost := other.Host != "" && other.Host != w.Host
+		hasOtherHost := other.Host != "" && other.Host != worker.Host
 		return other.Attached && hasOtherHost || l.isNewHost(other)
 	}
-	return w.Host != "" && (l.poolOf(w) != nil || l.fleet.Some(isElsewhere))
+	return worker.Host != "" && (l.poolOf(worker) != nil || l.fleet.Some(isElsewhere))
 }
 
 // isNewHost reports whether a worker belongs to a host of `run --ssh` and has never attached yet.
-func (l *Ledger) isNewHost(w *workers.Worker) bool {
-	return l.cfg.Planner != "" && w.Session == 0 && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+func (l *Ledger) isNewHost(worker *workers.Worker) bool {
+	return l.cfg.Planner != "" && worker.Session == 0 && worker.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 }
 
 // watchDoubts periodically rechecks the batches of a job that wait for another host. With a pool, each report from
 // the pool triggers the same check.
-func (l *Ledger) watchDoubts(j *job) {
+func (l *Ledger) watchDoubts(watched *job) {
 	const every = 5 * time.Second
-	if j.watched {
+	if watched.watched {
 		return
 	}
-	j.watched = true
-	l.scheduleJob(j, l.now.Add(every), func(j *job) {
-		j.watched = false
-		l.watchDoubts(j)
-		for _, k := range j.openStages {
-			l.checkStageExcluded(k)
+	watched.watched = true
+	l.scheduleJob(watched, l.now.Add(every), func(job *job) {
+		job.watched = false
+		l.watchDoubts(job)
+		for _, stage := range job.openStages {
+			l.checkStageExcluded(stage)
 		}
 	})
 }
@@ -112,8 +112,8 @@ type detour struct {
 
 // detourFor returns the request that a pool start a worker for the batch on a different host. It returns the zero
 // value if no such request is needed.
-func (l *Ledger) detourFor(p *pool, t *batch) detour {
-	d := l.awaitedDoubt(t)
+func (l *Ledger) detourFor(p *pool, batch *batch) detour {
+	d := l.awaitedDoubt(batch)
 	if d == nil || !p.offersOther(d.host) {
 		return detour{}
 	}
@@ -130,10 +130,10 @@ func (l *Ledger) workerToReplace(p *pool, host string) (idle string) {
 		return ""
 	}
 	for _, name := range p.workers {
-		switch w := l.fleet.Get(plan.WorkerID(name)); {
-		case w == nil || w.Draining || w.Host != host:
+		switch worker := l.fleet.Get(plan.WorkerID(name)); {
+		case worker == nil || worker.Draining || worker.Host != host:
 			return ""
-		case w.Leases == 0:
+		case worker.Leases == 0:
 			idle = name
 		}
 	}

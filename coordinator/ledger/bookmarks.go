@@ -15,44 +15,44 @@ import (
 // rivalOf takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
 // stream is not a rival of the streams that replace it, because they share its bookmark.
 func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
-	for j := range l.state.JobsOfBookmark(s) {
-		if !j.Phase.Over() && !isReplaced(j, s) {
-			return j.ID
+	for job := range l.state.JobsOfBookmark(s) {
+		if !job.Phase.Over() && !isReplaced(job, s) {
+			return job.ID
 		}
 	}
 	return 0
 }
 
-// earlierOf returns the live job that must finish before j can start, or nil.
-func (l *Ledger) earlierOf(j *job) *job {
-	if j.Settings.Earlier == 0 {
+// earlierOf returns the live job that must finish before this job can start, or nil.
+func (l *Ledger) earlierOf(job *job) *job {
+	if job.Settings.Earlier == 0 {
 		return nil
 	}
-	return l.jobs[plan.JobID(j.Settings.Earlier)]
+	return l.jobs[plan.JobID(job.Settings.Earlier)]
 }
 
 // passOnEnd is called when a job ends. A new job may wait while an earlier job of its bookmark is continued. The
 // user sees the two jobs as one run, so if either fails or is cancelled, passOnEnd ends the other in the same way.
-func (l *Ledger) passOnEnd(j *job) {
-	if earlier := l.earlierOf(j); earlier != nil {
+func (l *Ledger) passOnEnd(job *job) {
+	if earlier := l.earlierOf(job); earlier != nil {
 		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
-	switch next, why := l.jobs[l.rivalOf(j.Settings)], j.Fault; {
-	case next == nil || next.Settings.Earlier != uint64(j.ID):
-	case j.Phase == state.PhaseDone || jobspec.IsHopeless(why.Class):
+	switch next, why := l.jobs[l.rivalOf(job.Settings)], job.Fault; {
+	case next == nil || next.Settings.Earlier != uint64(job.ID):
+	case job.Phase == state.PhaseDone || jobspec.IsHopeless(why.Class):
 		l.requeue(next)
 		l.notifyJob(next.ID)
 	default:
-		l.endJob(next, j.Phase, &facts.Fault{Class: why.Class, Reason: why.Reason, Detail: why.Detail, Causes: why.Causes})
+		l.endJob(next, job.Phase, &facts.Fault{Class: why.Class, Reason: why.Reason, Detail: why.Detail, Causes: why.Causes})
 	}
 }
 
 // takeOverBookmark is called when a job's plan is accepted. It drops the other unfinished jobs that use the same
 // bookmark. Dropping them at submission would be too early: the planner may still refuse the new job, and a
 // mistyped command must not destroy their progress.
-func (l *Ledger) takeOverBookmark(j *job, p *workpb.Plan) {
-	for other := range l.state.JobsOfBookmark(j.Settings) {
-		wasContinued := uint64(other.ID) == j.Settings.Earlier && j.Before == nil
+func (l *Ledger) takeOverBookmark(job *job, p *workpb.Plan) {
+	for other := range l.state.JobsOfBookmark(job.Settings) {
+		wasContinued := uint64(other.ID) == job.Settings.Earlier && job.Before == nil
 		// Streams are dropped later, by dropContinued.
 		if other.Resumable && !other.Settings.Stream {
 			l.drop(other)
@@ -80,13 +80,13 @@ func (l *Ledger) dropContinued(by *job) {
 	}
 }
 
-// isReplaced reports whether a stream, given by its settings, replaces the job j. It is also true if both belong
+// isReplaced reports whether a stream, given by its settings, replaces the job. It is also true if both belong
 // to the same chain of replacements.
-func isReplaced(j *state.Job, by *facts.Settings) bool {
-	return by.Writer != 0 && (uint64(j.ID) == by.Writer || j.Settings.Writer == by.Writer)
+func isReplaced(job *state.Job, by *facts.Settings) bool {
+	return by.Writer != 0 && (uint64(job.ID) == by.Writer || job.Settings.Writer == by.Writer)
 }
 
-func (l *Ledger) drop(j *state.Job) {
-	l.record(&facts.JobDropped{Job: uint64(j.ID)})
-	l.promiseEnd(j)
+func (l *Ledger) drop(job *state.Job) {
+	l.record(&facts.JobDropped{Job: uint64(job.ID)})
+	l.promiseEnd(job)
 }

@@ -40,61 +40,61 @@ func (b *breaker) add(from, to plan.Position, fingerprint string) {
 }
 
 // noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
-func (k *stage) noSuccess() bool { return k.durable.Batches == k.durable.EarlierBatches }
+func (stage *stage) noSuccess() bool { return stage.durable.Batches == stage.durable.EarlierBatches }
 
 // countsForBreaker reports whether a failure of the batch can indicate an outage. Failures of retried dead letters
 // don't count, because these records are expected to fail again with the same error.
-func (t *batch) countsForBreaker() bool {
-	switch k := t.stage; {
-	case !t.ofRecords() || k.retriesLetters() || k.breaker.disabled:
+func (batch *batch) countsForBreaker() bool {
+	switch stage := batch.stage; {
+	case !batch.ofRecords() || stage.retriesLetters() || stage.breaker.disabled:
 		return false
-	case k.mayAllBeBad():
-		return !t.divisible()
+	case stage.mayAllBeBad():
+		return !batch.divisible()
 	}
-	return !t.usedUp()
+	return !batch.usedUp()
 }
 
 // retriesLetters reports whether the stage may be running only former dead letters. This is true during the retry
 // of a done job. It is also true during the retry of a failed job, until a batch succeeds.
-func (k *stage) retriesLetters() bool {
-	retriedWithoutSuccess := k.durable.EarlierBatches > 0 && k.noSuccess()
-	return k.job.Before != nil || retriedWithoutSuccess && k.job.allowsBad()
+func (stage *stage) retriesLetters() bool {
+	retriedWithoutSuccess := stage.durable.EarlierBatches > 0 && stage.noSuccess()
+	return stage.job.Before != nil || retriedWithoutSuccess && stage.job.allowsBad()
 }
 
 // suggestsBadData reports whether a batch has probably failed because of its own data. This requires that other
 // batches of the stage have succeeded. It also requires one of the following: the failure is permanent, the batch
 // was split from a failed batch, or other batches succeeded while this batch was failing.
-func (t *batch) suggestsBadData() bool {
-	if t.stage.noSuccess() {
+func (batch *batch) suggestsBadData() bool {
+	if batch.stage.noSuccess() {
 		return false
 	}
-	return failures[t.lastErr.class].certain || t.inherited > 0 || t.stage.doneAt() > t.firstFailure
+	return failures[batch.lastErr.class].certain || batch.inherited > 0 || batch.stage.doneAt() > batch.firstFailure
 }
 
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
 // failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
-func (l *Ledger) updateBreaker(t *batch, failure *pb.Failure) {
-	k, b := t.stage, &t.stage.breaker
+func (l *Ledger) updateBreaker(batch *batch, failure *pb.Failure) {
+	stage, b := batch.stage, &batch.stage.breaker
 	b.ancestor = 0
 	if b.until == 0 {
-		if t.suggestsBadData() {
+		if batch.suggestsBadData() {
 			return
 		}
-		b.add(t.from, t.to, protocol.Fingerprint(failure))
+		b.add(batch.from, batch.to, protocol.Fingerprint(failure))
 	}
 	switch {
-	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.leases):
+	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, stage.leases):
 		return
 	case b.until == 0:
-		b.wait, b.reason = l.cfg.BackoffMin, t.lastErr.reason
+		b.wait, b.reason = l.cfg.BackoffMin, batch.lastErr.reason
 	// Ignore this failure, because its attempt started before the breaker opened.
 	case l.now < b.until:
 		return
-	case b.tried >= trialsWithoutSuccess && k.noSuccess() && !k.doubt.isOpen():
-		l.failJobAs(t, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
+	case b.tried >= trialsWithoutSuccess && stage.noSuccess() && !stage.doubt.isOpen():
+		l.failJobAs(batch, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
 	// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
-	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0:
+	case b.wait >= l.cfg.BreakerMax && stage.free.Size == 0:
 		b.disabled, b.until = true, 0
 		return
 	default:
@@ -102,7 +102,7 @@ func (l *Ledger) updateBreaker(t *batch, failure *pb.Failure) {
 		b.wait = min(2*b.wait, l.cfg.BreakerMax)
 	}
 	b.until = l.now.Add(b.wait)
-	l.scheduleJob(k.job, b.until, l.jobDue)
+	l.scheduleJob(stage.job, b.until, l.jobDue)
 }
 
 // trialsWithoutSuccess is how many failed trials are tolerated in a stage in which no batch has succeeded.
@@ -110,37 +110,37 @@ const trialsWithoutSuccess = 1
 
 // mayAllBeBad reports whether the failures so far could come from a bad record in every batch, instead of from an
 // outage. That is assumed if no batch has succeeded and the job allows bad records.
-func (k *stage) mayAllBeBad() bool {
-	return k.durable.Batches == 0 && k.job.allowsBad()
+func (stage *stage) mayAllBeBad() bool {
+	return stage.durable.Batches == 0 && stage.job.allowsBad()
 }
 
 // breakerBlocks reports whether the breaker currently forbids new leases for a stage. While a trial batch runs,
 // the other batches wait. They wait only for a limited time, because the trial may hang.
-func (l *Ledger) breakerBlocks(k *stage) bool {
-	b := &k.breaker
+func (l *Ledger) breakerBlocks(stage *stage) bool {
+	b := &stage.breaker
 	if b.until == 0 {
 		return false
 	}
-	trialRuns := k.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck)
+	trialRuns := stage.leases > len(stage.duplicates) && l.now < b.began.Add(l.cfg.Stuck)
 	return l.now < b.until || trialRuns
 }
 
 // trial returns the batch that best tests whether an outage is over: a new batch, or else the batch with the
 // fewest failures. If every batch may contain a bad record (see mayAllBeBad), it prefers the halves of the last
 // trial batch.
-func (l *Ledger) trial(k *stage, w *workers.Worker) (found *batch) {
-	fits := func(t *batch) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
-	for _, t := range k.ready {
-		if k.mayAllBeBad() && t.ancestor() == k.breaker.ancestor && fits(t) {
-			return t
+func (l *Ledger) trial(stage *stage, worker *workers.Worker) (found *batch) {
+	fits := func(batch *batch) bool { return l.leasable(batch) && l.fit(batch, worker).Kind == why.Nothing }
+	for _, batch := range stage.ready {
+		if stage.mayAllBeBad() && batch.ancestor() == stage.breaker.ancestor && fits(batch) {
+			return batch
 		}
 	}
-	if t, _ := l.chooseNew(k, w); t != nil {
-		return t
+	if batch, _ := l.chooseNew(stage, worker); batch != nil {
+		return batch
 	}
-	for _, t := range k.ready {
-		if (found == nil || t.spent <= found.spent) && fits(t) {
-			found = t
+	for _, batch := range stage.ready {
+		if (found == nil || batch.spent <= found.spent) && fits(batch) {
+			found = batch
 		}
 	}
 	return found

@@ -21,27 +21,27 @@ import (
 
 // calls returns the plan's description of how the stage calls the user's code, or nil if the stage makes no such
 // calls.
-func (k *stage) calls() *workpb.Calls {
-	if !k.runsSteps() {
+func (stage *stage) calls() *workpb.Calls {
+	if !stage.runsSteps() {
 		return nil
 	}
-	return k.plan.Calls
+	return stage.plan.Calls
 }
 
 // sizedByCalls reports whether the stage's batches are sized by the measured duration of its calls
 // (stage.callPace).
-func (k *stage) sizedByCalls() bool {
-	c := k.plan.GetCut()
+func (stage *stage) sizedByCalls() bool {
+	c := stage.plan.GetCut()
 	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
-	return bySpeed && k.calls() != nil && k.hasRecords()
+	return bySpeed && stage.calls() != nil && stage.hasRecords()
 }
 
 // haste returns how urgently the stage's results are wanted.
-func (k *stage) haste() cut.Haste {
+func (stage *stage) haste() cut.Haste {
 	switch {
-	case !k.job.Unordered(k.job.PipelineEnd(k.index)):
+	case !stage.job.Unordered(stage.job.PipelineEnd(stage.index)):
 		return cut.NoHaste
-	case slices.ContainsFunc(k.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
+	case slices.ContainsFunc(stage.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
 		return cut.EachCall
 	}
 	return cut.Soon
@@ -49,40 +49,40 @@ func (k *stage) haste() cut.Haste {
 
 // sparesRuns returns the value of cut.CallPace.SparesRuns. It is false if the stage also has a query or a function,
 // whose start each batch would repeat.
-func (k *stage) sparesRuns() bool {
-	steps := k.plan.GetSteps()
+func (stage *stage) sparesRuns() bool {
+	steps := stage.plan.GetSteps()
 	isRun := func(s *workpb.Step) bool { return s.GetCommand().GetEach() }
 	isCostly := func(s *workpb.Step) bool { return s.GetSql() != nil || s.GetPython() != nil || s.GetFunction() != nil }
-	writesFiles := k.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
+	writesFiles := stage.plan.GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES
 	return slices.ContainsFunc(steps, isRun) && !slices.ContainsFunc(steps, isCostly) && !writesFiles
 }
 
 // mayStop reports whether the stage's batches may end early.
-func (k *stage) mayStop() bool {
-	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)
+func (stage *stage) mayStop() bool {
+	return stage.calls().GetMayStop() && stage.hasRecords() && !plan.Whole(stage.plan)
 }
 
 // callFor returns how long a batch may keep starting new calls, or 0 for no limit. The duration is chosen so that
 // the batch ends well before its time limit.
-func (l *Ledger) callFor(t *batch) time.Duration {
-	k := t.stage
-	if t.kind != plan.KindProcess || !k.sizedByCalls() || !k.mayStop() {
+func (l *Ledger) callFor(batch *batch) time.Duration {
+	stage := batch.stage
+	if batch.kind != plan.KindProcess || !stage.sizedByCalls() || !stage.mayStop() {
 		return 0
 	}
-	return min(k.callPace.CallFor(k.layout, t.from, t.to, &l.cfg.Sizes), cmp.Or(l.timeout(t)/4, math.MaxInt64))
+	return min(stage.callPace.CallFor(stage.layout, batch.from, batch.to, &l.cfg.Sizes), cmp.Or(l.timeout(batch)/4, math.MaxInt64))
 }
 
-// learnCalls records the timing of a successful batch in k.callPace, which sizes later batches.
-func (k *stage) learnCalls(x *lease, o *workpb.Outcome) {
+// learnCalls records the timing of a successful batch in stage.callPace, which sizes later batches.
+func (stage *stage) learnCalls(lease *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
 	// The wait for the link may overlap the seeking and the loading, so subtract them to avoid counting time
 	// twice.
 	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0)
-	k.callPace.Learn(cut.Timing{
+	stage.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
-		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: x.callFor,
-		Outdated: x.granted < k.releasedAt,
+		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: lease.callFor,
+		Outdated: lease.granted < stage.releasedAt,
 	})
 }
 
@@ -93,34 +93,34 @@ func workTime(o *workpb.Outcome) time.Duration {
 
 // callsForLimit returns the maximum batch size for a stage that ends when it reaches a LIMIT. It estimates how
 // many more positions will produce the missing results, and divides them among the slots.
-func (k *stage) callsForLimit(slots int) plan.Position {
-	made := k.durable.Sum.GetRecordsOut()
+func (stage *stage) callsForLimit(slots int) plan.Position {
+	made := stage.durable.Sum.GetRecordsOut()
 	// If there are no results yet, assume that as many positions are needed again as are already done.
-	needed := float64(k.durable.Done.Size)
+	needed := float64(stage.durable.Done.Size)
 	if made > 0 {
-		needed *= float64(max(k.plan.GetPrefixLimit()-made, 1)) / float64(made)
+		needed *= float64(max(stage.plan.GetPrefixLimit()-made, 1)) / float64(made)
 	}
-	return plan.Position(max(min(needed/float64(2*slots), float64(k.durable.Width)), 1))
+	return plan.Position(max(min(needed/float64(2*slots), float64(stage.durable.Width)), 1))
 }
 
 // enoughAt returns the last position that may have to be processed to satisfy a LIMIT. Once the finished batches
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
-func (k *stage) enoughAt() plan.Position {
-	g, last := k.durable, k.durable.Width
-	if k.calls() == nil || !k.limited() {
+func (stage *stage) enoughAt() plan.Position {
+	durable, last := stage.durable, stage.durable.Width
+	if stage.calls() == nil || !stage.limited() {
 		return last
 	}
-	if t := k.firstBad; t != nil && t.phase != batchDropped {
-		last = t.from
+	if batch := stage.firstBad; batch != nil && batch.phase != batchDropped {
+		last = batch.from
 	}
 	// Usually the limit is not reached yet, so skip the search.
-	if g.Sum.GetRecordsOut() < k.plan.GetPrefixLimit() {
+	if durable.Sum.GetRecordsOut() < stage.plan.GetPrefixLimit() {
 		return last
 	}
-	made := g.Records
-	for _, x := range g.Done.List[g.Done.After(g.Front):] {
-		if made += x.Value.GetRecords(); made >= k.plan.GetPrefixLimit() {
+	made := durable.Records
+	for _, x := range durable.Done.List[durable.Done.After(durable.Front):] {
+		if made += x.Value.GetRecords(); made >= stage.plan.GetPrefixLimit() {
 			return min(last, x.From)
 		}
 	}
@@ -143,18 +143,18 @@ func reportedRange(o *workpb.Outcome) plan.Range {
 }
 
 // refuseStop fails an attempt that ended its batch early without permission. Only a faulty worker does that.
-func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *workpb.Outcome) {
+func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
-	l.promise(Acknowledge{w.Worker, w.Session, plan.FenceOf(o.Fence), reason})
-	if x != nil {
-		l.batchFailed(x, &workpb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
+	l.promise(Acknowledge{worker.Worker, worker.Session, plan.FenceOf(o.Fence), reason})
+	if lease != nil {
+		l.batchFailed(lease, &workpb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
 	}
 }
 
-// batchStopped handles a successful attempt that ended early. The argument x is the attempt's lease, or nil if the
+// batchStopped handles a successful attempt that ended early. The argument lease is the attempt's lease, or nil if the
 // lease has ended.
-func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
-	k := l.stageOf(plan.RangeOf(o.Range))
+func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
+	stage := l.stageOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
 	var failed *batch
 	callRetries := o.CallRetries
@@ -162,138 +162,138 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	case o.Stop.At > o.Range.From:
 		done := plan.Copy(o)
 		done.Range = reportedRange(o).Proto()
-		l.batchDone(x, w, done)
+		l.batchDone(lease, worker, done)
 		callRetries = 0
-	case x == nil:
-	case x.duplicate:
-		l.end(x, returned, "")
+	case lease == nil:
+	case lease.duplicate:
+		l.end(lease, returned, "")
 	default:
-		l.end(x, reported, "")
-		k.meter.Reported(o)
-		k.job.time.Retried += x.slotTime(o.Elapsed.AsDuration())
-		if t := x.batch; t.to == to {
-			failed = t
+		l.end(lease, reported, "")
+		stage.meter.Reported(o)
+		stage.job.time.Retried += lease.slotTime(o.Elapsed.AsDuration())
+		if batch := lease.batch; batch.to == to {
+			failed = batch
 		} else {
-			l.cancelRange(k, t.from, t.to, "the batch has stopped")
+			l.cancelRange(stage, batch.from, batch.to, "the batch has stopped")
 		}
 	}
 	l.newWork = true
 	// Recording the outcome may have ended the stage, through a LIMIT or too many bad records.
-	stageRuns := l.jobs[k.job.ID] == k.job && k.job.stageAt(k.index) == k
+	stageRuns := l.jobs[stage.job.ID] == stage.job && stage.job.stageAt(stage.index) == stage
 	// Create a batch for the failed record only if it is free. Otherwise it already has a batch, or is done.
-	if stageRuns && o.Stop.Failure != nil && k.isFree(from, to) {
-		failed = l.addBatch(k, from, to)
+	if stageRuns && o.Stop.Failure != nil && stage.isFree(from, to) {
+		failed = l.addBatch(stage, from, to)
 		failed.tries = max(failed.tries, 1)
 	}
 	if failed != nil {
-		k.job.chronicle.CallFailed(failed.rangeOf(), w.Worker, o.Stop)
+		stage.job.chronicle.CallFailed(failed.rangeOf(), worker.Worker, o.Stop)
 		e := attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries, callRetries: callRetries,
+			fence: plan.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,
 		}
 		if p := o.Stop.Postponed; failed.hasRetry(p) {
-			l.doubtHost(failed, w, e.class)
+			l.doubtHost(failed, worker, e.class)
 			l.postpone(failed, e, p)
 		} else {
-			l.callFailed(failed, w, e)
+			l.callFailed(failed, worker, e)
 		}
 	}
-	l.requeue(k.job)
+	l.requeue(stage.job)
 }
 
 // isFree reports whether all positions of a range are free.
-func (k *stage) isFree(from, to plan.Position) bool {
-	i := k.free.After(from)
-	return i < len(k.free.List) && k.free.List[i].From <= from && to <= k.free.List[i].To
+func (stage *stage) isFree(from, to plan.Position) bool {
+	i := stage.free.After(from)
+	return i < len(stage.free.List) && stage.free.List[i].From <= from && to <= stage.free.List[i].To
 }
 
 // callFailed handles a record whose call has failed, and whose retries have failed too. The record is probably
 // bad. But the machine may be the cause, so a function's record gets one more call on another worker. A program's
 // run doesn't get this extra call. The breaker ignores these failures, for both functions and programs.
-func (l *Ledger) callFailed(t *batch, w *workers.Worker, e attemptError) {
-	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
+func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError) {
+	if batch.noteFailedCall(e); !batch.failedAsRun(e) && !batch.runsOnce() {
 		// Blame this worker for now. If a second worker fails too, the blame is withdrawn.
-		l.blameWorker(w, t)
+		l.blameWorker(worker, batch)
 	}
-	l.doubtHost(t, w, plan.ClassRetryable)
-	if !t.ran {
-		l.exclude(t, w, e)
-		t.ran = !l.hasCandidate(t, false) && !(t.doubt.isOpen() && l.isLastChance(t))
+	l.doubtHost(batch, worker, plan.ClassRetryable)
+	if !batch.ran {
+		l.exclude(batch, worker, e)
+		batch.ran = !l.hasCandidate(batch, false) && !(batch.doubt.isOpen() && l.isLastChance(batch))
 	}
-	l.remember(t, e)
-	t.lastErr = e
+	l.remember(batch, e)
+	batch.lastErr = e
 	l.totals.countFailure(e.class)
-	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true, CallRetries: e.callRetries})
-	if t.ran || t.stage.job.overBudget() {
-		l.giveUpCall(t)
+	l.logFailure(batch, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true, CallRetries: e.callRetries})
+	if batch.ran || batch.stage.job.overBudget() {
+		l.giveUpCall(batch)
 	} else {
-		l.makeReady(t)
+		l.makeReady(batch)
 	}
 }
 
 // noteFailedCall adds a failed attempt to the batch's history. In that attempt, all calls for the batch's record
 // have failed.
-func (t *batch) noteFailedCall(e attemptError) {
-	retries := t.stage.calls().GetRetries()
-	if !t.lastCall {
-		t.spent += retries
+func (batch *batch) noteFailedCall(e attemptError) {
+	retries := batch.stage.calls().GetRetries()
+	if !batch.lastCall {
+		batch.spent += retries
 	}
 	if retries > 0 {
-		t.stage.called.Add(t.from, t.to)
+		batch.stage.called.Add(batch.from, batch.to)
 	}
-	t.ran = t.lastCall || t.failedAsRun(e) || t.runsOnce()
-	t.indivisible, t.lastCall, t.firstRetry = true, true, 0
+	batch.ran = batch.lastCall || batch.failedAsRun(e) || batch.runsOnce()
+	batch.indivisible, batch.lastCall, batch.firstRetry = true, true, 0
 }
 
 // giveUpCall handles a failed record that will not be tried again. It sets the record aside, or fails the job.
-func (l *Ledger) giveUpCall(t *batch) {
-	k := t.stage
-	if !k.job.allowsBad() && !t.excusesRun() && t.from < k.enoughAt() {
-		k.firstBad = t
+func (l *Ledger) giveUpCall(batch *batch) {
+	stage := batch.stage
+	if !stage.job.allowsBad() && !batch.excusesRun() && batch.from < stage.enoughAt() {
+		stage.firstBad = batch
 	}
 	switch {
-	case k.job.overBudget():
-		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
-	case t.failedAsRun(t.lastErr):
-		l.giveUpRun(t)
-	case k.job.allowsBad() && k.onlyFails(t):
-		l.failJobAs(t, note.NoCallSucceeded.New())
+	case stage.job.overBudget():
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
+	case batch.failedAsRun(batch.lastErr):
+		l.giveUpRun(batch)
+	case stage.job.allowsBad() && stage.onlyFails(batch):
+		l.failJobAs(batch, note.NoCallSucceeded.New())
 	default:
-		l.setAside(t)
+		l.setAside(batch)
 	}
 }
 
 // onlyFails reports whether the user's function seems to be broken, as opposed to some records being bad. This
-// requires that no call of the stage has succeeded. In addition, t must be the stage's last batch, or many records
+// requires that no call of the stage has succeeded. In addition, failedBatch must be the stage's last batch, or many records
 // must have failed.
-func (k *stage) onlyFails(t *batch) bool {
-	g := k.durable
-	failed := g.AsideSum.GetRecordsIn()
-	if g.Sum.GetRecordsIn() > failed {
+func (stage *stage) onlyFails(failedBatch *batch) bool {
+	durable := stage.durable
+	failed := durable.AsideSum.GetRecordsIn()
+	if durable.Sum.GetRecordsIn() > failed {
 		return false
 	}
-	mayWork := func(x cut.Span[*batch]) bool { return x.Value != t && x.Value.kind != plan.KindSetAside }
-	hasMore := k.free.Size > 0 || g.Growing
-	return failed >= fewBad || !hasMore && !slices.ContainsFunc(k.batches.List, mayWork)
+	mayWork := func(x cut.Span[*batch]) bool { return x.Value != failedBatch && x.Value.kind != plan.KindSetAside }
+	hasMore := stage.free.Size > 0 || durable.Growing
+	return failed >= fewBad || !hasMore && !slices.ContainsFunc(stage.batches.List, mayWork)
 }
 
 // noteCalled records that the user's code has seen a lease's records, although the lease's results are lost.
-func (x *lease) noteCalled() {
-	if k := x.batch.stage; x.kind == plan.KindProcess && k.runsUsersCode() && k.role != roleStream {
-		k.called.Add(x.batch.from, x.batch.to)
+func (lease *lease) noteCalled() {
+	if stage := lease.batch.stage; lease.kind == plan.KindProcess && stage.runsUsersCode() && stage.role != roleStream {
+		stage.called.Add(lease.batch.from, lease.batch.to)
 	}
 }
 
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
-func (k *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
-	r, before := plan.RangeOf(o.Range), k.called.Size
-	if o.Counters == nil || !k.called.Overlaps(r.From, r.To) {
+func (stage *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
+	r, before := plan.RangeOf(o.Range), stage.called.Size
+	if o.Counters == nil || !stage.called.Overlaps(r.From, r.To) {
 		return o.Counters
 	}
-	k.called.Cut(r.From, r.To)
+	stage.called.Cut(r.From, r.To)
 	c := plan.Copy(o.Counters)
-	share := float64(before-k.called.Size) / float64(r.To-r.From)
+	share := float64(before-stage.called.Size) / float64(r.To-r.From)
 	c.RecordsRepeated = max(c.RecordsRepeated, int64(math.Round(share*float64(c.RecordsIn))))
 	return c
 }

@@ -30,10 +30,10 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	}
 	l.record(added)
 	l.pruneKeys()
-	j := l.startJob(l.state.Job(l.state.LastJob))
-	l.memory.add(j.Job, 1)
-	l.notifyJob(j.ID)
-	return &Answer{Job: j.ID}
+	job := l.startJob(l.state.Job(l.state.LastJob))
+	l.memory.add(job.Job, 1)
+	l.notifyJob(job.ID)
+	return &Answer{Job: job.ID}
 }
 
 // checkRoom checks whether a new job would exceed the limit on the number of jobs, or the limit on their memory.
@@ -58,9 +58,9 @@ func (l *Ledger) roomForBytes(user string, more int64) bool {
 }
 
 // roomForRevision reports whether the job's user has enough memory left for the changes that a retry makes.
-func (l *Ledger) roomForRevision(j *state.Job, r *facts.Revision) bool {
-	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(j.Settings, j.Spec, j.Uploads)
-	return more <= 0 || l.roomForBytes(j.Settings.User, more)
+func (l *Ledger) roomForRevision(job *state.Job, r *facts.Revision) bool {
+	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(job.Settings, job.Spec, job.Uploads)
+	return more <= 0 || l.roomForBytes(job.Settings.User, more)
 }
 
 // submittedBytes returns the memory that a user is charged for a submission.
@@ -109,19 +109,19 @@ func (l *Ledger) countMemory() {
 		return
 	}
 	l.memory = newMemoryUse(l.now.Add(countEvery))
-	for _, j := range l.state.Jobs {
-		l.memory.add(j, 1)
+	for _, job := range l.state.Jobs {
+		l.memory.add(job, 1)
 	}
 }
 
 // add adds a job's memory to the totals if n is 1, and subtracts it if n is -1.
-func (h *memoryUse) add(j *state.Job, n int64) {
-	submitted := n * submittedBytes(j.Settings, j.Spec, j.Uploads)
-	h.own[j.Settings.User] += submitted
+func (h *memoryUse) add(job *state.Job, n int64) {
+	submitted := n * submittedBytes(job.Settings, job.Spec, job.Uploads)
+	h.own[job.Settings.User] += submitted
 	h.all += submitted
-	h.plans += n * j.Planned()
-	if j.Settings.KeepFor.AsDuration() > 0 {
-		h.ownPinned[j.Settings.User] += n
+	h.plans += n * job.Planned()
+	if job.Settings.KeepFor.AsDuration() > 0 {
+		h.ownPinned[job.Settings.User] += n
 		h.pinned += n
 	}
 }
@@ -130,8 +130,8 @@ func (h *memoryUse) add(j *state.Job, n int64) {
 // job.
 func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
 	a, identity := &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}, k.Identity
-	if j := l.state.Job(k.Job); j != nil {
-		a.Code, identity = AnswerOK, j.Settings.Identity
+	if job := l.state.Job(k.Job); job != nil {
+		a.Code, identity = AnswerOK, job.Settings.Identity
 	}
 	if e.TemporaryKey && k.Temporary {
 		return a
@@ -143,87 +143,87 @@ func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
 }
 
 func (l *Ledger) jobCancelled(e JobCancelled) AnswerCode {
-	switch sj, j := l.state.Job(e.Job), l.jobs[e.Job]; {
+	switch sj, job := l.state.Job(e.Job), l.jobs[e.Job]; {
 	case sj == nil:
 		return AnswerNotFound
 	case sj.Phase == state.PhaseCancelled:
-	case j == nil:
+	case job == nil:
 		return AnswerEnded
-	case j.placing():
+	case job.placing():
 		return AnswerPlacing
 	default:
-		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
+		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
 	}
 	return AnswerOK
 }
 
 func (l *Ledger) jobPaused(e JobPaused) AnswerCode {
-	j := l.jobs[e.Job]
+	job := l.jobs[e.Job]
 	switch {
 	case l.state.Job(e.Job) == nil:
 		return AnswerNotFound
-	case j == nil:
+	case job == nil:
 		return AnswerEnded
 	}
 	l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
-	l.requeue(j)
+	l.requeue(job)
 	l.notifyJob(e.Job)
 	return AnswerOK
 }
 
 func (l *Ledger) jobRemoved(e JobRemoved) AnswerCode {
-	switch j := l.state.Job(e.Job); {
-	case j == nil:
+	switch job := l.state.Job(e.Job); {
+	case job == nil:
 		return AnswerNotFound
-	case !j.Phase.Over():
+	case !job.Phase.Over():
 		return AnswerRunning
 	default:
-		l.forget(j)
+		l.forget(job)
 		return AnswerOK
 	}
 }
 
 func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	l.countMemory()
-	switch j := l.state.Job(e.Job); {
-	case j == nil:
+	switch job := l.state.Job(e.Job); {
+	case job == nil:
 		return AnswerNotFound
-	case !j.Phase.Over():
+	case !job.Phase.Over():
 		return AnswerRunning
-	case !j.CanReopen():
+	case !job.CanReopen():
 		return AnswerNothing
-	case j.SupersededBy != 0:
+	case job.SupersededBy != 0:
 		return AnswerStale
-	case l.rivalOf(j.Settings) != 0:
+	case l.rivalOf(job.Settings) != 0:
 		return AnswerBusy
-	case e.Revision != nil && !l.roomForRevision(j, e.Revision):
+	case e.Revision != nil && !l.roomForRevision(job, e.Revision):
 		return AnswerHeavy
-	case !l.roomForLive(j.Settings.User):
+	case !l.roomForLive(job.Settings.User):
 		return AnswerFull
 	default:
-		l.memory.add(j, -1)
-		stages := j.Stages
+		l.memory.add(job, -1)
+		stages := job.Stages
 		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry})
-		if j.Phase == state.PhasePlanning {
+		if job.Phase == state.PhasePlanning {
 			l.dropStages(stages)
 		}
-		l.memory.add(j, 1)
-		l.countEnded(j, -1)
-		delete(l.findings, j.ID)
-		l.startJob(j)
+		l.memory.add(job, 1)
+		l.countEnded(job, -1)
+		delete(l.findings, job.ID)
+		l.startJob(job)
 		l.notifyJob(e.Job)
 		return AnswerOK
 	}
 }
 
-func (l *Ledger) forget(j *state.Job) {
-	l.memory.add(j, -1)
-	l.countEnded(j, -1)
-	delete(l.readers, j.ID)
-	delete(l.findings, j.ID)
-	l.dropChronicle(j.ID)
-	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(j.ID)})
-	l.promise(JobForgotten{j.ID})
+func (l *Ledger) forget(job *state.Job) {
+	l.memory.add(job, -1)
+	l.countEnded(job, -1)
+	delete(l.readers, job.ID)
+	delete(l.findings, job.ID)
+	l.dropChronicle(job.ID)
+	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
+	l.promise(JobForgotten{job.ID})
 }
 
 // expireAt schedules a call to expiryDue at the given time, unless an earlier call is already scheduled.
@@ -241,14 +241,14 @@ func (l *Ledger) expiryDue() {
 	}
 	l.expiry = plan.Never
 	next := plan.Never
-	for _, j := range slices.Clone(l.state.Jobs) {
-		if !j.Phase.Over() {
+	for _, job := range slices.Clone(l.state.Jobs) {
+		if !job.Phase.Over() {
 			continue
 		}
-		if due := l.expires(j); due > l.now {
+		if due := l.expires(job); due > l.now {
 			next = min(next, max(due, l.now.Add(countEvery)))
 		} else {
-			l.forget(j)
+			l.forget(job)
 		}
 	}
 	l.expireAt(min(next, l.expireKeys()))
@@ -261,8 +261,8 @@ func (l *Ledger) pinned(s *facts.Settings) bool {
 }
 
 // countEnded counts an ended job toward KeepJobs if n is 1, and subtracts it if n is -1.
-func (l *Ledger) countEnded(j *state.Job, n int) {
-	if !l.pinned(j.Settings) {
+func (l *Ledger) countEnded(job *state.Job, n int) {
+	if !l.pinned(job.Settings) {
 		l.prunable += n
 	}
 }
@@ -283,12 +283,12 @@ func (l *Ledger) prune() {
 		awaited bool
 	}
 	ended, users, unread := map[keeper][]*state.Job{}, []keeper{}, 0
-	for _, j := range l.state.Jobs {
-		if user := (keeper{j.Settings.User, j.KeptByBookmark() || j.AwaitsRetry()}); j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
+	for _, job := range l.state.Jobs {
+		if user := (keeper{job.Settings.User, job.KeptByBookmark() || job.AwaitsRetry()}); job.Phase.Over() && !l.pinned(job.Settings) && !job.Reading {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
-			ended[user] = append(ended[user], j)
+			ended[user] = append(ended[user], job)
 			unread++
 		}
 	}
@@ -316,10 +316,10 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 	}
 	l.record(set)
 	for _, id := range e.Workers {
-		if w := l.fleet.Get(id); w != nil {
-			l.fleet.Cordon(w, e.Cordoned)
-			l.notifyWorker(w)
-			l.wake(w)
+		if worker := l.fleet.Get(id); worker != nil {
+			l.fleet.Cordon(worker, e.Cordoned)
+			l.notifyWorker(worker)
+			l.wake(worker)
 		}
 	}
 	l.checkAllExcluded()
@@ -328,9 +328,9 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 
 func (l *Ledger) workersDrained(e WorkersDrained) {
 	for _, id := range e.Workers {
-		if w := l.fleet.Get(id); w != nil && w.Attached {
-			w.DrainBy = l.now.Add(e.Within)
-			l.drain(w)
+		if worker := l.fleet.Get(id); worker != nil && worker.Attached {
+			worker.DrainBy = l.now.Add(e.Within)
+			l.drain(worker)
 		}
 	}
 }

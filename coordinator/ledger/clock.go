@@ -24,8 +24,8 @@ const skewTolerance = 2 * time.Second
 // never earlier than a logged time.
 func startTime(s *state.State, wall plan.Time) plan.Time {
 	logged := s.SkewedAt
-	for _, j := range s.Jobs {
-		logged = max(logged, j.Began(), j.Ended, j.LastRead)
+	for _, job := range s.Jobs {
+		logged = max(logged, job.Began(), job.Ended, job.LastRead)
 	}
 	if skewed := wall.Add(-s.Skew); skewed.Sub(logged).Abs() < wall.Sub(logged).Abs() {
 		return max(skewed, logged)

@@ -25,37 +25,37 @@ const isolateAfter = 2
 
 // isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
 // doesn't count as a failed attempt.
-func (l *Ledger) isolate(x *lease, took time.Duration) {
-	t, j := x.batch, x.batch.stage.job
+func (l *Ledger) isolate(lease *lease, took time.Duration) {
+	batch, job := lease.batch, lease.batch.stage.job
 	l.totals.countFailure(plan.ClassCrashed)
-	j.time.Retried += took
-	t.stage.meter.Failed(took / time.Duration(max(x.slots, 1)))
-	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})
-	t.isolated, t.lost = true, 0
-	if t.crashes++; x.alone {
-		l.doubtHost(t, x.worker, plan.ClassCrashed)
+	job.time.Retried += took
+	batch.stage.meter.Failed(took / time.Duration(max(lease.slots, 1)))
+	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
+	batch.isolated, batch.lost = true, 0
+	if batch.crashes++; lease.alone {
+		l.doubtHost(batch, lease.worker, plan.ClassCrashed)
 	}
-	if !x.alone || j.Crashes < maxCrashes {
-		l.makeReady(t)
+	if !lease.alone || job.Crashes < maxCrashes {
+		l.makeReady(batch)
 		return
 	}
-	t.lastErr = attemptError{class: plan.ClassCrashed, worker: x.worker.Worker, attempt: t.tries}
+	batch.lastErr = attemptError{class: plan.ClassCrashed, worker: lease.worker.Worker, attempt: batch.tries}
 	what := "planning"
-	if k := t.stage; k.plan != nil {
-		what = "stage " + plan.Label(j.Plan, k.index)
+	if stage := batch.stage; stage.plan != nil {
+		what = "stage " + plan.Label(job.Plan, stage.index)
 	}
-	l.failJobAs(t, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(j.Crashes), "crash", crashOf(x.worker)))
+	l.failJobAs(batch, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(job.Crashes), "crash", crashOf(lease.worker)))
 }
 
 // crashOf describes a worker's last crash.
-func crashOf(w *workers.Worker) string {
-	return fmt.Sprintf("the process of worker %s %s", w.Worker, w.Crash.Reason)
+func crashOf(worker *workers.Worker) string {
+	return fmt.Sprintf("the process of worker %s %s", worker.Worker, worker.Crash.Reason)
 }
 
 // isolating returns the lease of the isolated batch that runs alone on the worker, or nil.
-func (l *Ledger) isolating(w *workers.Worker) *lease {
-	if w.Leases == 1 && l.loads[w].leases[0].alone {
-		return l.loads[w].leases[0]
+func (l *Ledger) isolating(worker *workers.Worker) *lease {
+	if worker.Leases == 1 && l.loads[worker].leases[0].alone {
+		return l.loads[worker].leases[0]
 	}
 	return nil
 }
@@ -63,38 +63,40 @@ func (l *Ledger) isolating(w *workers.Worker) *lease {
 // endLongIsolation preempts a lease that runs alone on its worker and may never end, because it belongs to a
 // stream or makes no progress. The batch then runs again alongside other batches. The time allowed in isolation
 // doubles with each crash, so a batch that takes long to crash is eventually caught.
-func (l *Ledger) endLongIsolation(w *workers.Worker) {
-	x := l.isolating(w)
+func (l *Ledger) endLongIsolation(worker *workers.Worker) {
+	lease := l.isolating(worker)
 	// Never stop a commit, because that would leave the output half replaced.
-	if x == nil || x.duplicate || x.batch.stage.commits() {
+	if lease == nil || lease.duplicate || lease.batch.stage.commits() {
 		return
 	}
 	const mostDoublings = 16
-	doublings := min(x.batch.crashes, mostDoublings)
-	long := l.silentFor(x) > l.cfg.Stuck<<doublings
-	if x.batch.stage.endless() {
-		long = l.now.Sub(x.granted) > l.cfg.Fleet.Lease<<doublings
+	doublings := min(lease.batch.crashes, mostDoublings)
+	long := l.silentFor(lease) > l.cfg.Stuck<<doublings
+	if lease.batch.stage.endless() {
+		long = l.now.Sub(lease.granted) > l.cfg.Fleet.Lease<<doublings
 	}
 	if long {
-		x.batch.isolated = false
-		l.end(x, preempted, "the batch has run alone for long, without a crash")
+		lease.batch.isolated = false
+		l.end(lease, preempted, "the batch has run alone for long, without a crash")
 	}
 }
 
 // evictStreams empties a worker that is reserved for an isolated batch, by stopping the streams on it. It acts
 // only if nothing but streams runs there. The streams continue from their checkpoints.
-func (l *Ledger) evictStreams(w *workers.Worker) {
-	h := l.loads[w]
-	j := h.reservation.job
-	stays := func(x *lease) bool { return !x.batch.stage.endless() || x.alone }
-	if j == nil || w.Demand() == workers.NoDemand || slices.ContainsFunc(h.leases, stays) {
+func (l *Ledger) evictStreams(worker *workers.Worker) {
+	load := l.loads[worker]
+	job := load.reservation.job
+	stays := func(lease *lease) bool { return !lease.batch.stage.endless() || lease.alone }
+	if job == nil || worker.Demand() == workers.NoDemand || slices.ContainsFunc(load.leases, stays) {
 		return
 	}
-	waits := func(t *batch) bool { return t.isolated && l.leasable(t) && l.fit(t, w).Kind == why.Alone }
-	t := j.findReady(waits)
-	if t == nil {
+	waits := func(batch *batch) bool {
+		return batch.isolated && l.leasable(batch) && l.fit(batch, worker).Kind == why.Alone
+	}
+	batch := job.findReady(waits)
+	if batch == nil {
 		return
 	}
-	l.endAll(w, func(*lease) bool { return true }, func(x *lease) { l.end(x, preempted, "another batch must run alone") })
-	l.grant(t, w)
+	l.endAll(worker, func(*lease) bool { return true }, func(lease *lease) { l.end(lease, preempted, "another batch must run alone") })
+	l.grant(batch, worker)
 }

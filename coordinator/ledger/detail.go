@@ -34,15 +34,15 @@ type pastJob struct {
 // stages, timeline, items and errors, in a new message. The timeline and the times of steps are missing if the job
 // ended long ago or under another leader.
 func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
-	if j := l.jobs[id]; j != nil {
+	if job := l.jobs[id]; job != nil {
 		at = max(at, l.now)
 		var running []chronicle.Running
-		for _, x := range l.leasesOf(j) {
-			if x.attempt.Begun() {
-				running = append(running, x.forChronicle())
+		for _, lease := range l.leasesOf(job) {
+			if lease.attempt.Begun() {
+				running = append(running, lease.forChronicle())
 			}
 		}
-		return j.chronicle.Detail(running, l.slotsWanted(j, at), at, l.state.Skew)
+		return job.chronicle.Detail(running, l.slotsWanted(job, at), at, l.state.Skew)
 	}
 	sj := l.state.Job(id)
 	if sj == nil {
@@ -54,27 +54,27 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 	return chronicle.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
 }
 
-func (x *lease) forChronicle() chronicle.Running {
-	hasItems := x.kind == plan.KindProcess && !x.duplicate && x.batch.stage.role != roleStream
-	return chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.batch.rangeOf(), HasItems: hasItems}
+func (lease *lease) forChronicle() chronicle.Running {
+	hasItems := lease.kind == plan.KindProcess && !lease.duplicate && lease.batch.stage.role != roleStream
+	return chronicle.Running{Attempt: &lease.attempt, Worker: lease.worker.Worker, Range: lease.batch.rangeOf(), HasItems: hasItems}
 }
 
 // openChronicle starts a new chronicle for a job. A retried job gets a new chronicle too.
-func (l *Ledger) openChronicle(j *job) {
+func (l *Ledger) openChronicle(job *job) {
 	columns := chronicle.MaxColumns
 	if len(l.jobs) > manyJobs {
 		columns = fewColumns
 	}
-	l.dropChronicle(j.ID)
-	j.chronicle = chronicle.New(j.Job, columns)
+	l.dropChronicle(job.ID)
+	job.chronicle = chronicle.New(job.Job, columns)
 }
 
 // keepChronicle keeps an ended job's chronicle, and drops the oldest chronicle if there are too many.
-func (l *Ledger) keepChronicle(j *job) {
+func (l *Ledger) keepChronicle(job *job) {
 	if len(l.past) == keptChronicles {
 		l.past[0], l.past = pastJob{}, l.past[1:]
 	}
-	l.past = append(l.past, pastJob{j.ID, j.chronicle})
+	l.past = append(l.past, pastJob{job.ID, job.chronicle})
 }
 
 func (l *Ledger) dropChronicle(id plan.JobID) {
@@ -83,42 +83,42 @@ func (l *Ledger) dropChronicle(id plan.JobID) {
 
 // chronicleBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
-func (l *Ledger) chronicleBegin(x *lease) {
-	if k := x.batch.stage; !x.attempt.Begun() {
-		x.attempt = k.job.chronicle.Begin(x.worker.Worker, k.index, x.slots, l.now)
+func (l *Ledger) chronicleBegin(lease *lease) {
+	if stage := lease.batch.stage; !lease.attempt.Begun() {
+		lease.attempt = stage.job.chronicle.Begin(lease.worker.Worker, stage.index, lease.slots, l.now)
 	}
 }
 
-func (l *Ledger) chronicleProgress(x *lease, p *workpb.Progress) {
-	j := x.batch.stage.job
-	l.chronicleBegin(x)
-	l.chronicleRead(x, p.Records)
-	x.attempt.Report(p)
+func (l *Ledger) chronicleProgress(lease *lease, p *workpb.Progress) {
+	job := lease.batch.stage.job
+	l.chronicleBegin(lease)
+	l.chronicleRead(lease, p.Records)
+	lease.attempt.Report(p)
 	if p.Stream != nil {
-		j.chronicle.Stream(&x.attempt, p.Stream, l.now)
+		job.chronicle.Stream(&lease.attempt, p.Stream, l.now)
 	}
-	l.chronicleWanted(j)
+	l.chronicleWanted(job)
 }
 
 // chronicleRead records the total number of records that a lease has read.
-func (l *Ledger) chronicleRead(x *lease, records int64) {
-	if x.ranUnseen {
-		x.ranUnseen = false
-		x.attempt.ReadEarlier(records, l.now)
+func (l *Ledger) chronicleRead(lease *lease, records int64) {
+	if lease.ranUnseen {
+		lease.ranUnseen = false
+		lease.attempt.ReadEarlier(records, l.now)
 	}
-	x.batch.stage.job.chronicle.Read(&x.attempt, records, l.now)
+	lease.batch.stage.job.chronicle.Read(&lease.attempt, records, l.now)
 }
 
 // chronicleEnd records the end of a lease, unless the lease never started.
-func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
-	if how != reported && !x.attempt.Begun() {
+func (l *Ledger) chronicleEnd(lease *lease, how ending, reason string) {
+	if how != reported && !lease.attempt.Begun() {
 		return
 	}
-	l.chronicleBegin(x)
-	c, o, outcome := x.batch.stage.job.chronicle, x.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	l.chronicleBegin(lease)
+	c, o, outcome := lease.batch.stage.job.chronicle, lease.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case how == crashed:
-		reason = crashOf(x.worker)
+		reason = crashOf(lease.worker)
 		c.Failed(nil, reason, l.now)
 	case how == stuck:
 		c.Failed(nil, reason, l.now)
@@ -126,7 +126,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 		reason = "the worker died or stopped responding"
 		c.Failed(nil, reason, l.now)
 	// An executor's results have already gone to its keeper, so show it as done however it ends.
-	case x.executes() && how != reported:
+	case lease.executes() && how != reported:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DISCARDED
@@ -138,11 +138,11 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	if o.GetRetriedError() != "" && o.CallRetries > 0 {
 		c.Retried(o, l.now)
 	}
-	if x.kind == plan.KindProcess {
-		l.chronicleRead(x, o.GetCounters().GetRecordsIn())
+	if lease.kind == plan.KindProcess {
+		l.chronicleRead(lease, o.GetCounters().GetRecordsIn())
 	}
-	cutShort := how == stopped || how == preempted || how == superseded && x.started && x.batch.stage.job.Fault != nil
-	switch running := x.forChronicle(); {
+	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Fault != nil
+	switch running := lease.forChronicle(); {
 	case !running.HasItems:
 	case cutShort:
 		c.Unfinished(running, nil, "", l.now)
@@ -150,39 +150,39 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil:
 		c.Unfinished(running, o, reason, l.now)
 	}
-	c.End(&x.attempt, outcome, l.now)
+	c.End(&lease.attempt, outcome, l.now)
 }
 
 // chronicleDone records a finished batch in the job's chronicle. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) chronicleDone(k *stage, worker plan.WorkerID, o *workpb.Outcome) {
-	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
+func (l *Ledger) chronicleDone(stage *stage, worker plan.WorkerID, o *workpb.Outcome) {
+	c, skipped := stage.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)
-	if skipped == 0 || !k.scans() || k.role == roleStream {
+	if skipped == 0 || !stage.scans() || stage.role == roleStream {
 		return
 	}
 	r, records := plan.RangeOf(o.Range), o.Failure.GetBadRecords()
-	splits := k.layout.Ends(r.From, r.To)
+	splits := stage.layout.Ends(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
 	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {
-		c.MarkBad(k.index, r.From, r.To)
+		c.MarkBad(stage.index, r.From, r.To)
 		return
 	}
 	for _, b := range records {
 		at := r.From + plan.Position(b.Offset-splits[0].From)
-		c.MarkBad(k.index, at, at+1)
+		c.MarkBad(stage.index, at, at+1)
 	}
 }
 
-func (l *Ledger) chronicleWanted(j *job) {
-	if l.now.Sub(j.wantedAt) >= wantedEvery {
-		j.wantedAt = l.now
-		j.chronicle.Want(l.slotsWanted(j, l.now), l.now)
+func (l *Ledger) chronicleWanted(job *job) {
+	if l.now.Sub(job.wantedAt) >= wantedEvery {
+		job.wantedAt = l.now
+		job.chronicle.Want(l.slotsWanted(job, l.now), l.now)
 	}
 }
 
-func (l *Ledger) slotsWanted(j *job, at plan.Time) (slots int) {
-	for _, x := range l.wantsOf(j, max(maxPlaced/len(l.jobs), 1), at) {
+func (l *Ledger) slotsWanted(job *job, at plan.Time) (slots int) {
+	for _, x := range l.wantsOf(job, max(maxPlaced/len(l.jobs), 1), at) {
 		slots += x.leases * max(x.stage.needs.CPUs, 1)
 	}
 	return slots

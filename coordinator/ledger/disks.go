@@ -50,46 +50,46 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 // foundFull reports whether the batch has failed on this worker because of a full disk, since the batch last
 // waited for space. It counts the failure even if the worker's exclusion has expired. Otherwise a slow batch could
 // alternate between two full workers, and never begin to wait.
-func (t *batch) foundFull(w *workers.Worker) bool {
-	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
+func (batch *batch) foundFull(worker *workers.Worker) bool {
+	return slices.ContainsFunc(batch.excluded, func(x exclusion) bool { return x.worker == worker.Worker && x.class == plan.ClassNoRoom })
 }
 
 // awaitRoom pauses a batch and its stage after a full disk, or fails the job if it has waited too long. Under
 // `millrace run` the job fails at once, because the user is present and can free space.
-func (l *Ledger) awaitRoom(t *batch) {
-	k := t.stage
-	t.fullSince = cmp.Or(t.fullSince, l.now)
-	failsAt := t.fullSince.Add(roomWait)
-	if k.endless() {
+func (l *Ledger) awaitRoom(batch *batch) {
+	stage := batch.stage
+	batch.fullSince = cmp.Or(batch.fullSince, l.now)
+	failsAt := batch.fullSince.Add(roomWait)
+	if stage.endless() {
 		failsAt = plan.Never
 	}
 	switch {
 	case l.cfg.LoneWorker:
-		l.failForRoom(t, FailedForGood)
+		l.failForRoom(batch, FailedForGood)
 	case l.now >= failsAt:
-		l.failForRoom(t, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))
+		l.failForRoom(batch, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))
 	default:
-		pause := min(max(l.now.Sub(t.fullSince)/4, shortestRoomPause), longestRoomPause, failsAt.Sub(l.now))
-		k.fullDisk = fullDisk{reason: t.noRoom.reason, tryAt: l.now.Add(pause), failsAt: failsAt}
-		l.delay(t, pause)
-		l.scheduleJob(k.job, k.fullDisk.tryAt, l.jobDue)
-		l.scheduleJob(k.job, k.fullDisk.tryAt.Add(l.cfg.Stuck), l.jobDue)
+		pause := min(max(l.now.Sub(batch.fullSince)/4, shortestRoomPause), longestRoomPause, failsAt.Sub(l.now))
+		stage.fullDisk = fullDisk{reason: batch.noRoom.reason, tryAt: l.now.Add(pause), failsAt: failsAt}
+		l.delay(batch, pause)
+		l.scheduleJob(stage.job, stage.fullDisk.tryAt, l.jobDue)
+		l.scheduleJob(stage.job, stage.fullDisk.tryAt.Add(l.cfg.Stuck), l.jobDue)
 	}
 }
 
 // failForRoom fails a job with the error that names the full disk.
-func (l *Ledger) failForRoom(t *batch, reason string) {
-	if !t.unneeded() {
-		t.lastErr = t.noRoom
+func (l *Ledger) failForRoom(batch *batch, reason string) {
+	if !batch.unneeded() {
+		batch.lastErr = batch.noRoom
 	}
-	l.failJobBy(t, reason)
+	l.failJobBy(batch, reason)
 }
 
 // awaitsRoom returns the reason if a stage is waiting for disk space, and why.Nothing otherwise. While one batch
 // is tried, the other batches wait. They wait only for a limited time, because that batch may run long.
-func (l *Ledger) awaitsRoom(k *stage) why.Reason {
-	f := &k.fullDisk
-	isTrying := k.leasedBatches() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
+func (l *Ledger) awaitsRoom(stage *stage) why.Reason {
+	f := &stage.fullDisk
+	isTrying := stage.leasedBatches() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
 	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
 		return why.Reason{}
 	}

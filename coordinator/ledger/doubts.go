@@ -73,54 +73,54 @@ type hostRecord struct {
 
 // recordOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
 // has no other host.
-func (l *Ledger) recordOf(k *stage, w *workers.Worker) *hostRecord {
-	p, key, j := l.poolOf(w), stageOnHost{k.index, w.Host}, k.job
-	if j.hosts[key] == nil && !l.isOneOfSeveral(w) {
+func (l *Ledger) recordOf(stage *stage, worker *workers.Worker) *hostRecord {
+	p, key, job := l.poolOf(worker), stageOnHost{stage.index, worker.Host}, stage.job
+	if job.hosts[key] == nil && !l.isOneOfSeveral(worker) {
 		return nil
 	}
-	if j.hosts[key] == nil {
-		j.hosts[key] = &hostRecord{pool: p}
+	if job.hosts[key] == nil {
+		job.hosts[key] = &hostRecord{pool: p}
 	}
-	return j.hosts[key]
+	return job.hosts[key]
 }
 
 // doubtHost handles a failure that the worker's host may have caused. It raises a doubt about this host, or
 // refutes an earlier doubt about another host.
-func (l *Ledger) doubtHost(t *batch, w *workers.Worker, class plan.Class) {
-	k, row, record := t.stage, failures[class], l.recordOf(t.stage, w)
+func (l *Ledger) doubtHost(batch *batch, worker *workers.Worker, class plan.Class) {
+	stage, row, record := batch.stage, failures[class], l.recordOf(batch.stage, worker)
 	if row.ofHost == "" {
 		return
 	}
-	for _, d := range []*doubt{k.doubt, k.job.doubt} {
-		if isNoBetter := !k.hasGoodHost || row.fallback != tryAgain; isNoBetter && d != nil && d.host != w.Host {
+	for _, d := range []*doubt{stage.doubt, stage.job.doubt} {
+		if isNoBetter := !stage.hasGoodHost || row.fallback != tryAgain; isNoBetter && d != nil && d.host != worker.Host {
 			d.refute()
 			l.newWork = true
 		}
 	}
-	switch d := t.doubt; {
-	case d != nil && d.host != w.Host:
+	switch d := batch.doubt; {
+	case d != nil && d.host != worker.Host:
 		d.refute()
 		return
 	case record == nil:
 		return
 	case d == nil:
 		record.failed++
-		t.doubt = l.newDoubt(t, w)
+		batch.doubt = l.newDoubt(batch, worker)
 		// Don't wait for another host before the next attempt. That attempt gets more memory or runs alone, which
 		// usually helps.
 		if row.excludes == fromNothing {
-			t.doubt.briefly = l.now
+			batch.doubt.briefly = l.now
 		}
-		l.scheduleJob(k.job, t.doubt.briefly, func(*job) { l.newWork = true })
+		l.scheduleJob(stage.job, batch.doubt.briefly, func(*job) { l.newWork = true })
 	}
-	l.list(t.doubt, row.ofHost)
+	l.list(batch.doubt, row.ofHost)
 	if row.excludes == fromStage || row.excludes != fromNothing && l.failsAll(record) {
-		l.doubtStage(k, w, row.ofHost)
+		l.doubtStage(stage, worker, row.ofHost)
 	}
 	// Limit the wait for another host, because the disk may have room again much sooner.
 	if row.fallback == waitRoom {
-		t.doubt.endBy(l.now.Add(roomWait))
-		k.doubt.endBy(l.now.Add(roomWait))
+		batch.doubt.endBy(l.now.Add(roomWait))
+		stage.doubt.endBy(l.now.Add(roomWait))
 	}
 }
 
@@ -129,68 +129,68 @@ func (l *Ledger) failsAll(r *hostRecord) bool { return r.failed >= l.cfg.Alike &
 
 // doubtStage keeps all batches of a stage off a worker's host. Until a batch succeeds, a stage avoids at most one
 // host in this way.
-func (l *Ledger) doubtStage(k *stage, w *workers.Worker, reason string) {
-	if k.doubt.isOpen() || k.doubt != nil && !k.hasGoodHost {
+func (l *Ledger) doubtStage(stage *stage, worker *workers.Worker, reason string) {
+	if stage.doubt.isOpen() || stage.doubt != nil && !stage.hasGoodHost {
 		return
 	}
-	l.recordOf(k, w).failed, k.doubt = 0, l.newDoubt(&batch{stage: k, kind: k.kind()}, w)
-	if k.hasGoodHost {
-		k.doubt.until = k.doubt.briefly
+	l.recordOf(stage, worker).failed, stage.doubt = 0, l.newDoubt(&batch{stage: stage, kind: stage.kind()}, worker)
+	if stage.hasGoodHost {
+		stage.doubt.until = stage.doubt.briefly
 	}
-	if l.list(k.doubt, reason); k.doubt.isOpen() {
-		l.recallStage(k, w)
+	if l.list(stage.doubt, reason); stage.doubt.isOpen() {
+		l.recallStage(stage, worker)
 	}
 }
 
 // skippedRuns updates the doubts after a finished batch in which some of the program's runs have failed. It
 // reports whether all of the batch's runs failed.
-func (l *Ledger) skippedRuns(k *stage, w *workers.Worker, o *workpb.Outcome) (all bool) {
-	record, failed := l.recordOf(k, w), o.Counters.GetRecordsSkipped()
+func (l *Ledger) skippedRuns(stage *stage, worker *workers.Worker, o *workpb.Outcome) (all bool) {
+	record, failed := l.recordOf(stage, worker), o.Counters.GetRecordsSkipped()
 	if record == nil || failed == 0 || !slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
 		return false
 	}
-	o.Failure, record.unrepeated = onHost(o.Failure, w.Host), true
+	o.Failure, record.unrepeated = onHost(o.Failure, worker.Host), true
 	if failed < o.Counters.GetRecordsIn() {
 		return false
 	}
 	if record.failed += int(failed); l.failsAll(record) {
-		l.doubtStage(k, w, failures[plan.ClassRetryable].ofHost)
+		l.doubtStage(stage, worker, failures[plan.ClassRetryable].ofHost)
 	}
 	return true
 }
 
 // newDoubt returns a doubt about a worker's host. The doubt is dropped at once if no other host is available.
-func (l *Ledger) newDoubt(t *batch, w *workers.Worker) *doubt {
-	d := &doubt{host: w.Host, pool: l.poolOf(w), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
-	l.excluding[t.stage.job.ID] = true
-	if l.checkDoubt(d, t); d.isOpen() && d.pool == nil {
-		l.watchDoubts(t.stage.job)
+func (l *Ledger) newDoubt(batch *batch, worker *workers.Worker) *doubt {
+	d := &doubt{host: worker.Host, pool: l.poolOf(worker), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
+	l.excluding[batch.stage.job.ID] = true
+	if l.checkDoubt(d, batch); d.isOpen() && d.pool == nil {
+		l.watchDoubts(batch.stage.job)
 	}
 	return d
 }
 
 // recallStage asks a worker to return its queued leases of a stage.
-func (l *Ledger) recallStage(k *stage, w *workers.Worker) {
-	for _, x := range l.loads[w].leases {
-		if x.batch.stage == k && l.mayRecall(x) && w.Attached {
-			l.recallLease(x, "another host is tried first")
+func (l *Ledger) recallStage(stage *stage, worker *workers.Worker) {
+	for _, lease := range l.loads[worker].leases {
+		if lease.batch.stage == stage && l.mayRecall(lease) && worker.Attached {
+			l.recallLease(lease, "another host is tried first")
 		}
 	}
 }
 
-// trustHost updates the doubts after a batch has succeeded on w. The argument x is the batch's lease, or nil if
+// trustHost updates the doubts after a batch has succeeded on a worker. The argument lease is the batch's lease, or nil if
 // the lease has ended.
-func (l *Ledger) trustHost(k *stage, x *lease, w *workers.Worker) {
-	k.hasGoodHost = true
-	if record := l.recordOf(k, w); record != nil {
+func (l *Ledger) trustHost(stage *stage, lease *lease, worker *workers.Worker) {
+	stage.hasGoodHost = true
+	if record := l.recordOf(stage, worker); record != nil {
 		record.succeeded = true
 	}
-	if x != nil && x.batch.doubt != nil && x.batch.doubt.host == w.Host {
-		x.batch.doubt.unlist()
+	if lease != nil && lease.batch.doubt != nil && lease.batch.doubt.host == worker.Host {
+		lease.batch.doubt.unlist()
 	}
-	switch d := k.doubt; {
+	switch d := stage.doubt; {
 	case !d.isOpen():
-	case d.host == w.Host:
+	case d.host == worker.Host:
 		d.refute()
 		l.newWork = true
 	// End the doubt soon. The job is making progress, and the suspected host may only have hit bad records.
@@ -199,13 +199,13 @@ func (l *Ledger) trustHost(k *stage, x *lease, w *workers.Worker) {
 	}
 }
 
-// checkDoubt drops a doubt if it is pointless for the batch t to wait any longer for another host. The doubt may
+// checkDoubt drops a doubt if it is pointless for the batch to wait any longer for another host. The doubt may
 // be nil.
-func (l *Ledger) checkDoubt(d *doubt, t *batch) {
+func (l *Ledger) checkDoubt(d *doubt, batch *batch) {
 	if !d.isOpen() {
 		return
 	}
-	if l.now >= d.until || !l.hasOtherHost(t, d.host) {
+	if l.now >= d.until || !l.hasOtherHost(batch, d.host) {
 		d.state, l.newWork = doubtDropped, true
 	}
 }
@@ -213,86 +213,86 @@ func (l *Ledger) checkDoubt(d *doubt, t *batch) {
 // hasOtherHost reports whether a batch could run on a host other than the given one, either on an attached worker
 // or on a worker that a pool would start. If a pool already has a worker on another host, only the pool's existing
 // workers count, because the pool may be unable to start more.
-func (l *Ledger) hasOtherHost(t *batch, host string) bool {
+func (l *Ledger) hasOtherHost(batch *batch, host string) bool {
 	staysElsewhere := func(name string) bool {
-		w := l.fleet.Get(plan.WorkerID(name))
-		return w != nil && w.Attached && !w.Draining && w.Host != host
+		worker := l.fleet.Get(plan.WorkerID(name))
+		return worker != nil && worker.Attached && !worker.Draining && worker.Host != host
 	}
 	inPool := func(p *pool) bool {
 		mayBringOne := p.offersOther(host) && !slices.ContainsFunc(p.workers, staysElsewhere)
-		return mayBringOne && l.canFinish(t, l.newWorker(p, t.stage)).Kind == why.Nothing
+		return mayBringOne && l.canFinish(batch, l.newWorker(p, batch.stage)).Kind == why.Nothing
 	}
-	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(w *workers.Worker) bool {
-		takesWork := w.Attached && !w.Draining && !w.Cordoned
-		runsItElsewhere := takesWork && w.Host != host && l.canRun(t, w).Kind == why.Nothing
-		return runsItElsewhere || l.isNewHost(w)
+	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(worker *workers.Worker) bool {
+		takesWork := worker.Attached && !worker.Draining && !worker.Cordoned
+		runsItElsewhere := takesWork && worker.Host != host && l.canRun(batch, worker).Kind == why.Nothing
+		return runsItElsewhere || l.isNewHost(worker)
 	})
 }
 
 // awaitedDoubt returns the doubt that currently keeps a batch off a host, or nil. Only one doubt applies at a
 // time, because two doubts could exclude every host.
-func (l *Ledger) awaitedDoubt(t *batch) *doubt {
-	switch k := t.stage; {
+func (l *Ledger) awaitedDoubt(batch *batch) *doubt {
+	switch stage := batch.stage; {
 	// Setting records aside needs no other host, because any host can do it.
-	case t.kind == plan.KindSetAside && !t.hasUnfitWorker():
-	case k.doubt.isOpen():
-		return k.doubt
-	case k.job.doubt.isOpen():
-		return k.job.doubt
-	case t.doubt.isOpen() && (l.now < t.doubt.briefly || l.isLastChance(t)):
-		return t.doubt
+	case batch.kind == plan.KindSetAside && !batch.hasUnfitWorker():
+	case stage.doubt.isOpen():
+		return stage.doubt
+	case stage.job.doubt.isOpen():
+		return stage.job.doubt
+	case batch.doubt.isOpen() && (l.now < batch.doubt.briefly || l.isLastChance(batch)):
+		return batch.doubt
 	}
 	return nil
 }
 
 // isLastChance reports whether one more failure of the batch would be final, so that its job or its program run
 // fails.
-func (l *Ledger) isLastChance(t *batch) bool {
-	k := t.stage
-	switch record := k.job.hosts[stageOnHost{k.index, t.doubt.host}]; {
-	case t.hasUnfitWorker():
+func (l *Ledger) isLastChance(batch *batch) bool {
+	stage := batch.stage
+	switch record := stage.job.hosts[stageOnHost{stage.index, batch.doubt.host}]; {
+	case batch.hasUnfitWorker():
 		return true
-	case t.isolated && k.job.Crashes+1 >= maxCrashes, t.lost >= l.allowanceOf(t).losses:
+	case batch.isolated && stage.job.Crashes+1 >= maxCrashes, batch.lost >= l.allowanceOf(batch).losses:
 		return true
 	// A failure is harmless here: the job allows bad records, and the host has finished other batches.
-	case t.ofRecords() && k.job.allowsBad() && record.succeeded:
+	case batch.ofRecords() && stage.job.allowsBad() && record.succeeded:
 		return false
-	case t.lastCall, t.firstRetry > 0 && t.firstRetry == k.calls().GetRetries():
+	case batch.lastCall, batch.firstRetry > 0 && batch.firstRetry == stage.calls().GetRetries():
 		return true
 	}
-	return t.spent+1 >= l.allowanceOf(t).attempts
+	return batch.spent+1 >= l.allowanceOf(batch).attempts
 }
 
 // hasUnfitWorker reports whether some worker has turned out to be unable to run the batch, because that worker
 // lacks a file, a program or disk space.
-func (t *batch) hasUnfitWorker() bool {
+func (batch *batch) hasUnfitWorker() bool {
 	isLasting := func(x exclusion) bool { return failures[x.class].fallback != tryAgain }
-	return slices.ContainsFunc(t.excluded, isLasting) || len(t.stage.excluded) > 0
+	return slices.ContainsFunc(batch.excluded, isLasting) || len(batch.stage.excluded) > 0
 }
 
 // postponesLast reports whether the worker should leave a record's last retry to a later lease, so that another
 // host can make it (Lease.postpones_last). This applies only to programs, because a function's failed record gets
 // one more call on another worker anyway.
-func (l *Ledger) postponesLast(t *batch, w *workers.Worker) bool {
-	mayDoubtRun := t.stage.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
-	return mayDoubtRun && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
+func (l *Ledger) postponesLast(batch *batch, worker *workers.Worker) bool {
+	mayDoubtRun := batch.stage.plan.GetRuns() != nil && (batch.doubt == nil || batch.doubt.isOpen())
+	return mayDoubtRun && l.isOneOfSeveral(worker) && l.hasOtherHost(batch, worker.Host)
 }
 
 // blameLoneHost is called with a batch's final error, which may be nil. If the error has occurred on only one
 // host, blameLoneHost remembers that host, so that a retry of the job can avoid it. It then returns a copy of the
 // error that names the host.
-func (t *batch) blameLoneHost(f *pb.Failure) *pb.Failure {
-	d := t.doubt
-	if d == nil || d.state == doubtRefuted || t.lastErr.class == plan.ClassNoRoom {
+func (batch *batch) blameLoneHost(f *pb.Failure) *pb.Failure {
+	d := batch.doubt
+	if d == nil || d.state == doubtRefuted || batch.lastErr.class == plan.ClassNoRoom {
 		return f
 	}
-	if row := failures[t.lastErr.class]; row.ofHost == "" && !t.failedAsRun(t.lastErr) {
+	if row := failures[batch.lastErr.class]; row.ofHost == "" && !batch.failedAsRun(batch.lastErr) {
 		return f
 	}
 	// Take the host off the list of bad hosts for now. listLoneHost decides again when all of the job's failures
 	// are known.
 	d.unlist()
-	t.stage.job.hosts[stageOnHost{t.stage.index, d.host}].unrepeated = true
+	batch.stage.job.hosts[stageOnHost{batch.stage.index, d.host}].unrepeated = true
 	return onHost(f, d.host)
 }
 
@@ -313,15 +313,15 @@ func onHost(f *pb.Failure, host string) *pb.Failure {
 // listLoneHost is called when a job ends. It checks whether all of the job's final failures occurred on one host,
 // and whether that host has finished no batch of the affected stages. If both are true, the pool lists the host as
 // bad, so that a retry of the job avoids it.
-func (l *Ledger) listLoneHost(j *job) {
-	for _, k := range j.openStages {
-		for _, x := range k.batches.List {
+func (l *Ledger) listLoneHost(job *job) {
+	for _, stage := range job.openStages {
+		for _, x := range stage.batches.List {
 			// The job has ended, so no other host will ever confirm this doubt. Stop counting it.
 			x.Value.doubt.unlist()
 		}
 	}
 	var lone *doubt
-	for key, record := range j.hosts {
+	for key, record := range job.hosts {
 		switch {
 		case !record.unrepeated || record.succeeded:
 		case lone != nil && (lone.host != key.host || lone.pool != record.pool):
@@ -332,18 +332,18 @@ func (l *Ledger) listLoneHost(j *job) {
 	}
 	if lone != nil && lone.pool != nil && lone.pool.offersOther(lone.host) {
 		l.list(lone, "a batch failed there, and no other host has tried it")
-		lone.listed.jobs = append(lone.listed.jobs[max(len(lone.listed.jobs)+1-maxJobsOfHost, 0):], j.ID)
+		lone.listed.jobs = append(lone.listed.jobs[max(len(lone.listed.jobs)+1-maxJobsOfHost, 0):], job.ID)
 	}
 }
 
 // doubtOfRetry returns a doubt that keeps a retried job off the host where it failed before, or nil.
-func (l *Ledger) doubtOfRetry(j *job) (d *doubt) {
+func (l *Ledger) doubtOfRetry(job *job) (d *doubt) {
 	for _, p := range l.pools {
 		for _, bad := range p.bad {
-			if l.isBad(bad) && slices.Contains(bad.jobs, j.ID) {
-				bad.jobs = without(bad.jobs, j.ID)
+			if l.isBad(bad) && slices.Contains(bad.jobs, job.ID) {
+				bad.jobs = without(bad.jobs, job.ID)
 				d = &doubt{host: bad.host, pool: p, until: min(bad.until, l.now.Add(l.cfg.WaitForWorker))}
-				l.excluding[j.ID] = true
+				l.excluding[job.ID] = true
 			}
 		}
 	}

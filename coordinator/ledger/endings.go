@@ -37,75 +37,75 @@ var endings = [...]struct {
 
 // end is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is
 // a lease whose worker has reported an outcome: then the caller decides.
-func (l *Ledger) end(x *lease, how ending, reason string) {
-	t, w, j := x.batch, x.worker, x.batch.stage.job
-	waited := x.waits()
-	l.chronicleEnd(x, how, reason)
-	delete(l.leases, x.fence)
-	l.loads[w].remove(x)
-	l.removeAnchor(x)
-	l.fillSlots(w)
-	if x.duplicate {
-		t.stage.duplicates = without(t.stage.duplicates, x)
+func (l *Ledger) end(lease *lease, how ending, reason string) {
+	batch, worker, job := lease.batch, lease.worker, lease.batch.stage.job
+	waited := lease.waits()
+	l.chronicleEnd(lease, how, reason)
+	delete(l.leases, lease.fence)
+	l.loads[worker].remove(lease)
+	l.removeAnchor(lease)
+	l.fillSlots(worker)
+	if lease.duplicate {
+		batch.stage.duplicates = without(batch.stage.duplicates, lease)
 	} else {
-		t.enter(batchUndecided)
+		batch.enter(batchUndecided)
 	}
-	l.fleet.Return(w, x.slots)
-	l.updateCrowded(w)
-	l.wake(w)
-	l.settle(x)
-	if !waited && !x.duplicate {
-		l.noteCutOff(x, how)
+	l.fleet.Return(worker, lease.slots)
+	l.updateCrowded(worker)
+	l.wake(worker)
+	l.settle(lease)
+	if !waited && !lease.duplicate {
+		l.noteCutOff(lease, how)
 	}
 
-	class, took := endings[how].class, x.slotTime(l.now.Sub(x.granted))
+	class, took := endings[how].class, lease.slotTime(l.now.Sub(lease.granted))
 	if how == expired {
-		l.fleet.Silence(w)
+		l.fleet.Silence(worker)
 	}
 	if endings[how].revokes {
-		l.revoke(x, reason)
+		l.revoke(lease, reason)
 	}
 	switch {
-	case x.executes():
-		l.removeExecutor(x, how)
+	case lease.executes():
+		l.removeExecutor(lease, how)
 	case how == reported:
 	case how == superseded && waited:
-	case how == superseded && x.duplicate:
-		j.time.Raced += took
+	case how == superseded && lease.duplicate:
+		job.time.Raced += took
 	case how == superseded:
-		j.time.Refused += took
-	case x.duplicate:
-	case t.runsOnce() && how == crashed:
-		l.interrupt(t, w.Worker, crashOf(w))
-	case t.runsOnce() && how != returned && how != stuck:
-		l.interrupt(t, w.Worker, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
-	case t.runsOnce() && how == returned:
-		l.record(&facts.RangeStarted{Range: t.rangeOf().Proto()})
-		l.makeReady(t)
+		job.time.Refused += took
+	case lease.duplicate:
+	case batch.runsOnce() && how == crashed:
+		l.interrupt(batch, worker.Worker, crashOf(worker))
+	case batch.runsOnce() && how != returned && how != stuck:
+		l.interrupt(batch, worker.Worker, cmp.Or(reason, "worker "+string(worker.Worker)+" was stopped or lost"))
+	case batch.runsOnce() && how == returned:
+		l.record(&facts.RangeStarted{Range: batch.rangeOf().Proto()})
+		l.makeReady(batch)
 	case how == crashed && !waited:
-		x.noteCalled()
-		l.isolate(x, took)
+		lease.noteCalled()
+		l.isolate(lease, took)
 	case class != plan.ClassUnspecified && !waited:
-		l.fail(x, attemptError{class: class, reason: reason}, took)
+		l.fail(lease, attemptError{class: class, reason: reason}, took)
 	default:
 		if how != returned && !waited {
-			x.noteCalled()
+			lease.noteCalled()
 		}
-		l.makeReady(t)
+		l.makeReady(batch)
 	}
-	l.requeue(j)
-	l.notifyJob(j.ID)
+	l.requeue(job)
+	l.notifyJob(job.ID)
 }
 
 // endAll calls the function end for each of a worker's leases that the function match selects. It ends the queued
 // leases first, because ending a running lease would give its slot to a queued lease.
-func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*lease)) {
+func (l *Ledger) endAll(worker *workers.Worker, match func(*lease) bool, end func(*lease)) {
 	for _, waiting := range []bool{true, false} {
-		for _, x := range slices.Clone(l.loads[w].leases) {
+		for _, lease := range slices.Clone(l.loads[worker].leases) {
 			// Check that the lease is still active, because ending an earlier lease may have ended this lease's
 			// job.
-			if x.waits() == waiting && l.leases[x.fence] == x && match(x) {
-				end(x)
+			if lease.waits() == waiting && l.leases[lease.fence] == lease && match(lease) {
+				end(lease)
 			}
 		}
 	}
@@ -113,56 +113,56 @@ func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*le
 
 // waits reports whether a lease is probably still queued at its worker. The ledger infers this from the grant
 // order, in which workers start their leases.
-func (x *lease) waits() bool { return !x.running && !x.started }
+func (lease *lease) waits() bool { return !lease.running && !lease.started }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.
-func (x *lease) slotTime(elapsed time.Duration) time.Duration {
-	return elapsed * time.Duration(x.slots)
+func (lease *lease) slotTime(elapsed time.Duration) time.Duration {
+	return elapsed * time.Duration(lease.slots)
 }
 
 // takeSlotTime returns the slot time that the job has used since it was last logged, and resets that counter.
-func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
-	t := j.time
-	t.Idle = l.idle - j.idle
-	j.time, j.idle, j.timeLogged = plan.SlotTime{}, l.idle, l.now
+func (l *Ledger) takeSlotTime(job *job) *pb.SlotTime {
+	t := job.time
+	t.Idle = l.idle - job.idle
+	job.time, job.idle, job.timeLogged = plan.SlotTime{}, l.idle, l.now
 	return t.Proto()
 }
 
 // remove takes a lease out of the worker's list. Leases end roughly in grant order, so the lease is usually near
 // the front. It is therefore cheaper to shift the entries before the lease than the possibly thousands after it.
-func (h *workerLoad) remove(x *lease) {
-	i := slices.Index(h.leases, x)
-	copy(h.leases[1:], h.leases[:i])
-	h.leases[0] = nil
-	h.leases = h.leases[1:]
-	if x.keeps() {
-		h.keepers--
+func (load *workerLoad) remove(lease *lease) {
+	i := slices.Index(load.leases, lease)
+	copy(load.leases[1:], load.leases[:i])
+	load.leases[0] = nil
+	load.leases = load.leases[1:]
+	if lease.keeps() {
+		load.keepers--
 	}
 }
 
 // settle frees an ended lease's slots, and replaces its estimated cost with the actual cost.
-func (l *Ledger) settle(x *lease) {
-	j := x.batch.stage.job
-	if j.user.full() {
+func (l *Ledger) settle(lease *lease) {
+	job := lease.batch.stage.job
+	if job.user.full() {
 		l.newWork = true
 		// Restart the user's waiting time, because time spent at the quota must not lead to a preemption.
-		for _, s := range j.user.shares {
+		for _, s := range job.user.shares {
 			l.startWait(s)
 		}
 	}
-	x.batch.stage.leases--
-	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
-	if x.running {
-		j.running -= x.slots
-		j.user.run(-x.slots, l.now)
+	lease.batch.stage.leases--
+	job.leases, job.user.slots = job.leases-1, job.user.slots-lease.slots
+	if lease.running {
+		job.running -= lease.slots
+		job.user.run(-lease.slots, l.now)
 	}
-	j.pendingCost -= x.cost
-	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
+	job.pendingCost -= lease.cost
+	job.charge(int64(l.now.Sub(lease.granted))*int64(lease.slots) - lease.cost)
 }
 
-func (l *Ledger) revoke(x *lease, reason string) {
-	if x.worker.Attached {
-		l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, false, reason})
+func (l *Ledger) revoke(lease *lease, reason string) {
+	if lease.worker.Attached {
+		l.order(Revoke{lease.worker.Worker, lease.worker.Session, lease.fence, false, reason})
 	}
 }
 
@@ -171,28 +171,28 @@ const endOfInput = plan.Position(1 << 62)
 
 // cancelRange ends all leases and drops all batches that overlap a range. Their unfinished positions become free. If
 // the range extends to endOfInput, a stream's executors are ended too.
-func (l *Ledger) cancelRange(k *stage, from, to plan.Position, reason string) {
+func (l *Ledger) cancelRange(stage *stage, from, to plan.Position, reason string) {
 	if to == endOfInput {
-		l.endExecutors(k, reason)
+		l.endExecutors(stage, reason)
 	}
-	for _, x := range slices.Clone(k.duplicates) {
-		if x.batch.from < to && from < x.batch.to {
-			l.end(x, superseded, reason)
+	for _, lease := range slices.Clone(stage.duplicates) {
+		if lease.batch.from < to && from < lease.batch.to {
+			l.end(lease, superseded, reason)
 		}
 	}
-	for i := k.batches.After(from); i < len(k.batches.List) && k.batches.List[i].From < to; i = k.batches.After(from) {
-		t := k.batches.List[i].Value
-		if t.phase == batchLeased {
-			l.end(t.lease, superseded, reason)
+	for i := stage.batches.After(from); i < len(stage.batches.List) && stage.batches.List[i].From < to; i = stage.batches.After(from) {
+		batch := stage.batches.List[i].Value
+		if batch.phase == batchLeased {
+			l.end(batch.lease, superseded, reason)
 		}
-		t.enter(batchDropped)
-		if k.role == roleMerge {
+		batch.enter(batchDropped)
+		if stage.role == roleMerge {
 			continue
 		}
-		k.free.Add(t.from, t.to)
-		done := &k.durable.Done
-		for i := done.After(t.from); i < len(done.List) && done.List[i].From < t.to; i++ {
-			k.free.Cut(done.List[i].From, done.List[i].To)
+		stage.free.Add(batch.from, batch.to)
+		done := &stage.durable.Done
+		for i := done.After(batch.from); i < len(done.List) && done.List[i].From < batch.to; i++ {
+			stage.free.Cut(done.List[i].From, done.List[i].To)
 		}
 	}
 }

@@ -31,125 +31,125 @@ type executors struct {
 }
 
 // mostExecutors returns the maximum number of executors for a stream. It leaves one slot for the stream's keeper.
-func (l *Ledger) mostExecutors(k *stage) int {
-	return min(cmp.Or(k.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(k)) - 1
+func (l *Ledger) mostExecutors(stage *stage) int {
+	return min(cmp.Or(stage.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(stage)) - 1
 }
 
 // executorsWanted returns how many executors a stream should have. It returns 0 while the stream has no keeper.
-func (l *Ledger) executorsWanted(k *stage) int {
-	if k.stream.GetWantedSlots() <= 1 || k.keeper() == nil {
+func (l *Ledger) executorsWanted(stage *stage) int {
+	if stage.stream.GetWantedSlots() <= 1 || stage.keeper() == nil {
 		return 0
 	}
-	return min(int(k.stream.WantedSlots)-1, l.mostExecutors(k))
+	return min(int(stage.stream.WantedSlots)-1, l.mostExecutors(stage))
 }
 
 // lacksExecutor reports whether a stage should get another executor now.
-func (l *Ledger) lacksExecutor(k *stage) bool {
+func (l *Ledger) lacksExecutor(stage *stage) bool {
 	// Wait until the previous leader's workers have reported. Their executors may already use up the concurrency
 	// limit.
-	if k.withheld > 0 && k.concurrency() > 0 {
+	if stage.withheld > 0 && stage.concurrency() > 0 {
 		return false
 	}
-	return len(k.executors.leases) < l.executorsWanted(k)
+	return len(stage.executors.leases) < l.executorsWanted(stage)
 }
 
 // newExecutor returns the batch for a stream's next executor. The batch's range serves only to identify the stage.
-func (k *stage) newExecutor() *batch {
-	return &batch{stage: k, kind: plan.KindExecute, to: 1, excluded: k.executors.excluded}
+func (stage *stage) newExecutor() *batch {
+	return &batch{stage: stage, kind: plan.KindExecute, to: 1, excluded: stage.executors.excluded}
 }
 
 // addExecutor records an executor that was just granted, or was adopted from an earlier leader.
-func (l *Ledger) addExecutor(x *lease) {
-	k := x.batch.stage
-	k.job.lastBatch++
-	x.batch.number = k.job.lastBatch
-	if k.executors.leases = append(k.executors.leases, x); len(k.executors.leases) == 1 {
-		l.executing = append(l.executing, k)
+func (l *Ledger) addExecutor(lease *lease) {
+	stage := lease.batch.stage
+	stage.job.lastBatch++
+	lease.batch.number = stage.job.lastBatch
+	if stage.executors.leases = append(stage.executors.leases, lease); len(stage.executors.leases) == 1 {
+		l.executing = append(l.executing, stage)
 	}
 }
 
 // removeExecutor notes the end of an executor.
-func (l *Ledger) removeExecutor(x *lease, how ending) {
-	k := x.batch.stage
-	if k.executors.leases = without(k.executors.leases, x); len(k.executors.leases) == 0 {
-		l.executing = without(l.executing, k)
+func (l *Ledger) removeExecutor(lease *lease, how ending) {
+	stage := lease.batch.stage
+	if stage.executors.leases = without(stage.executors.leases, lease); len(stage.executors.leases) == 0 {
+		l.executing = without(l.executing, stage)
 	}
-	if x.running {
-		k.job.time.Useful += x.slotTime(x.age(l.now))
+	if lease.running {
+		stage.job.time.Useful += lease.slotTime(lease.age(l.now))
 	}
 	if how == crashed {
-		l.excludeExecutors(x, exclusion{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
+		l.excludeExecutors(lease, exclusion{class: plan.ClassExpired, until: l.now.Add(l.cfg.Fleet.Lease)})
 	}
 	l.newWork = true
 }
 
 // endExecutors revokes all executors of a stage.
-func (l *Ledger) endExecutors(k *stage, reason string) {
-	for len(k.executors.leases) > 0 {
-		l.end(k.executors.leases[0], superseded, reason)
+func (l *Ledger) endExecutors(stage *stage, reason string) {
+	for len(stage.executors.leases) > 0 {
+		l.end(stage.executors.leases[0], superseded, reason)
 	}
 }
 
 // executorReported handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
 // the job itself is at fault, the keeper fails too, because it runs the same steps.
-func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
-	how, pause := reported, exclusion{class: plan.ClassRetryable, until: x.granted.Add(executorPause)}
+func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
+	how, pause := reported, exclusion{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
 	switch {
 	case plan.Succeeded(o.Class):
-		l.keepProcess(x, o.Loading.AsDuration())
+		l.keepProcess(lease, o.Loading.AsDuration())
 	case o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled:
 		how = returned
 	case plan.OfWorker(o.Class):
 		l.totals.countFailure(o.Class)
-		pause = exclusion{class: plan.ClassUnable, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(x.worker)}
+		pause = exclusion{class: plan.ClassUnable, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(lease.worker)}
 	default:
 		l.totals.countFailure(o.Class)
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)
 	}
-	l.excludeExecutors(x, pause)
-	x.report = o
-	l.end(x, how, "")
+	l.excludeExecutors(lease, pause)
+	lease.report = o
+	l.end(lease, how, "")
 }
 
 // excludeExecutors bars an executor's worker from running further executors. An existing exclusion that lasts
 // longer is kept.
-func (l *Ledger) excludeExecutors(x *lease, e exclusion) {
-	list, w := &x.batch.stage.executors.excluded, x.worker
-	if old := list.find(w, l.now); e.until <= l.now || old != nil && old.until >= e.until {
+func (l *Ledger) excludeExecutors(lease *lease, e exclusion) {
+	list, worker := &lease.batch.stage.executors.excluded, lease.worker
+	if old := list.find(worker, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
 	}
-	e.worker, e.incarnation = w.Worker, w.Incarnation
+	e.worker, e.incarnation = worker.Worker, worker.Incarnation
 	// Clone the list, because batches share it.
 	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now })
 	list.add(e)
-	l.scheduleJob(x.batch.stage.job, e.until, func(*job) { l.newWork = true })
+	l.scheduleJob(lease.batch.stage.job, e.until, func(*job) { l.newWork = true })
 }
 
 // inheritedExecutor returns a batch for an executor that an earlier leader has granted. It returns nil if the
 // executor must end.
 func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *batch {
-	j := l.jobs[r.Job]
+	job := l.jobs[r.Job]
 	inherited := f.Log == l.log && f.Term < l.term && l.state.BasisIntact(f)
-	if !inherited || j == nil || f.Basis < j.Basis {
+	if !inherited || job == nil || f.Basis < job.Basis {
 		return nil
 	}
-	k := j.oldest()
-	if k.role != roleStream || k.index != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
+	stage := job.oldest()
+	if stage.role != roleStream || stage.index != r.Stage || len(stage.executors.leases) >= l.mostExecutors(stage) {
 		return nil
 	}
-	return k.newExecutor()
+	return stage.newExecutor()
 }
 
 // fairTurns is like turns, but treats streams that need an executor differently. Such a stream is ranked among its
 // user's jobs of the same priority by the number of slots that each job currently runs, relative to its weight.
 // The stream's past work is ignored, because a stream needs its slots at all times.
-func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
+func (l *Ledger) fairTurns(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
 		var streams []*job // streams of one user and priority, sorted by compareRunning
-		yieldBefore := func(j *job) bool {
+		yieldBefore := func(job *job) bool {
 			for ; len(streams) > 0; streams = streams[1:] {
-				sameShare := j != nil && j.share == streams[0].share
-				if sameShare && (l.lacksExecutor(j.oldest()) || compareRunning(j, streams[0]) < 0) {
+				sameShare := job != nil && job.share == streams[0].share
+				if sameShare && (l.lacksExecutor(job.oldest()) || compareRunning(job, streams[0]) < 0) {
 					break
 				}
 				if !yield(streams[0]) {
@@ -158,14 +158,14 @@ func (l *Ledger) fairTurns(w *workers.Worker) iter.Seq[*job] {
 			}
 			return true
 		}
-		for j := range l.turns(w) {
-			if !yieldBefore(j) {
+		for job := range l.turns(worker) {
+			if !yieldBefore(job) {
 				return
 			}
-			if l.lacksExecutor(j.oldest()) {
-				i, _ := slices.BinarySearchFunc(streams, j, compareRunning)
-				streams = slices.Insert(streams, i, j)
-			} else if !yield(j) {
+			if l.lacksExecutor(job.oldest()) {
+				i, _ := slices.BinarySearchFunc(streams, job, compareRunning)
+				streams = slices.Insert(streams, i, job)
+			} else if !yield(job) {
 				return
 			}
 		}

@@ -30,28 +30,28 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	}
 	v.Reasons = l.slowReasons(&v, at)
 	var layout *cut.Layout
-	if j := l.jobs[sj.ID]; j != nil && j.stageAt(1) != nil {
-		layout = j.stageAt(1).layout
+	if job := l.jobs[sj.ID]; job != nil && job.stageAt(1) != nil {
+		layout = job.stageAt(1).layout
 	}
 	v.Stats.Items = v.CountItems(layout)
-	if j := l.jobs[sj.ID]; j != nil {
-		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
-		v.Stats.Time.Add(j.time)
-		v.CutOff, v.Programs = j.cutOff, l.programsOf(j)
-		for _, k := range j.openStages {
-			l.addRunning(&v, k, at)
-			if v.Unable == nil && len(k.excluded)+len(k.executors.excluded) > 0 {
-				v.Unable = l.unfit(&batch{stage: k, excluded: k.executors.excluded})
+	if job := l.jobs[sj.ID]; job != nil {
+		v.Stats.Running, v.Stats.Wasted = int64(job.leases), job.wasted
+		v.Stats.Time.Add(job.time)
+		v.CutOff, v.Programs = job.cutOff, l.programsOf(job)
+		for _, stage := range job.openStages {
+			l.addRunning(&v, stage, at)
+			if v.Unable == nil && len(stage.excluded)+len(stage.executors.excluded) > 0 {
+				v.Unable = l.unfit(&batch{stage: stage, excluded: stage.executors.excluded})
 			}
 		}
-		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
-		k := j.oldest()
-		v.Stats.Stream = k.stream
-		if x := k.keeper(); x != nil {
+		v.Stats.Remaining = l.remaining(job, v.Stats.Remaining)
+		stage := job.oldest()
+		v.Stats.Stream = stage.stream
+		if lease := stage.keeper(); lease != nil {
 			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
 			// the new attempt's status.
-			if v.Stats.Status = x.read.GetStatus(); x.batch.tries == 1 {
-				v.Stats.Status = k.status
+			if v.Stats.Status = lease.read.GetStatus(); lease.batch.tries == 1 {
+				v.Stats.Status = stage.status
 			}
 		}
 	}
@@ -62,8 +62,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 // recently, is cordoned, or is a gossip member.
 func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	var list []why.Worker
-	for _, w := range l.fleet.All() {
-		list = append(list, why.WorkerOf(w, max(at, l.now)))
+	for _, worker := range l.fleet.All() {
+		list = append(list, why.WorkerOf(worker, max(at, l.now)))
 	}
 	for _, id := range l.state.Cordoned {
 		if l.fleet.Get(id) == nil {
@@ -77,8 +77,8 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 
 // Worker returns a view of a worker as of the given time.
 func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
-	if w := l.fleet.Get(id); w != nil {
-		return why.WorkerOf(w, max(at, l.now)), true
+	if worker := l.fleet.Get(id); worker != nil {
+		return why.WorkerOf(worker, max(at, l.now)), true
 	}
 	return why.Worker{}, false
 }
@@ -86,34 +86,34 @@ func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 // Explain returns why a job's batches are waiting, the most immediate reason first. The list is
 // empty if the job has ended or no batch waits.
 func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
-	j := l.jobs[id]
-	if j == nil {
+	job := l.jobs[id]
+	if job == nil {
 		return nil
 	}
-	if j.failing != nil {
+	if job.failing != nil {
 		return []why.Reason{{Kind: why.Failing}}
 	}
-	k := l.neediest(j)
-	if r := l.blocked(k); r.Kind != why.Nothing {
+	stage := l.neediest(job)
+	if r := l.blocked(stage); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
 	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
-	for _, x := range k.batches.List {
-		switch t := x.Value; {
-		case t.phase == batchLeased:
+	for _, x := range stage.batches.List {
+		switch batch := x.Value; {
+		case batch.phase == batchLeased:
 			leased++
-		case t.phase == batchSuspect:
+		case batch.phase == batchSuspect:
 			suspects++
 		// Don't count this batch as waiting, because it will not be retried.
-		case t.usedUp() && k.job.leases > 0:
-		case t.retryAt > l.now:
+		case batch.usedUp() && stage.job.leases > 0:
+		case batch.retryAt > l.now:
 			failed++
-			if t.retryAt < first {
-				first, lastError = t.retryAt, t.lastErr.reason
+			if batch.retryAt < first {
+				first, lastError = batch.retryAt, batch.lastErr.reason
 			}
 		}
 	}
-	if n := len(l.awaited); n > 0 && k.withheld > 0 {
+	if n := len(l.awaited); n > 0 && stage.withheld > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Gathering, N: n, For: l.awaitBy.Sub(l.now)})
 	}
 	if failed > 0 {
@@ -122,95 +122,95 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if suspects > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Suspect, N: suspects})
 	}
-	if next := l.next(k); next != nil {
+	if next := l.next(stage); next != nil {
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
-	} else if k.unpacked {
+	} else if stage.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
-	} else if k.hasUnleased() && k.withheld == 0 && l.mayAwaitReader(k) {
+	} else if stage.hasUnleased() && stage.withheld == 0 && l.mayAwaitReader(stage) {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
-	} else if leased > 0 && k.role != roleStream { // a stream with a lease counts as running, not as waiting
-		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
-	} else if len(reasons) == 0 && k.isFed() && j.leases > 0 { // the stage waits for records from a running batch
-		reasons = append(reasons, why.Reason{Kind: why.Leased, N: j.leases})
+	} else if leased > 0 && stage.role != roleStream { // a stream with a lease counts as running, not as waiting
+		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + job.leases - stage.leases})
+	} else if len(reasons) == 0 && stage.isFed() && job.leases > 0 { // the stage waits for records from a running batch
+		reasons = append(reasons, why.Reason{Kind: why.Leased, N: job.leases})
 	}
-	if n := k.index; n > 0 && j.awaitsInputs(n+1) {
-		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
+	if n := stage.index; n > 0 && job.awaitsInputs(n+1) {
+		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(stage.job.Plan, n+1), N: int(stage.durable.Done.Size), M: int(stage.durable.Width)})
 	}
 	return reasons
 }
 
 // mayAwaitReader reports whether a slow reader of the result is the only possible reason why the stage's free
 // positions are not leased.
-func (l *Ledger) mayAwaitReader(k *stage) bool {
-	if k.inPipeline() {
-		return k.consumer() == nil && l.readable(k) < 0
+func (l *Ledger) mayAwaitReader(stage *stage) bool {
+	if stage.inPipeline() {
+		return stage.consumer() == nil && l.readable(stage) < 0
 	}
-	return k.role != roleStream
+	return stage.role != roleStream
 }
 
 // neediest returns the open stage that best explains why a job is waiting. Its first choice is a stage that waits
 // for a worker. Its second choice is a stage that waits for anything except its own running leases.
-func (l *Ledger) neediest(j *job) *stage {
-	if j.oldest().inPipeline() {
-		return cmp.Or(j.firstOffered(), j.findStage(func(k *stage) bool { return k.withheld > 0 }), l.bottleneck(j))
+func (l *Ledger) neediest(job *job) *stage {
+	if job.oldest().inPipeline() {
+		return cmp.Or(job.firstOffered(), job.findStage(func(stage *stage) bool { return stage.withheld > 0 }), l.bottleneck(job))
 	}
-	waits := func(k *stage) bool { return k.hasUnleased() || len(k.batches.List) > k.leasedBatches() }
-	return cmp.Or(j.firstOffered(), j.findStage(waits), j.oldest())
+	waits := func(stage *stage) bool { return stage.hasUnleased() || len(stage.batches.List) > stage.leasedBatches() }
+	return cmp.Or(job.firstOffered(), job.findStage(waits), job.oldest())
 }
 
 // leasedBatches returns the number of the stage's leases, not counting duplicates from speculative execution.
-func (k *stage) leasedBatches() int { return k.leases - len(k.duplicates) }
+func (stage *stage) leasedBatches() int { return stage.leases - len(stage.duplicates) }
 
 // awaitsInputs reports whether the given stage exists, reads the outputs of other stages, and has not begun.
-func (j *job) awaitsInputs(index int) bool {
-	if index >= len(j.Stages) || plan.Scans(j.StagePlan(index)) {
+func (job *job) awaitsInputs(index int) bool {
+	if index >= len(job.Stages) || plan.Scans(job.StagePlan(index)) {
 		return false
 	}
-	return j.stageAt(index) == nil && !j.Stages[index].Complete()
+	return job.stageAt(index) == nil && !job.Stages[index].Complete()
 }
 
 // hasUnleased reports whether the stage has necessary work without a lease: free positions, or a batch that is
 // ready to run.
-func (k *stage) hasUnleased() bool {
-	last := k.enoughAt()
-	return k.free.Size > 0 && k.free.List[0].From <= last || len(k.ready) > 0 && k.ready[0].from <= last
+func (stage *stage) hasUnleased() bool {
+	last := stage.enoughAt()
+	return stage.free.Size > 0 && stage.free.List[0].From <= last || len(stage.ready) > 0 && stage.ready[0].from <= last
 }
 
 // next returns the stage's next batch to lease, or nil.
-func (l *Ledger) next(k *stage) *batch {
-	for _, t := range k.ready {
-		if l.leasable(t) {
-			return t
+func (l *Ledger) next(stage *stage) *batch {
+	for _, batch := range stage.ready {
+		if l.leasable(batch) {
+			return batch
 		}
 	}
-	if from, to, ok := l.uncut(k); ok {
-		return &batch{stage: k, kind: k.kind(), from: from, to: to, uncut: true}
+	if from, to, ok := l.uncut(stage); ok {
+		return &batch{stage: stage, kind: stage.kind(), from: from, to: to, uncut: true}
 	}
-	if l.lacksExecutor(k) {
-		return k.newExecutor()
+	if l.lacksExecutor(stage) {
+		return stage.newExecutor()
 	}
 	return nil
 }
 
 // explainWorkers returns the reasons why no worker takes a batch. It uses the same check (fit) as granting a lease
 // does.
-func (l *Ledger) explainWorkers(t *batch) []why.Reason {
+func (l *Ledger) explainWorkers(batch *batch) []why.Reason {
 	var reasons []why.Reason
 	attached := 0
-	for _, w := range l.fleet.All() {
-		if !w.Attached || t.stage.group.isForOthers(w) {
+	for _, worker := range l.fleet.All() {
+		if !worker.Attached || batch.stage.group.isForOthers(worker) {
 			continue
 		}
 		attached++
-		r := l.fit(t, w)
-		if r.Kind == why.Nothing && w.Demand() == workers.Ahead {
+		r := l.fit(batch, worker)
+		if r.Kind == why.Nothing && worker.Demand() == workers.Ahead {
 			// The batch would fit, but the worker has no free slot, and another batch comes first.
 			r.Kind = why.Busy
 		}
 		if r.Kind == why.Nothing {
 			continue
 		}
-		if r.Kind == why.Busy && l.starves(t, w) {
+		if r.Kind == why.Busy && l.starves(batch, worker) {
 			r.Kind = why.Streaming
 		}
 		i := slices.IndexFunc(reasons, func(x why.Reason) bool { return x.Kind == r.Kind && x.Name == r.Name })
@@ -233,10 +233,10 @@ func (l *Ledger) explainWorkers(t *batch) []why.Reason {
 
 // unfit returns the workers that are excluded from a batch, sorted by name. It omits a detached worker, unless the
 // worker's exclusion applies to its whole pool.
-func (l *Ledger) unfit(t *batch) (list []why.Unfit) {
-	for _, x := range slices.Concat(t.stage.excluded, t.excluded) {
-		w := l.fleet.Get(x.worker)
-		if matters := x.pool != nil || w != nil && w.Attached; matters && x.reason != "" {
+func (l *Ledger) unfit(batch *batch) (list []why.Unfit) {
+	for _, x := range slices.Concat(batch.stage.excluded, batch.excluded) {
+		worker := l.fleet.Get(x.worker)
+		if matters := x.pool != nil || worker != nil && worker.Attached; matters && x.reason != "" {
 			list = append(list, why.Unfit{Worker: x.worker, Reason: x.reason})
 		}
 	}

@@ -40,45 +40,45 @@ func (f *failing) lastBefore(index int) plan.Position {
 
 // failAt fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
 // have finished their running batches.
-func (l *Ledger) failAt(t *batch, fault *facts.Fault) {
-	k, j, r := t.stage, t.stage.job, t.rangeOf()
-	if isFirst := !j.failing.blocks() && r.From <= j.failing.lastBefore(r.Stage); isFirst {
-		beforeLimit := k.plan.GetFeeds() && j.StagePlan(j.PipelineEnd(k.index)).PrefixLimit != nil
-		if waits := k.isFed() && j.runsBefore(k.index); !waits && !beforeLimit {
-			l.endJob(j, state.PhaseFailed, fault)
+func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
+	stage, job, r := batch.stage, batch.stage.job, batch.rangeOf()
+	if isFirst := !job.failing.blocks() && r.From <= job.failing.lastBefore(r.Stage); isFirst {
+		beforeLimit := stage.plan.GetFeeds() && job.StagePlan(job.PipelineEnd(stage.index)).PrefixLimit != nil
+		if waits := stage.isFed() && job.runsBefore(stage.index); !waits && !beforeLimit {
+			l.endJob(job, state.PhaseFailed, fault)
 			return
 		}
-		if j.failing = (&failing{r, fault, beforeLimit}); !beforeLimit {
-			l.failIn(j, failureWait)
+		if job.failing = (&failing{r, fault, beforeLimit}); !beforeLimit {
+			l.failIn(job, failureWait)
 		}
 	}
-	l.cancelRange(k, r.From, r.To, "the job fails")
-	l.requeue(j)
+	l.cancelRange(stage, r.From, r.To, "the job fails")
+	l.requeue(job)
 }
 
 // checkFailing ends a job that has a pending failure, once there are no more batches to wait for.
-func (l *Ledger) checkFailing(j *job) {
-	switch f := j.failing; {
+func (l *Ledger) checkFailing(job *job) {
+	switch f := job.failing; {
 	case f == nil:
-	case f.beforeLimit && j.Stages[f.Stage].Complete():
-		j.failing = nil
-	case f.beforeLimit && !slices.ContainsFunc(j.openStages, l.maySucceed), f.blocks() && !j.runsBefore(f.Stage):
-		l.failIn(j, 0)
+	case f.beforeLimit && job.Stages[f.Stage].Complete():
+		job.failing = nil
+	case f.beforeLimit && !slices.ContainsFunc(job.openStages, l.maySucceed), f.blocks() && !job.runsBefore(f.Stage):
+		l.failIn(job, 0)
 	}
 }
 
 // failIn schedules the end of a job that has a pending failure. When the delay has passed, the job ends, unless
 // the failure was replaced or cleared in the meantime.
-func (l *Ledger) failIn(j *job, delay time.Duration) {
-	f := j.failing
-	l.scheduleJob(j, l.now.Add(delay), func(j *job) {
-		if j.failing == f {
-			l.endJob(j, state.PhaseFailed, f.fault)
+func (l *Ledger) failIn(failed *job, delay time.Duration) {
+	f := failed.failing
+	l.scheduleJob(failed, l.now.Add(delay), func(job *job) {
+		if job.failing == f {
+			l.endJob(job, state.PhaseFailed, f.fault)
 		}
 	})
 }
 
 // runsBefore reports whether a stage before the given one has a lease.
-func (j *job) runsBefore(index int) bool {
-	return j.findStage(func(k *stage) bool { return k.index < index && k.leases > 0 }) != nil
+func (job *job) runsBefore(index int) bool {
+	return job.findStage(func(stage *stage) bool { return stage.index < index && stage.leases > 0 }) != nil
 }

@@ -90,169 +90,169 @@ func reasonOf(f *pb.Failure) string {
 }
 
 // fail records a failed attempt and its slot time, and decides what happens to its batch.
-func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
-	t, k, row := x.batch, x.batch.stage, failures[e.class]
-	if l.jobs[k.job.ID] != k.job || x.duplicate {
+func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
+	batch, stage, row := lease.batch, lease.batch.stage, failures[e.class]
+	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
-	if each := took / time.Duration(max(x.slots, 1)); e.class == plan.ClassNoRoom {
-		k.meter.FoundNoRoom(each, reasonOf(e.failure))
+	if each := took / time.Duration(max(lease.slots, 1)); e.class == plan.ClassNoRoom {
+		stage.meter.FoundNoRoom(each, reasonOf(e.failure))
 	} else {
-		k.meter.Failed(each)
+		stage.meter.Failed(each)
 	}
-	e.worker, e.attempt = x.worker.Worker, t.tries
-	isRun := t.kind == plan.KindProcess && t.failedAsRun(e)
-	if isRun && !t.repeatsRun(e.class) {
-		k.job.time.Retried += took
-		l.lastRunFailed(t, x.worker, e)
+	e.worker, e.attempt = lease.worker.Worker, batch.tries
+	isRun := batch.kind == plan.KindProcess && batch.failedAsRun(e)
+	if isRun && !batch.repeatsRun(e.class) {
+		stage.job.time.Retried += took
+		l.lastRunFailed(batch, lease.worker, e)
 		return
 	}
 	l.totals.countFailure(e.class)
-	if !plan.OfWorker(e.class) && !t.runsOnce() {
-		x.noteCalled()
+	if !plan.OfWorker(e.class) && !batch.runsOnce() {
+		lease.noteCalled()
 	}
 	if row.blames {
-		l.blameWorker(x.worker, t)
+		l.blameWorker(lease.worker, batch)
 	}
-	l.remember(t, e)
-	spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
+	l.remember(batch, e)
+	spends := row.spends && (!row.free || batch.lost > l.cfg.MaxLost)
 	if !isOfSharedDisk(e.failure) {
-		l.exclude(t, x.worker, e)
+		l.exclude(batch, lease.worker, e)
 		// Don't suspect the host after a single lost worker, which is normal.
-		if spends || !row.free || t.lost >= isolateAfter {
-			l.doubtHost(t, x.worker, e.class)
+		if spends || !row.free || batch.lost >= isolateAfter {
+			l.doubtHost(batch, lease.worker, e.class)
 		}
 	}
-	counted, kind := row.outage && !isRun && t.countsForBreaker(), t.kind
+	counted, kind := row.outage && !isRun && batch.countsForBreaker(), batch.kind
 	if counted {
-		l.updateBreaker(t, e.failure)
+		l.updateBreaker(batch, e.failure)
 	}
 	switch {
 	// Don't log a failure from a full disk, because the log may be on that same disk.
 	case e.class == plan.ClassNoRoom:
-		l.decide(t, e.class, false)
-	case !counted || k.breaker.until == 0:
-		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
-		l.decide(t, e.class, spends)
+		l.decide(batch, e.class, false)
+	case !counted || stage.breaker.until == 0:
+		l.logFailure(batch, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
+		l.decide(batch, e.class, spends)
 	// The breaker is open, so retry the batch without spending an attempt. The phase is checked because the
 	// breaker may have failed the job.
-	case t.phase == batchUndecided:
-		l.makeReady(t)
+	case batch.phase == batchUndecided:
+		l.makeReady(batch)
 	}
 	if row.excludes == fromStage {
-		l.checkStageExcluded(k)
+		l.checkStageExcluded(stage)
 	}
-	if t.kind == plan.KindHalve && kind != plan.KindHalve {
-		k.job.time.Bisected += took
+	if batch.kind == plan.KindHalve && kind != plan.KindHalve {
+		stage.job.time.Bisected += took
 	} else {
-		k.job.time.Retried += took
+		stage.job.time.Retried += took
 	}
-	l.requeue(k.job)
+	l.requeue(stage.job)
 }
 
 // blameWorker counts a failure against a worker, unless the batch failed on another worker before.
-func (l *Ledger) blameWorker(w *workers.Worker, t *batch) {
-	original := batchOf{t.stage.job.ID, t.ancestor()}
-	if before := t.lastErr.worker; before != "" && before != w.Worker {
-		l.fleet.Excuse(w, original)
+func (l *Ledger) blameWorker(worker *workers.Worker, batch *batch) {
+	original := batchOf{batch.stage.job.ID, batch.ancestor()}
+	if before := batch.lastErr.worker; before != "" && before != worker.Worker {
+		l.fleet.Excuse(worker, original)
 		return
 	}
-	if quarantined := l.fleet.Fail(w, original, t.stage.othersSucceed(w), l.now); quarantined {
-		l.recallWaiting(w, "the worker is in quarantine")
-		l.scheduleCheck(w)
-		l.notifyWorker(w)
+	if quarantined := l.fleet.Fail(worker, original, batch.stage.othersSucceed(worker), l.now); quarantined {
+		l.recallWaiting(worker, "the worker is in quarantine")
+		l.scheduleCheck(worker)
+		l.notifyWorker(worker)
 	}
 }
 
 // remember adds a failed attempt to the batch's history.
-func (l *Ledger) remember(t *batch, e attemptError) {
+func (l *Ledger) remember(batch *batch, e attemptError) {
 	row := failures[e.class]
 	// The only allowed attempt is not used up if the worker couldn't even start the program.
-	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class)
+	batch.ran = batch.ran || batch.runsOnce() && !plan.OfWorker(e.class)
 	if row.free {
-		t.lost++
-		t.isolated = t.isolated || t.lost >= isolateAfter
+		batch.lost++
+		batch.isolated = batch.isolated || batch.lost >= isolateAfter
 	} else if e.class != plan.ClassNoRoom { // the worker survived, so reset the count of losses
-		t.lost, t.isolated = 0, false
+		batch.lost, batch.isolated = 0, false
 	}
 	switch {
 	case row.ends:
-		t.lastErr = e
+		batch.lastErr = e
 	// A full disk says nothing about the batch, so keep the batch's earlier error.
 	case e.class == plan.ClassNoRoom:
-		t.noRoom = l.withWorker(e)
+		batch.noRoom = l.withWorker(e)
 	// Prefer the processing error that started the search for the bad record.
-	case plan.SearchesBadRecord(t.kind):
-		if plan.Replaces(t.lastErr.class, row.spends) {
-			t.lastErr = e
+	case plan.SearchesBadRecord(batch.kind):
+		if plan.Replaces(batch.lastErr.class, row.spends) {
+			batch.lastErr = e
 		}
 	// Keep the details of the earlier error, because they name the bad record.
-	case t.indivisible && e.class != plan.ClassUnavailable:
-		e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt
-		t.lastErr = e
+	case batch.indivisible && e.class != plan.ClassUnavailable:
+		e.failure, e.attempt = batch.lastErr.failure, batch.lastErr.attempt
+		batch.lastErr = e
 	default:
-		t.lastErr = e
+		batch.lastErr = e
 	}
 	if e.class != plan.ClassNoRoom {
-		t.firstFailure = cmp.Or(t.firstFailure, l.now)
+		batch.firstFailure = cmp.Or(batch.firstFailure, l.now)
 	}
 	if e.class != plan.ClassNoRoom && !plan.OfWorker(e.class) {
-		t.noRoom = attemptError{}
+		batch.noRoom = attemptError{}
 	}
 }
 
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
-func (l *Ledger) decide(t *batch, class plan.Class, spends bool) {
+func (l *Ledger) decide(batch *batch, class plan.Class, spends bool) {
 	switch row := failures[class]; {
 	case row.ends:
-		l.failJobBy(t, FailedForGood)
-	case class == plan.ClassNoRoom && t.usedUp():
-		l.failForRoom(t, noSecondAttempt)
-	case class == plan.ClassNoRoom && isOfSharedDisk(t.noRoom.failure):
-		l.awaitRoom(t)
-	case spends && t.stage.job.overBudget():
-		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
+		l.failJobBy(batch, FailedForGood)
+	case class == plan.ClassNoRoom && batch.usedUp():
+		l.failForRoom(batch, noSecondAttempt)
+	case class == plan.ClassNoRoom && isOfSharedDisk(batch.noRoom.failure):
+		l.awaitRoom(batch)
+	case spends && batch.stage.job.overBudget():
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)+overBudget))
 	// An outage is not caused by a bad record, so fail the job instead of setting records aside.
-	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)):
-		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
-	case t.usedUp():
-		l.abandon(t)
-	case class == plan.ClassExpired && spends && l.exhausted(t): // no record is known to be bad, so none is set aside
-		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
-	case class == plan.ClassKilledMemory && t.hasHalves():
-		l.split(t, []int64{int64(t.from+t.to) / 2})
-	case row.halves && !t.failedAsRun(t.lastErr) && l.shouldHalve(t):
-		l.changeKind(t, plan.KindHalve)
+	case class == plan.ClassUnavailable && (batch.usedUp() || l.exhausted(batch)):
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
+	case batch.usedUp():
+		l.abandon(batch)
+	case class == plan.ClassExpired && spends && l.exhausted(batch): // no record is known to be bad, so none is set aside
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
+	case class == plan.ClassKilledMemory && batch.hasHalves():
+		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
+	case row.halves && !batch.failedAsRun(batch.lastErr) && l.shouldHalve(batch):
+		l.changeKind(batch, plan.KindHalve)
 	default:
-		l.retry(t, spends)
+		l.retry(batch, spends)
 	}
 }
 
 // retry schedules another attempt at the same batch, without splitting it, if the batch has an attempt left.
-func (l *Ledger) retry(t *batch, spends bool) {
+func (l *Ledger) retry(batch *batch, spends bool) {
 	switch {
-	case t.lastErr.class == plan.ClassKilledMemory && t.slots != allSlots:
+	case batch.lastErr.class == plan.ClassKilledMemory && batch.slots != allSlots:
 		// Give the batch all slots, so that it has all of a worker's memory.
-		t.slots = allSlots
-		l.makeReady(t)
+		batch.slots = allSlots
+		l.makeReady(batch)
 	case !spends:
-		l.makeReady(t)
-	case l.exhausted(t):
-		l.giveUp(t)
+		l.makeReady(batch)
+	case l.exhausted(batch):
+		l.giveUp(batch)
 	default:
-		l.backOff(t)
+		l.backOff(batch)
 	}
-	l.checkExcluded(t)
+	l.checkExcluded(batch)
 }
 
 // logFailure counts a failure and records it in the log. A failed merge is not logged, because its inputs still
 // exist and nothing is lost.
-func (l *Ledger) logFailure(t *batch, f *facts.RangeFailed) {
+func (l *Ledger) logFailure(batch *batch, f *facts.RangeFailed) {
 	if f.Spends {
-		t.spent++
+		batch.spent++
 	}
-	if t.stage.role != roleMerge && (f.Spends || f.Detail != nil) {
-		f.Range = t.rangeOf().Proto()
+	if batch.stage.role != roleMerge && (f.Spends || f.Detail != nil) {
+		f.Range = batch.rangeOf().Proto()
 		l.record(f)
 	}
 }
@@ -264,18 +264,18 @@ type batchOf struct {
 }
 
 // ancestor returns the number of the original batch: the batch itself, or the batch that it was split from.
-func (t *batch) ancestor() uint32 {
-	if t.partOf > 0 {
-		return t.partOf
+func (batch *batch) ancestor() uint32 {
+	if batch.partOf > 0 {
+		return batch.partOf
 	}
-	return t.number
+	return batch.number
 }
 
-// othersSucceed reports whether another worker has finished a batch of the stage since w began to
+// othersSucceed reports whether another worker has finished a batch of the stage since this worker began to
 // fail.
-func (k *stage) othersSucceed(w *workers.Worker) bool {
-	for _, s := range k.recent {
-		if s.worker != nil && s.worker != w && s.at >= w.FailingSince() {
+func (stage *stage) othersSucceed(worker *workers.Worker) bool {
+	for _, s := range stage.recent {
+		if s.worker != nil && s.worker != worker && s.at >= worker.FailingSince() {
 			return true
 		}
 	}
@@ -283,37 +283,37 @@ func (k *stage) othersSucceed(w *workers.Worker) bool {
 }
 
 // recallWaiting asks a worker to return all leases that it has not started.
-func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
-	for _, x := range l.loads[w].leases {
-		if l.mayRecall(x) && w.Attached {
-			l.recallLease(x, reason)
+func (l *Ledger) recallWaiting(worker *workers.Worker, reason string) {
+	for _, lease := range l.loads[worker].leases {
+		if l.mayRecall(lease) && worker.Attached {
+			l.recallLease(lease, reason)
 		}
 	}
 }
 
 // exclude bars a worker from the batch that has just failed on it, or from the batch's whole stage.
-func (l *Ledger) exclude(t *batch, w *workers.Worker, e attemptError) {
+func (l *Ledger) exclude(batch *batch, worker *workers.Worker, e attemptError) {
 	row := failures[e.class]
-	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
+	x := exclusion{worker: worker.Worker, pool: l.poolOf(worker), incarnation: worker.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
 		causes: e.failure.GetNotes()}
 	switch row.excludes {
 	case fromBatch:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
-		l.excludeFromBatch(t, x)
+		l.excludeFromBatch(batch, x)
 	case fromInput:
-		l.excludeFromBatch(t, x)
+		l.excludeFromBatch(batch, x)
 	case fromStage:
-		t.stage.excluded.add(x)
-		l.excluding[t.stage.job.ID] = true
+		batch.stage.excluded.add(x)
+		l.excluding[batch.stage.job.ID] = true
 	}
 }
 
 // excludeFromBatch adds an exclusion to a batch, and sets a timer for its end.
-func (l *Ledger) excludeFromBatch(t *batch, x exclusion) {
-	t.excluded.add(x)
-	l.excluding[t.stage.job.ID] = true
+func (l *Ledger) excludeFromBatch(batch *batch, x exclusion) {
+	batch.excluded.add(x)
+	l.excluding[batch.stage.job.ID] = true
 	if x.until != plan.Never {
-		l.schedule(x.until, func() { l.batchDue(t) })
+		l.schedule(x.until, func() { l.batchDue(batch) })
 	}
 }
 
@@ -323,56 +323,56 @@ const FailedForGood = "a batch failed for good"
 
 const overBudget = ", and the job has used up its retry budget"
 
-func spentReason(t *batch) string {
+func spentReason(batch *batch) string {
 	times := ""
-	if t.spent > 1 {
-		times = fmt.Sprintf(" %d times", t.spent)
+	if batch.spent > 1 {
+		times = fmt.Sprintf(" %d times", batch.spent)
 	}
-	if t.lastErr.class == plan.ClassExpired && t.lost > 0 {
+	if batch.lastErr.class == plan.ClassExpired && batch.lost > 0 {
 		return fmt.Sprintf("a batch was lost with its worker %s in a row (the last was %s, which died or stopped responding); the batch may be taking workers down",
-			why.Count(int(t.lost), "time", "times"), t.lastErr.worker)
+			why.Count(int(batch.lost), "time", "times"), batch.lastErr.worker)
 	}
 	// No worker has reported this timeout: the ledger itself stopped the attempt.
-	if t.lastErr.class == plan.ClassKilledTime && t.lastErr.failure == nil && t.lastErr.reason != "" {
-		times += ": " + t.lastErr.reason
+	if batch.lastErr.class == plan.ClassKilledTime && batch.lastErr.failure == nil && batch.lastErr.reason != "" {
+		times += ": " + batch.lastErr.reason
 	}
 	return "a batch failed" + times
 }
 
 // failJobAs is like failJobBy, but takes the reason as a note.
-func (l *Ledger) failJobAs(t *batch, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
+func (l *Ledger) failJobAs(batch *batch, cause *pb.Note) { l.failJobBy(batch, cause.Text, cause) }
 
 // failJobBy fails a job because of a failed batch. If the job may reach its LIMIT without that batch, the batch is
 // parked instead, and the job continues.
-func (l *Ledger) failJobBy(t *batch, reason string, causes ...*pb.Note) {
-	if t.unneeded() {
-		l.park(t, batchParked)
+func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
+	if batch.unneeded() {
+		l.park(batch, batchParked)
 		return
 	}
-	k, last := t.stage, &t.lastErr
-	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.attempts() || k.job.overBudget()}
+	stage, last := batch.stage, &batch.lastErr
+	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: batch.spent >= stage.attempts() || stage.job.overBudget()}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
-	if t.lastCall && k.calls().GetRetries() == 0 {
+	if batch.lastCall && stage.calls().GetRetries() == 0 {
 		fault.Spent = false
 	}
-	t.describeIn(fault)
-	if first := l.firstCause(t); first != nil {
+	batch.describeIn(fault)
+	if first := l.firstCause(batch); first != nil {
 		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1
 	}
-	fault.Detail = t.blameLoneHost(fault.Detail)
-	l.failAt(t, fault)
+	fault.Detail = batch.blameLoneHost(fault.Detail)
+	l.failAt(batch, fault)
 }
 
 // firstCause returns the first logged error of a batch, which is usually the cause of the later
 // ones. It returns nil if there is none, or if the last error says more.
-func (l *Ledger) firstCause(t *batch) *state.Failure {
-	x := t.stage.durable.Failed.Get(t.from, t.to)
+func (l *Ledger) firstCause(batch *batch) *state.Failure {
+	x := batch.stage.durable.Failed.Get(batch.from, batch.to)
 	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
 	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker }
-	switch last := t.lastErr.class; {
+	switch last := batch.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case failures[last].ends || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
+	case failures[last].ends || last == plan.ClassCrashed || batch.indivisible: // the last error is final, or names the bad record
 		return nil
 	// The last error is the real cause: without the outage or the full disk, the job might have continued.
 	case last == plan.ClassUnavailable, last == plan.ClassNoRoom:
@@ -385,46 +385,48 @@ func (l *Ledger) firstCause(t *batch) *state.Failure {
 
 // unneeded reports whether the job may be able to finish without this batch, because earlier batches may satisfy
 // its LIMIT.
-func (t *batch) unneeded() bool { return t.stage.limited() && t.from > t.stage.durable.Front }
+func (batch *batch) unneeded() bool {
+	return batch.stage.limited() && batch.from > batch.stage.durable.Front
+}
 
 // unpark retries a failed batch that was parked, once it turns out that the job's LIMIT needs the batch.
-func (l *Ledger) unpark(k *stage) {
-	if i := k.batches.After(k.durable.Front); i < len(k.batches.List) {
-		if t := k.batches.List[i].Value; t.phase == batchParked && t.from == k.durable.Front {
-			l.makeReady(t)
-			l.checkExcluded(t)
+func (l *Ledger) unpark(stage *stage) {
+	if i := stage.batches.After(stage.durable.Front); i < len(stage.batches.List) {
+		if batch := stage.batches.List[i].Value; batch.phase == batchParked && batch.from == stage.durable.Front {
+			l.makeReady(batch)
+			l.checkExcluded(batch)
 		}
 	}
 }
 
 // describeIn fills in the fields of a fault that identify the batch.
-func (t *batch) describeIn(f *facts.Fault) {
+func (batch *batch) describeIn(f *facts.Fault) {
 	const maxInputs = 100 // the most input splits that are kept for replaying the batch
-	splits := t.splits()
-	f.Kind, f.Range, f.Batch, f.Attempt = t.purpose(), t.rangeOf().Proto(), t.number, max(t.lastErr.attempt, 1)
+	splits := batch.splits()
+	f.Kind, f.Range, f.Batch, f.Attempt = batch.purpose(), batch.rangeOf().Proto(), batch.number, max(batch.lastErr.attempt, 1)
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
 // purpose returns the batch's original kind, even while the batch is being halved or set aside.
-func (t *batch) purpose() plan.Kind {
-	if plan.SearchesBadRecord(t.kind) {
+func (batch *batch) purpose() plan.Kind {
+	if plan.SearchesBadRecord(batch.kind) {
 		return plan.KindProcess
 	}
-	return t.kind
+	return batch.kind
 }
 
 // backOff delays a batch's next attempt, with exponential backoff. If the batch was split from a batch that had no
 // attempts left, it gets the shortest delay.
-func (l *Ledger) backOff(t *batch) {
+func (l *Ledger) backOff(batch *batch) {
 	wait := l.cfg.BackoffMax
-	if n := max(t.spent, 1) - 1; t.inherited >= t.stage.attempts() {
+	if n := max(batch.spent, 1) - 1; batch.inherited >= batch.stage.attempts() {
 		wait = l.cfg.BackoffMin
-	} else if t.stage.endless() { // keep the delay short, because the whole stream waits
+	} else if batch.stage.endless() { // keep the delay short, because the whole stream waits
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)
 	}
-	l.delay(t, l.jitter(wait))
+	l.delay(batch, l.jitter(wait))
 }
 
 // jitter returns a random duration up to d. It uses the step's seed and the SplitMix64 finalizer.
@@ -440,80 +442,80 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 // worker is no longer available.
 func (l *Ledger) checkAllExcluded() {
 	for _, id := range slices.Sorted(maps.Keys(l.excluding)) {
-		for _, k := range l.jobs[id].openStages {
-			l.checkStageExcluded(k)
+		for _, stage := range l.jobs[id].openStages {
+			l.checkStageExcluded(stage)
 		}
 	}
 }
 
-func (l *Ledger) checkStageExcluded(k *stage) {
-	uncut := &batch{stage: k, kind: k.kind()}
-	l.checkDoubt(k.doubt, uncut)
-	l.checkDoubt(k.job.doubt, uncut)
+func (l *Ledger) checkStageExcluded(stage *stage) {
+	uncut := &batch{stage: stage, kind: stage.kind()}
+	l.checkDoubt(stage.doubt, uncut)
+	l.checkDoubt(stage.job.doubt, uncut)
 	// Don't use range, because the list is emptied if the job ends.
-	for i := 0; i < len(k.batches.List); i++ {
-		l.checkExcluded(k.batches.List[i].Value)
+	for i := 0; i < len(stage.batches.List); i++ {
+		l.checkExcluded(stage.batches.List[i].Value)
 	}
 }
 
 // checkExcluded checks whether all possible workers are barred from a waiting batch. If so, it applies the
 // fallback of the least severe exclusion.
-func (l *Ledger) checkExcluded(t *batch) {
-	k := t.stage
-	if !t.pending() {
+func (l *Ledger) checkExcluded(batch *batch) {
+	stage := batch.stage
+	if !batch.pending() {
 		return
 	}
-	if l.checkDoubt(t.doubt, t); len(t.excluded)+len(k.excluded) == 0 {
+	if l.checkDoubt(batch.doubt, batch); len(batch.excluded)+len(stage.excluded) == 0 {
 		return
 	}
 	left, class := failJob, plan.ClassUnable
-	for _, x := range slices.Concat(t.excluded, k.excluded) {
+	for _, x := range slices.Concat(batch.excluded, stage.excluded) {
 		if row := failures[x.class]; row.fallback < left || row.fallback == left && x.class == plan.ClassInputGone {
 			left, class = row.fallback, x.class
 		}
 	}
-	if l.hasCandidate(t, left != tryAgain) || left != tryAgain && l.awaitedDoubt(t) != nil {
+	if l.hasCandidate(batch, left != tryAgain) || left != tryAgain && l.awaitedDoubt(batch) != nil {
 		return
 	}
 	if left == failJob {
-		if l.fitPool(t) != nil {
+		if l.fitPool(batch) != nil {
 			return
 		}
-		t.lastErr = attemptError{class: class}
-		l.failWithoutWorker(t)
+		batch.lastErr = attemptError{class: class}
+		l.failWithoutWorker(batch)
 		return
 	}
-	t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].fallback == left })
+	batch.excluded = slices.DeleteFunc(batch.excluded, func(x exclusion) bool { return failures[x.class].fallback == left })
 	l.newWork = true
-	if left == waitRoom && t.noRoom.class == plan.ClassNoRoom {
-		l.awaitRoom(t)
+	if left == waitRoom && batch.noRoom.class == plan.ClassNoRoom {
+		l.awaitRoom(batch)
 	}
-	l.checkExcluded(t) // check again: the lifted exclusions may belong to workers that have left
+	l.checkExcluded(batch) // check again: the lifted exclusions may belong to workers that have left
 }
 
 // hasCandidate reports whether any worker could run the batch. Detached workers count only if the argument away is
 // true. Workers with a full disk never count.
-func (l *Ledger) hasCandidate(t *batch, away bool) bool {
-	return l.fleet.Some(func(w *workers.Worker) bool {
-		startingHost := l.cfg.Planner != "" && !t.stage.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
-		reachable := w.Attached || away && (w.Expected || startingHost)
-		takesWork := reachable && !w.Draining && !w.Cordoned
-		if !takesWork || t.foundFull(w) {
+func (l *Ledger) hasCandidate(batch *batch, away bool) bool {
+	return l.fleet.Some(func(worker *workers.Worker) bool {
+		startingHost := l.cfg.Planner != "" && !batch.stage.group.plans && worker.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+		reachable := worker.Attached || away && (worker.Expected || startingHost)
+		takesWork := reachable && !worker.Draining && !worker.Cordoned
+		if !takesWork || batch.foundFull(worker) {
 			return false
 		}
 		// Assume that a worker that has never attached can run the batch, because its processors are still
 		// unknown.
-		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing
+		return worker.Session == 0 || l.canRun(batch, worker).Kind == why.Nothing
 	})
 }
 
 // failWithoutWorker fails a job because no worker can run one of its batches.
-func (l *Ledger) failWithoutWorker(t *batch) {
+func (l *Ledger) failWithoutWorker(batch *batch) {
 	if l.cfg.LoneWorker {
-		l.failJobBy(t, FailedForGood)
+		l.failJobBy(batch, FailedForGood)
 		return
 	}
-	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(t)))
-	first := slices.Concat(t.excluded, t.stage.excluded)[0]
-	l.failJobBy(t, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
+	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(batch)))
+	first := slices.Concat(batch.excluded, batch.stage.excluded)[0]
+	l.failJobBy(batch, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

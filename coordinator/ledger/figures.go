@@ -57,16 +57,16 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 	f.Ended, f.Failed = maps.Clone(f.Ended), maps.Clone(f.Failed)
 	// Idle time is not summed over the jobs, because their idle times overlap.
 	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free)
-	for _, j := range l.state.Jobs {
-		f.Jobs[j.PublicState()]++
+	for _, job := range l.state.Jobs {
+		f.Jobs[job.PublicState()]++
 	}
-	for _, j := range l.jobs {
-		f.Leased += j.leases
-		for _, k := range j.openStages {
-			f.Ready += len(k.ready)
+	for _, job := range l.jobs {
+		f.Leased += job.leases
+		for _, stage := range job.openStages {
+			f.Ready += len(stage.ready)
 		}
-		if j.queue != nil && !j.user.full() {
-			f.Hungry = max(f.Hungry, at.Sub(j.waitingSince))
+		if job.queue != nil && !job.user.full() {
+			f.Hungry = max(f.Hungry, at.Sub(job.waitingSince))
 		}
 	}
 	return f
@@ -84,14 +84,14 @@ type StreamFigures struct {
 
 // Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
 func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
-	for _, j := range l.state.Jobs {
-		failed := j.AwaitsRetry()
-		if !j.Settings.Stream || j.Phase.Over() && !failed {
+	for _, job := range l.state.Jobs {
+		failed := job.AwaitsRetry()
+		if !job.Settings.Stream || job.Phase.Over() && !failed {
 			continue
 		}
-		sum := why.StatsOf(j, at).Counters
-		f := StreamFigures{Job: j.ID, Failed: failed, Late: sum.GetCustom()["late"], SetAside: sum.GetRecordsSkipped()}
-		if live := l.jobs[j.ID]; live != nil && !failed && !j.Paused {
+		sum := why.StatsOf(job, at).Counters
+		f := StreamFigures{Job: job.ID, Failed: failed, Late: sum.GetCustom()["late"], SetAside: sum.GetRecordsSkipped()}
+		if live := l.jobs[job.ID]; live != nil && !failed && !job.Paused {
 			f.Lag = live.lag(at)
 		}
 		list = append(list, f)
@@ -101,13 +101,13 @@ func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
 
 // lag returns a stream's lag, as reported by its keeper. There is no reliable report while the stream has no
 // keeper, or while its keepers keep failing. The lag is then assumed to grow with the clock.
-func (j *job) lag(at plan.Time) plan.Duration {
-	k := j.oldest()
-	lag := k.stream.GetLag().AsDuration()
-	if j.queue != nil && j.leases == 0 {
-		lag += at.Sub(j.waitingSince)
+func (job *job) lag(at plan.Time) plan.Duration {
+	stage := job.oldest()
+	lag := stage.stream.GetLag().AsDuration()
+	if job.queue != nil && job.leases == 0 {
+		lag += at.Sub(job.waitingSince)
 	}
-	if batches := k.batches.List; len(batches) > 0 && batches[0].Value.firstFailure > 0 {
+	if batches := stage.batches.List; len(batches) > 0 && batches[0].Value.firstFailure > 0 {
 		lag = max(lag, at.Sub(batches[0].Value.firstFailure))
 	}
 	return lag

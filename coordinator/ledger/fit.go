@@ -13,39 +13,39 @@ import (
 )
 
 // blocked returns the reason why no batch of a stage may be leased now, or why.Nothing.
-func (l *Ledger) blocked(k *stage) why.Reason {
-	j, r := k.job, l.stageBlocked(k)
-	if r.Kind == why.Nothing && j.user.full() {
-		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
+func (l *Ledger) blocked(stage *stage) why.Reason {
+	job, r := stage.job, l.stageBlocked(stage)
+	if r.Kind == why.Nothing && job.user.full() {
+		return why.Reason{Kind: why.Quota, Name: job.user.name, N: job.user.quota}
 	}
 	return r
 }
 
 // stageBlocked is like blocked, but ignores the user's quota, so that jobs stay queued while their user is at the
 // quota.
-func (l *Ledger) stageBlocked(k *stage) why.Reason {
-	j := k.job
-	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
+func (l *Ledger) stageBlocked(stage *stage) why.Reason {
+	job := stage.job
+	due := job.Submitted.Add(job.Settings.Delay.AsDuration())
 	switch {
-	case j.failing.blocks():
+	case job.failing.blocks():
 		return why.Reason{Kind: why.Failing}
-	case j.Uploading:
+	case job.Uploading:
 		return why.Reason{Kind: why.Uploading}
-	case l.earlierOf(j) != nil:
+	case l.earlierOf(job) != nil:
 		return why.Reason{Kind: why.Earlier}
-	case j.Paused:
+	case job.Paused:
 		return why.Reason{Kind: why.Paused}
-	case j.awaitedHolder() != nil:
-		return why.Reason{Kind: why.Holder, Name: string(j.awaitedHolder().worker)}
-	case k.full() || j.leases >= l.coresFor(k):
-		return why.Reason{Kind: why.Limit, N: k.countedLeases()}
-	case l.now < due && k.scans():
+	case job.awaitedHolder() != nil:
+		return why.Reason{Kind: why.Holder, Name: string(job.awaitedHolder().worker)}
+	case stage.full() || job.leases >= l.coresFor(stage):
+		return why.Reason{Kind: why.Limit, N: stage.countedLeases()}
+	case l.now < due && stage.scans():
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
-	if l.breakerBlocks(k) {
-		return why.Reason{Kind: why.Alike, Name: k.breaker.reason, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
+	if l.breakerBlocks(stage) {
+		return why.Reason{Kind: why.Alike, Name: stage.breaker.reason, N: len(stage.breaker.failed.List), For: max(stage.breaker.until.Sub(l.now), 0)}
 	}
-	return l.awaitsRoom(k)
+	return l.awaitsRoom(stage)
 }
 
 // full reports whether the user is at the slot quota.
@@ -53,42 +53,42 @@ func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
 // fit returns the first reason why a batch can't be leased to a worker now, or why.Nothing. It is used both to
 // grant leases and to explain why a job waits.
-func (l *Ledger) fit(t *batch, w *workers.Worker) why.Reason {
-	if r := l.blocked(t.stage); r.Kind != why.Nothing {
+func (l *Ledger) fit(batch *batch, worker *workers.Worker) why.Reason {
+	if r := l.blocked(batch.stage); r.Kind != why.Nothing {
 		return r
 	}
-	if r := l.canFinish(t, w); r.Kind != why.Nothing {
+	if r := l.canFinish(batch, worker); r.Kind != why.Nothing {
 		return r
 	}
-	if t.isolated && w.Leases > 0 || t.wantsAll() && l.occupied(w) {
+	if batch.isolated && worker.Leases > 0 || batch.wantsAll() && l.occupied(worker) {
 		return why.Reason{Kind: why.Alone}
 	}
-	if l.crampedOn(t, w) {
+	if l.crampedOn(batch, worker) {
 		return why.Reason{Kind: why.Cramped}
 	}
-	if l.reservedForOthers(w, t) {
+	if l.reservedForOthers(worker, batch) {
 		return why.Reason{Kind: why.Reserved}
 	}
-	if l.needsNoSlot(t, w) || l.fillsCores(t.stage, w) {
-		return why.Reason{Kind: why.Limit, N: t.stage.job.leases}
+	if l.needsNoSlot(batch, worker) || l.fillsCores(batch.stage, worker) {
+		return why.Reason{Kind: why.Limit, N: batch.stage.job.leases}
 	}
-	if l.wouldLoadAgain(t.stage, w) {
+	if l.wouldLoadAgain(batch.stage, worker) {
 		return why.Reason{Kind: why.NotLoaded}
 	}
 	// A quarantined worker that is due for a trial batch has demand too.
-	if demand := w.Demand(); demand != workers.NoDemand {
-		if r := l.lacksRoom(t.stage, w); r.Kind != why.Nothing {
+	if demand := worker.Demand(); demand != workers.NoDemand {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind != why.Nothing {
 			return r
 		}
-		mayWait := demand != workers.Ahead || l.mayWaitAt(t, w)
-		if !mayWait || l.isolating(w) != nil {
+		mayWait := demand != workers.Ahead || l.mayWaitAt(batch, worker)
+		if !mayWait || l.isolating(worker) != nil {
 			return why.Reason{Kind: why.Busy}
 		}
 		return why.Reason{}
 	}
-	switch w.State() {
+	switch worker.State() {
 	case pb.WorkerState_WORKER_STATE_READY:
-		if r := l.lacksRoom(t.stage, w); r.Kind == why.GPUsTaken {
+		if r := l.lacksRoom(batch.stage, worker); r.Kind == why.GPUsTaken {
 			return r
 		}
 		return why.Reason{Kind: why.Busy}
@@ -106,33 +106,33 @@ func (l *Ledger) fit(t *batch, w *workers.Worker) why.Reason {
 
 // mayWaitAt reports whether a batch may be queued at a busy worker. This is not allowed on a worker that runs a
 // stream's keeper, because the batch would take the keeper's slot at the next checkpoint.
-func (l *Ledger) mayWaitAt(t *batch, w *workers.Worker) bool {
-	h := l.loads[w]
-	prefetches := !h.stalled && h.keepers == 0
-	return prefetches && t.short(w) && l.endsInTime(t, w, w.Taken/w.Slots+1)
+func (l *Ledger) mayWaitAt(batch *batch, worker *workers.Worker) bool {
+	load := l.loads[worker]
+	prefetches := !load.stalled && load.keepers == 0
+	return prefetches && batch.short(worker) && l.endsInTime(batch, worker, worker.Taken/worker.Slots+1)
 }
 
 // occupied reports whether a worker has a lease other than a stream's keeper.
-func (l *Ledger) occupied(w *workers.Worker) bool {
-	return w.Leases > 0 && w.Leases > l.loads[w].keepers
+func (l *Ledger) occupied(worker *workers.Worker) bool {
+	return worker.Leases > 0 && worker.Leases > l.loads[worker].keepers
 }
 
 // canRun returns why a worker can't run a batch even with a free slot, or why.Nothing.
-func (l *Ledger) canRun(t *batch, w *workers.Worker) why.Reason {
-	k := t.stage
-	if r := k.group.missing(w); r.Kind != why.Nothing {
+func (l *Ledger) canRun(batch *batch, worker *workers.Worker) why.Reason {
+	stage := batch.stage
+	if r := stage.group.missing(worker); r.Kind != why.Nothing {
 		return r
 	}
-	if x := k.excluded.find(w, l.now); x != nil {
+	if x := stage.excluded.find(worker, l.now); x != nil {
 		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
 	}
-	if x := t.excluded.find(w, l.now); x != nil && t.kind == plan.KindExecute {
+	if x := batch.excluded.find(worker, l.now); x != nil && batch.kind == plan.KindExecute {
 		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
-	} else if x != nil && (!plan.SearchesBadRecord(t.kind) || failures[x.class].excludes != fromBatch) {
+	} else if x != nil && (!plan.SearchesBadRecord(batch.kind) || failures[x.class].excludes != fromBatch) {
 		return why.Reason{Kind: failures[x.class].reason}
 	}
-	if d := l.awaitedDoubt(t); d != nil && d.host == w.Host {
-		return why.Reason{Kind: why.Doubted, Name: w.Host}
+	if d := l.awaitedDoubt(batch); d != nil && d.host == worker.Host {
+		return why.Reason{Kind: why.Doubted, Name: worker.Host}
 	}
 	return why.Reason{}
 }
@@ -151,12 +151,12 @@ type exclusion struct {
 	causes      []*pb.Note
 }
 
-func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
-	if x.worker != w.Worker {
+func (x *exclusion) applies(worker *workers.Worker, now plan.Time) bool {
+	if x.worker != worker.Worker {
 		return false
 	}
 	if x.until == plan.Never {
-		return x.incarnation == w.Incarnation
+		return x.incarnation == worker.Incarnation
 	}
 	return now < x.until
 }
@@ -164,9 +164,9 @@ func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
 type exclusions []exclusion
 
 // find returns the exclusion that applies to a worker now, or nil.
-func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
+func (list exclusions) find(worker *workers.Worker, now plan.Time) *exclusion {
 	for i := range list {
-		if x := &list[i]; x.applies(w, now) {
+		if x := &list[i]; x.applies(worker, now) {
 			return x
 		}
 	}
@@ -179,30 +179,30 @@ func (list *exclusions) add(x exclusion) {
 }
 
 // uncut returns the stage's first free range, and whether it may be leased.
-func (l *Ledger) uncut(k *stage) (from, to plan.Position, ok bool) {
-	if !k.inputsFit() {
+func (l *Ledger) uncut(stage *stage) (from, to plan.Position, ok bool) {
+	if !stage.inputsFit() {
 		return 0, 0, false
 	}
 	i := 0
-	if k.withheld > 0 {
-		i = k.free.After(k.withheld)
+	if stage.withheld > 0 {
+		i = stage.free.After(stage.withheld)
 	}
-	if i >= len(k.free.List) {
+	if i >= len(stage.free.List) {
 		return 0, 0, false
 	}
-	from = max(k.free.List[i].From, k.withheld)
-	to = k.wholeCalls(from, k.free.List[i].To)
-	return from, to, from < to && from <= l.readable(k)
+	from = max(stage.free.List[i].From, stage.withheld)
+	to = stage.wholeCalls(from, stage.free.List[i].To)
+	return from, to, from < to && from <= l.readable(stage)
 }
 
 // leasable reports whether a ready batch may be leased now, judging only by its position in the stage.
-func (l *Ledger) leasable(t *batch) bool {
-	k := t.stage
-	return t.from >= k.withheld && t.from <= l.readable(k) && k.inputsFit()
+func (l *Ledger) leasable(batch *batch) bool {
+	stage := batch.stage
+	return batch.from >= stage.withheld && batch.from <= l.readable(stage) && stage.inputsFit()
 }
 
 // inputsFit reports whether the stage's inputs are few and small enough to be sent in a lease.
-func (k *stage) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
+func (stage *stage) inputsFit() bool { return !stage.unpacked && !stage.tooManyInputs }
 
 // unorderedLead is the factor by which UnreadOutputs is raised for an unordered result. Such a result needs a
 // higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
@@ -211,78 +211,78 @@ const unorderedLead = 50
 // readable returns the last position at which a batch may start. In a serial stage, that is the end of the
 // previous batch. For a read-once result, it applies backpressure: if too much of the result is unread, only the
 // batch that the reader needs next may start. Outputs that were already sent don't count toward UnreadOutputs.
-func (l *Ledger) readable(k *stage) plan.Position {
-	g := k.durable
-	if k.role == roleStream {
-		return g.Front
+func (l *Ledger) readable(stage *stage) plan.Position {
+	durable := stage.durable
+	if stage.role == roleStream {
+		return durable.Front
 	}
-	if consumer := k.consumer(); consumer != nil {
-		return min(l.feedable(k, consumer), k.job.failing.lastBefore(k.index))
+	if consumer := stage.consumer(); consumer != nil {
+		return min(l.feedable(stage, consumer), stage.job.failing.lastBefore(stage.index))
 	}
-	read, most := max(k.job.Read, k.job.sent), l.cfg.UnreadOutputs
-	if k.job.Unordered(k.index) {
+	read, most := max(stage.job.Read, stage.job.sent), l.cfg.UnreadOutputs
+	if stage.job.Unordered(stage.index) {
 		most *= unorderedLead
 	}
 	// While workers hold outputs, no client may read the result (see MayLoseResult), so don't wait for a reader.
-	hasReader := g.Apart && !k.plan.GetFeeds() && !k.job.HasHolders()
-	if !hasReader || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
-		return k.enoughAt()
+	hasReader := durable.Apart && !stage.plan.GetFeeds() && !stage.job.HasHolders()
+	if !hasReader || durable.Bytes < l.cfg.UnreadBytes && len(durable.Done.List)-durable.Done.After(read) < most {
+		return stage.enoughAt()
 	}
-	if read == g.Front {
-		return g.Front
+	if read == durable.Front {
+		return durable.Front
 	}
 	return -1
 }
 
 // cutFor returns a batch that starts at the beginning of a free range, and is sized for the given worker. It
 // doesn't add the batch to the stage's batches.
-func (l *Ledger) cutFor(k *stage, w *workers.Worker, from, to plan.Position) batch {
-	ask := l.askFor(k, k.pace.of(w))
-	t := batch{stage: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
-	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
+func (l *Ledger) cutFor(stage *stage, worker *workers.Worker, from, to plan.Position) batch {
+	ask := l.askFor(stage, stage.pace.of(worker))
+	batch := batch{stage: stage, kind: stage.kind(), from: from, to: l.batchEnd(stage, from, to, ask)}
+	if ask.Speed > 0 && !l.endsInTime(&batch, worker, 1) {
 		// Size the batch for only half of the worker's remaining time, because the batch may end at a later
 		// position than requested.
-		fits := k.pace.withLink(w) * (w.Until.Sub(l.now) - endSlack).Seconds() / 2
-		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
-		t.to = min(t.to, l.batchEnd(k, from, to, ask))
+		fits := stage.pace.withLink(worker) * (worker.Until.Sub(l.now) - endSlack).Seconds() / 2
+		ask.Most = plan.Position(max(min(fits, float64(batch.to-from)), 1))
+		batch.to = min(batch.to, l.batchEnd(stage, from, to, ask))
 	}
-	return t
+	return batch
 }
 
 // askFor collects the values that package cut needs to size a stage's next batch for a worker of the given speed.
-func (l *Ledger) askFor(k *stage, speed float64) cut.Ask {
-	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.wasRecut || k.runsUsersCode()}
+func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
+	ask := cut.Ask{Left: stage.free.Size, Slots: l.slotsFor(stage), Speed: speed, Most: stage.durable.Most, Shared: stage.input.Shared, Costly: stage.wasRecut || stage.runsUsersCode()}
 	// Raise the size limit to the largest successful batch. If such a batch fitted into memory, the earlier
 	// failure was caused by a record and not by the batch size.
 	if ask.Most > 0 {
-		ask.Most = max(ask.Most, k.durable.Largest)
+		ask.Most = max(ask.Most, stage.durable.Largest)
 	}
 	// Also count the slots that pools will add. Otherwise a pool's first worker would get the whole stage.
-	if bySlots := speed == 0 || k.partitioned(); bySlots && ask.Costly {
-		ask.Slots = max(ask.Slots, l.expectedSlots(k))
+	if bySlots := speed == 0 || stage.partitioned(); bySlots && ask.Costly {
+		ask.Slots = max(ask.Slots, l.expectedSlots(stage))
 	}
 	return ask
 }
 
 // batchEnd returns the end position for a new batch that starts at the beginning of a free range.
-func (l *Ledger) batchEnd(k *stage, from, to plan.Position, ask cut.Ask) plan.Position {
+func (l *Ledger) batchEnd(stage *stage, from, to plan.Position, ask cut.Ask) plan.Position {
 	switch {
-	case k.partitioned():
-		return k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
-	case !k.hasRecords():
+	case stage.partitioned():
+		return stage.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
+	case !stage.hasRecords():
 		return to
-	case k.sizedByCalls():
-		if k.limited() {
-			ask.Most = min(cmp.Or(ask.Most, endOfInput), k.callsForLimit(ask.Slots))
+	case stage.sizedByCalls():
+		if stage.limited() {
+			ask.Most = min(cmp.Or(ask.Most, endOfInput), stage.callsForLimit(ask.Slots))
 		} else {
-			ask.Enough = l.mostFor(k)
+			ask.Enough = l.mostFor(stage)
 		}
-		return k.callPace.End(k.layout, from, to, &l.cfg.Sizes, ask)
-	case k.limited():
-		probe := k.layout.Probe(&l.cfg.Sizes, k.plan.GetPrefixLimit(), k.durable.Front, ask.Slots)
+		return stage.callPace.End(stage.layout, from, to, &l.cfg.Sizes, ask)
+	case stage.limited():
+		probe := stage.layout.Probe(&l.cfg.Sizes, stage.plan.GetPrefixLimit(), stage.durable.Front, ask.Slots)
 		ask.Most = min(cmp.Or(ask.Most, probe), probe)
 	}
-	return k.layout.End(from, to, &l.cfg.Sizes, ask)
+	return stage.layout.End(from, to, &l.cfg.Sizes, ask)
 }
 
 // pace is the speed of workers in a stage, in positions per second. It excludes the time spent waiting for a
@@ -296,7 +296,7 @@ type pace struct {
 // smoothing is the weight of a new measurement in the moving average of a pace.
 const smoothing = 0.3
 
-func (p *pace) learn(w *workers.Worker, positions plan.Position, took, onLink plan.Duration) {
+func (p *pace) learn(worker *workers.Worker, positions plan.Position, took, onLink plan.Duration) {
 	measured := float64(positions) / max(took.Seconds(), 1e-6)
 	link := onLink.Seconds() / float64(max(positions, 1))
 	smooth := func(old float64) float64 {
@@ -309,8 +309,8 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took, onLink pl
 		p.worker, p.link = map[plan.WorkerID]float64{}, link
 	}
 	p.link += smoothing * (link - p.link)
-	p.mean, p.worker[w.Worker] = smooth(p.mean), smooth(p.worker[w.Worker])
-	w.Speed += smoothing * (measured/p.mean - w.Speed)
+	p.mean, p.worker[worker.Worker] = smooth(p.mean), smooth(p.worker[worker.Worker])
+	worker.Speed += smoothing * (measured/p.mean - worker.Speed)
 }
 
 // guess estimates the pace from a previous leader's totals or a running batch's progress.
@@ -322,37 +322,41 @@ func (p *pace) guess(positions float64, took time.Duration) {
 
 // of returns a worker's pace in the stage. If the worker has no measurement yet, it returns the stage's mean pace,
 // scaled by the worker's relative speed.
-func (p *pace) of(w *workers.Worker) float64 {
-	if own := p.worker[w.Worker]; own > 0 {
+func (p *pace) of(worker *workers.Worker) float64 {
+	if own := p.worker[worker.Worker]; own > 0 {
 		return own
 	}
-	return p.mean * w.Speed
+	return p.mean * worker.Speed
 }
 
 // withLink returns a worker's pace, including the time spent on a network link.
-func (p *pace) withLink(w *workers.Worker) float64 {
-	own := p.of(w)
+func (p *pace) withLink(worker *workers.Worker) float64 {
+	own := p.of(worker)
 	return own / (1 + own*p.link)
 }
 
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
-func (t *batch) estimate(w *workers.Worker) plan.Duration { return t.timeAt(t.stage.pace.withLink(w)) }
+func (batch *batch) estimate(worker *workers.Worker) plan.Duration {
+	return batch.timeAt(batch.stage.pace.withLink(worker))
+}
 
 // ownEstimate is like estimate, but excludes the time spent waiting for a network link.
-func (t *batch) ownEstimate(w *workers.Worker) plan.Duration { return t.timeAt(t.stage.pace.of(w)) }
+func (batch *batch) ownEstimate(worker *workers.Worker) plan.Duration {
+	return batch.timeAt(batch.stage.pace.of(worker))
+}
 
 // timeAt returns the batch's duration at a pace, or 0 if it is unknown.
-func (t *batch) timeAt(speed float64) plan.Duration {
+func (batch *batch) timeAt(speed float64) plan.Duration {
 	// The pace applies only to the stage's normal batches, not to executors or to searches for a bad record.
-	if speed == 0 || t.kind != t.stage.kind() {
+	if speed == 0 || batch.kind != batch.stage.kind() {
 		return 0
 	}
-	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)
+	return plan.Duration(min(float64(batch.to-batch.from)/speed, 3600) * 1e9)
 }
 
 // short reports whether a batch is short enough to be queued at a busy worker. Long batches wait at the
 // coordinator instead, where the next free slot on any worker can take them.
-func (t *batch) short(w *workers.Worker) bool {
-	d := t.estimate(w)
-	return d > 0 && d <= w.Ahead && !t.mayShare()
+func (batch *batch) short(worker *workers.Worker) bool {
+	d := batch.estimate(worker)
+	return d > 0 && d <= worker.Ahead && !batch.mayShare()
 }

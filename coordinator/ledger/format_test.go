@@ -196,11 +196,11 @@ func (h *harness) describe(id plan.JobID) string {
 	return s
 }
 
-func (h *harness) printDone(g *state.Stage) {
-	for _, x := range g.Done.List {
+func (h *harness) printDone(durable *state.Stage) {
+	for _, x := range durable.Done.List {
 		h.output = append(h.output, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
 	}
-	h.output = append(h.output, fmt.Sprintf("complete up to %d", g.Front))
+	h.output = append(h.output, fmt.Sprintf("complete up to %d", durable.Front))
 }
 
 func (h *harness) printWorkers() {

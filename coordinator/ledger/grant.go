@@ -48,8 +48,8 @@ func (l *Ledger) match() {
 // feedWoken grants leases to the workers that this step has woken. If there is new work, it is offered to free
 // slots before any of it is queued at a busy worker.
 func (l *Ledger) feedWoken() {
-	for _, w := range l.woken {
-		for (w.Demand() != workers.Ahead || !l.newWork) && l.feed(w) {
+	for _, worker := range l.woken {
+		for (worker.Demand() != workers.Ahead || !l.newWork) && l.feed(worker) {
 		}
 	}
 }
@@ -61,9 +61,9 @@ func (l *Ledger) offerRound() {
 		return
 	}
 	for h := range workers.Demands {
-		for w := range l.fleet.WithDemand(h) {
-			if granted := l.feed(w); granted {
-				l.fleet.MoveToBack(w)
+		for worker := range l.fleet.WithDemand(h) {
+			if granted := l.feed(worker); granted {
+				l.fleet.MoveToBack(worker)
 				l.newWork = true
 				if !l.hasDemand() {
 					return
@@ -79,143 +79,143 @@ func (l *Ledger) offerRound() {
 // feed grants a worker its next lease, and reports whether it did. If the worker is busy and the next batch is too
 // long to be queued there, the worker gets no lease at all. If it got a shorter batch instead, short batches would
 // take every slot that becomes free, and the long batch would starve.
-func (l *Ledger) feed(w *workers.Worker) bool {
-	if w.Demand() == workers.NoDemand {
+func (l *Ledger) feed(worker *workers.Worker) bool {
+	if worker.Demand() == workers.NoDemand {
 		return false
 	}
-	l.loads[w].awaited = awaited{}
-	if seated := l.fillSeat(w); seated {
+	l.loads[worker].awaited = awaited{}
+	if seated := l.fillSeat(worker); seated {
 		return true
 	}
 	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
 	var whole *batch
-	for j := range l.fairTurns(w) {
-		if whole != nil && j.Settings.Priority < whole.stage.job.Settings.Priority {
+	for job := range l.fairTurns(worker) {
+		if whole != nil && job.Settings.Priority < whole.stage.job.Settings.Priority {
 			break
 		}
-		switch t, busy := l.chooseOf(j, w); {
-		case t != nil && t.wantsAll() && l.loads[w].reservation.yields(l.now):
-			whole = cmp.Or(whole, t)
-		case t != nil:
-			l.grant(t, w)
+		switch batch, busy := l.chooseOf(job, worker); {
+		case batch != nil && batch.wantsAll() && l.loads[worker].reservation.yields(l.now):
+			whole = cmp.Or(whole, batch)
+		case batch != nil:
+			l.grant(batch, worker)
 			return true
 		case busy:
 			return false
 		default:
-			l.await(j.firstOffered(), w)
+			l.await(job.firstOffered(), worker)
 		}
 	}
 	if whole != nil {
-		l.grant(whole, w)
+		l.grant(whole, worker)
 	}
 	return whole != nil
 }
 
 // choose returns the stage's first batch that can run on a worker. It prefers a ready batch to cutting a new
 // batch. If the batch could run but the worker has no free slot, choose returns nil, and the result busy is true.
-func (l *Ledger) choose(k *stage, w *workers.Worker) (t *batch, busy bool) {
-	if l.lacksExecutor(k) {
-		t = k.newExecutor()
-		if reason := l.fit(t, w).Kind; reason != why.Nothing {
+func (l *Ledger) choose(stage *stage, worker *workers.Worker) (batch *batch, busy bool) {
+	if l.lacksExecutor(stage) {
+		batch = stage.newExecutor()
+		if reason := l.fit(batch, worker).Kind; reason != why.Nothing {
 			return nil, reason == why.Busy
 		}
-		return t, false
+		return batch, false
 	}
-	if k.breaker.until > 0 {
-		return l.trial(k, w), false
+	if stage.breaker.until > 0 {
+		return l.trial(stage, worker), false
 	}
-	for _, t := range k.ready {
-		if !l.leasable(t) {
+	for _, ready := range stage.ready {
+		if !l.leasable(ready) {
 			continue
 		}
-		switch l.fit(t, w).Kind {
+		switch l.fit(ready, worker).Kind {
 		case why.Nothing:
-			return t, false
+			return ready, false
 		case why.Busy:
 			return nil, true
 		case why.Alone:
-			l.reserve(k.job, w)
+			l.reserve(stage.job, worker)
 		}
 	}
-	return l.chooseNew(k, w)
+	return l.chooseNew(stage, worker)
 }
 
 // chooseNew is like choose, but cuts a new batch from the stage's free positions.
-func (l *Ledger) chooseNew(k *stage, w *workers.Worker) (t *batch, busy bool) {
-	from, to, ok := l.uncut(k)
+func (l *Ledger) chooseNew(stage *stage, worker *workers.Worker) (batch *batch, busy bool) {
+	from, to, ok := l.uncut(stage)
 	if !ok {
 		return nil, false
 	}
-	next := l.cutFor(k, w, from, to)
-	if reason := l.fit(&next, w).Kind; reason != why.Nothing {
+	next := l.cutFor(stage, worker, from, to)
+	if reason := l.fit(&next, worker).Kind; reason != why.Nothing {
 		return nil, reason == why.Busy
 	}
-	return l.addBatch(k, next.from, next.to), false
+	return l.addBatch(stage, next.from, next.to), false
 }
 
 // spreads reports whether a batch should use several slots, because it covers its whole stage and is large enough.
-func (l *Ledger) spreads(t *batch) bool {
+func (l *Ledger) spreads(batch *batch) bool {
 	// Such a batch makes one call at a time, so it can't use more slots.
-	if t.stage.mayStop() {
+	if batch.stage.mayStop() {
 		return false
 	}
-	return t.lone() && (t.stage.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
+	return batch.lone() && (batch.stage.partitioned() || l.bytesOf(batch) >= l.cfg.LoneBytes)
 }
 
 // takesFreeSlots reports whether a batch that can use several slots gets all free slots of its worker. A batch
 // with many slots is the first to be preempted. So a batch gets only one slot if it was preempted before. The same
 // applies if the batch can't be rerun and other users may need the slots.
-func (l *Ledger) takesFreeSlots(t *batch) bool {
-	mayRiskPreemption := !t.runsOnce() || l.cfg.LoneWorker
-	return l.spreads(t) && t.slots == usualSlots && mayRiskPreemption
+func (l *Ledger) takesFreeSlots(batch *batch) bool {
+	mayRiskPreemption := !batch.runsOnce() || l.cfg.LoneWorker
+	return l.spreads(batch) && batch.slots == usualSlots && mayRiskPreemption
 }
 
 // grant leases a batch to a worker that has credit.
-func (l *Ledger) grant(t *batch, w *workers.Worker) {
-	k, slots := t.stage, t.stage.slotsOn(w)
-	if t.wantsAll() || l.takesFreeSlots(t) {
-		slots = w.Free()
-		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
+func (l *Ledger) grant(batch *batch, worker *workers.Worker) {
+	stage, slots := batch.stage, batch.stage.slotsOn(worker)
+	if batch.wantsAll() || l.takesFreeSlots(batch) {
+		slots = worker.Free()
+		if u := stage.job.user; u.quota > 0 && !batch.wantsAll() {
 			slots = min(slots, u.quota-u.slots)
 		}
 		slots = max(slots, 1)
 	}
-	w.Credit--
-	l.meterSlots(k)
-	l.grantSlots(t, w, slots)
+	worker.Credit--
+	l.meterSlots(stage)
+	l.grantSlots(batch, worker, slots)
 }
 
 // grantSlots leases a batch with the given number of slots. The number is 0 for a guest, which shares another
 // lease's slot. All new leases are created here. Leases that a worker already has are taken over by adopt.
-func (l *Ledger) grantSlots(t *batch, w *workers.Worker, slots int) {
+func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	l.lastLease++
-	k := t.stage
-	if k.breaker.until > 0 {
-		k.breaker.began, k.breaker.ancestor = l.now, t.ancestor()
-		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
+	stage := batch.stage
+	if stage.breaker.until > 0 {
+		stage.breaker.began, stage.breaker.ancestor = l.now, batch.ancestor()
+		l.scheduleJob(stage.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
-	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
+	if job := stage.job; job.Settings.Replaces != 0 && job.Checkpoint() == nil {
 		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
 		// in its basis.
-		k.basis = l.state.Facts
+		stage.basis = l.state.Facts
 	}
-	gpus := l.freeGPUs(k, w)
-	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
-	x.gpus = gpus
-	l.takeProcess(x)
-	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
-	g.Lease.PostponesLast = l.postponesLast(x.batch, w)
+	gpus := l.freeGPUs(stage, worker)
+	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: stage.basis}, slots)
+	lease.gpus = gpus
+	l.takeProcess(lease)
+	g := Grant{Worker: worker.Worker, Session: worker.Session, Lease: l.describe(lease)}
+	g.Lease.PostponesLast = l.postponesLast(lease.batch, worker)
 	// A commit changes the output and can't be undone, so its grant must wait for the log.
-	if k.commits() {
-		g.After = k.basis
+	if stage.commits() {
+		g.After = stage.basis
 	}
-	if t.runsOnce() {
-		l.logStart(x)
+	if batch.runsOnce() {
+		l.logStart(lease)
 		g.After = l.state.Facts
 	}
-	if t.kind == plan.KindProcess {
-		l.handOut(t)
-		g.After = max(g.After, k.handedOutBy(t.to), t.retryLogged)
+	if batch.kind == plan.KindProcess {
+		l.handOut(batch)
+		g.After = max(g.After, stage.handedOutBy(batch.to), batch.retryLogged)
 	}
 	l.order(g)
 }
@@ -223,16 +223,16 @@ func (l *Ledger) grantSlots(t *batch, w *workers.Worker, slots int) {
 // handOut logs a HandedOut fact, which raises the position up to which the stage may be leased. The position rises
 // in fixed steps. The fact is logged when the leases come within half a step of the current limit. So the fact is
 // usually durable before a grant needs it.
-func (l *Ledger) handOut(t *batch) {
-	k := t.stage
-	at, step := k.durable.HandedOut, k.durable.Step()
-	if t.to+step/2 <= at || at >= k.durable.Width {
+func (l *Ledger) handOut(batch *batch) {
+	stage := batch.stage
+	at, step := stage.durable.HandedOut, stage.durable.Step()
+	if batch.to+step/2 <= at || at >= stage.durable.Width {
 		return
 	}
-	r := t.rangeOf()
-	r.To = min(max(t.to, at)+step, k.durable.Width)
+	r := batch.rangeOf()
+	r.To = min(max(batch.to, at)+step, stage.durable.Width)
 	l.record(&facts.HandedOut{Range: r.Proto()})
-	k.handOuts = append(k.handOuts, handOut{beyond: at, facts: l.state.Facts})
+	stage.handOuts = append(stage.handOuts, handOut{beyond: at, facts: l.state.Facts})
 }
 
 // handOut remembers a HandedOut fact that this leader has logged. Such a fact raises the position up to which a
@@ -245,8 +245,8 @@ type handOut struct {
 // handedOutBy returns how many facts must be durable before a lease may extend to the given position. If the lease
 // were sent earlier, the next leader might not know that the position was handed out, and would grant the range
 // again.
-func (k *stage) handedOutBy(to plan.Position) uint64 {
-	for _, h := range slices.Backward(k.handOuts) {
+func (stage *stage) handedOutBy(to plan.Position) uint64 {
+	for _, h := range slices.Backward(stage.handOuts) {
 		if to > h.beyond {
 			return h.facts
 		}
@@ -255,116 +255,116 @@ func (k *stage) handedOutBy(to plan.Position) uint64 {
 }
 
 // lone reports whether the batch covers its whole stage.
-func (t *batch) lone() bool {
-	g := t.stage.durable
-	return t.kind == plan.KindProcess && t.to-t.from == g.Width && !g.Growing
+func (batch *batch) lone() bool {
+	durable := batch.stage.durable
+	return batch.kind == plan.KindProcess && batch.to-batch.from == durable.Width && !durable.Growing
 }
 
 // bytesOf is the size of a batch's input.
-func (l *Ledger) bytesOf(t *batch) int64 {
-	k := t.stage
-	if k.hasRecords() {
-		return k.layout.SizeOf(t.from, t.to)
+func (l *Ledger) bytesOf(batch *batch) int64 {
+	stage := batch.stage
+	if stage.hasRecords() {
+		return stage.layout.SizeOf(batch.from, batch.to)
 	}
-	return k.input.Shared + k.input.Divided/int64(k.durable.Width)*int64(t.to-t.from)
+	return stage.input.Shared + stage.input.Divided/int64(stage.durable.Width)*int64(batch.to-batch.from)
 }
 
 // assign creates a lease, and charges it to its worker, job and user.
-func (l *Ledger) assign(t *batch, w *workers.Worker, fence plan.Fence, slots int) *lease {
-	x := &lease{fence: fence, batch: t, kind: t.kind, worker: w, granted: l.now, slots: slots, limit: l.timeout(t), callFor: l.callFor(t)}
-	if x.guest() {
-		x.running, x.began = true, l.now
-		l.chronicleBegin(x)
-	} else if x.executes() {
-		l.addExecutor(x)
-	} else if t.mayShare() {
-		l.addAnchor(x)
+func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, slots int) *lease {
+	lease := &lease{fence: fence, batch: batch, kind: batch.kind, worker: worker, granted: l.now, slots: slots, limit: l.timeout(batch), callFor: l.callFor(batch)}
+	if lease.guest() {
+		lease.running, lease.began = true, l.now
+		l.chronicleBegin(lease)
+	} else if lease.executes() {
+		l.addExecutor(lease)
+	} else if batch.mayShare() {
+		l.addAnchor(lease)
 	}
-	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
-	x.alone = t.isolated && w.Leases == 0
-	t.enter(batchLeased)
-	t.lease, t.tries = x, t.tries+1
-	l.leases[fence], l.lastGrant = x, l.now
-	h := l.loads[w]
+	lease.cost = int64(max(batch.estimate(worker), l.cfg.Sizes.Least)) * int64(slots)
+	lease.alone = batch.isolated && worker.Leases == 0
+	batch.enter(batchLeased)
+	batch.lease, batch.tries = lease, batch.tries+1
+	l.leases[fence], l.lastGrant = lease, l.now
+	load := l.loads[worker]
 	// If an isolated lease runs on this worker, it is no longer alone. That can only happen when a lease is
 	// adopted.
-	if len(h.leases) > 0 {
-		h.leases[0].alone = false
+	if len(load.leases) > 0 {
+		load.leases[0].alone = false
 	}
-	h.leases = append(h.leases, x)
-	l.noteHost(t.stage, w)
-	if x.keeps() {
-		h.keepers++
+	load.leases = append(load.leases, lease)
+	l.noteHost(batch.stage, worker)
+	if lease.keeps() {
+		load.keepers++
 		// The stream now has a keeper, so other workers may get its executors.
 		l.newWork = true
 	}
-	l.fillSlots(w)
-	h.stalled = h.stalled && !x.running
-	l.fleet.Take(w, slots)
-	l.updateCrowded(w)
-	l.scheduleCheck(w)
+	l.fillSlots(worker)
+	load.stalled = load.stalled && !lease.running
+	l.fleet.Take(worker, slots)
+	l.updateCrowded(worker)
+	l.scheduleCheck(worker)
 
-	j := t.stage.job
-	t.stage.leases++
-	j.leases, j.user.slots, j.waitingSince, j.runnableAt = j.leases+1, j.user.slots+slots, l.now, l.now
-	s := j.share
+	job := batch.stage.job
+	batch.stage.leases++
+	job.leases, job.user.slots, job.waitingSince, job.runnableAt = job.leases+1, job.user.slots+slots, l.now, l.now
+	s := job.share
 	if s.owed {
 		s.owed, s.preemptAt = false, l.now
 	}
-	s.clock = max(s.clock, j.virtualTime-float64(j.pendingCost)/float64(j.weight))
-	j.pendingCost += x.cost
-	j.charge(x.cost)
-	l.requeue(j)
-	l.notifyJob(j.ID)
-	return x
+	s.clock = max(s.clock, job.virtualTime-float64(job.pendingCost)/float64(job.weight))
+	job.pendingCost += lease.cost
+	job.charge(lease.cost)
+	l.requeue(job)
+	l.notifyJob(job.ID)
+	return lease
 }
 
 // describe builds the lease that is sent to the worker.
-func (l *Ledger) describe(x *lease) *workpb.Lease {
-	t := x.batch
-	k, j := t.stage, t.stage.job
+func (l *Ledger) describe(lease *lease) *workpb.Lease {
+	batch := lease.batch
+	stage, job := batch.stage, batch.stage.job
 	d := &workpb.Lease{
-		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
-		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
-		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
-		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry, MayHold: j.MayHold(k.index),
+		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
+		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
+		CallFor: plan.Limit(lease.callFor), Guest: lease.guest(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
+		MayRelease: lease.mayRelease(), MayPostpone: batch.mayPostpone(), FirstRetry: batch.firstRetry, MayHold: job.MayHold(stage.index),
 	}
-	if bad, may := uint64(j.badRecords()), k.maxBad(nil); bad < may {
+	if bad, may := uint64(job.badRecords()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
-	if plan.SearchesBadRecord(t.kind) {
-		d.Failure, d.Failed, d.FailedAttempt = t.lastErr.failure, t.processFailures, t.lastErr.attempt
+	if plan.SearchesBadRecord(batch.kind) {
+		d.Failure, d.Failed, d.FailedAttempt = batch.lastErr.failure, batch.processFailures, batch.lastErr.attempt
 		if d.Failure == nil {
-			d.Failure = &pb.Failure{Message: spentReason(t), ExitStatus: -1}
+			d.Failure = &pb.Failure{Message: spentReason(batch), ExitStatus: -1}
 		}
 	}
-	if k.plan == nil || k.plan.Replans {
-		d.FleetSlots = uint32(min(l.slotsFor(k), cmp.Or(j.user.quota, math.MaxInt)))
+	if stage.plan == nil || stage.plan.Replans {
+		d.FleetSlots = uint32(min(l.slotsFor(stage), cmp.Or(job.user.quota, math.MaxInt)))
 	}
 	switch {
-	case k.role == roleMerge:
-		for i := k.durable.Done.After(t.from); i < len(k.durable.Done.List) && k.durable.Done.List[i].From < t.to; i++ {
-			d.Inputs = appendOutput(d.Inputs, k.durable.Done.List[i].Value)
+	case stage.role == roleMerge:
+		for i := stage.durable.Done.After(batch.from); i < len(stage.durable.Done.List) && stage.durable.Done.List[i].From < batch.to; i++ {
+			d.Inputs = appendOutput(d.Inputs, stage.durable.Done.List[i].Value)
 		}
 		return d
-	case x.executes():
-	case k.role == roleStream:
-		before := j.Checkpoint()
-		if old := l.state.Job(plan.JobID(j.Settings.Replaces)); before == nil && old != nil {
+	case lease.executes():
+	case stage.role == roleStream:
+		before := job.Checkpoint()
+		if old := l.state.Job(plan.JobID(job.Settings.Replaces)); before == nil && old != nil {
 			before = old.Checkpoint()
 		}
 		d.Inputs = appendOutput(nil, before)
 	default:
-		d.Splits = t.splits()
+		d.Splits = batch.splits()
 	}
-	for _, r := range k.reads {
+	for _, r := range stage.reads {
 		switch {
 		case r.Table != "":
-			d.Tables = append(d.Tables, &workpb.Outputs{Outputs: t.inputs(r)})
-		case k.overRecords():
-			d.Inputs, d.InputsFrom = t.numberedInputs()
+			d.Tables = append(d.Tables, &workpb.Outputs{Outputs: batch.inputs(r)})
+		case stage.overRecords():
+			d.Inputs, d.InputsFrom = batch.numberedInputs()
 		default:
-			d.Inputs = t.inputs(r)
+			d.Inputs = batch.inputs(r)
 		}
 	}
 	return d
@@ -372,15 +372,15 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 
 // splits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
 // the result has only the first and the last split, without file names.
-func (t *batch) splits() []*workpb.Split {
-	k, p := t.stage, t.stage.job.Plan
+func (batch *batch) splits() []*workpb.Split {
+	stage, p := batch.stage, batch.stage.job.Plan
 	switch {
-	case !k.scans():
+	case !stage.scans():
 		return nil
 	case p.FileList != nil:
-		return k.layout.Ends(t.from, t.to)
+		return stage.layout.Ends(batch.from, batch.to)
 	}
-	splits := k.layout.Splits(t.from, t.to)
+	splits := stage.layout.Splits(batch.from, batch.to)
 	for _, s := range splits {
 		s.Source = plan.WithoutCuts(p.Fragments[s.Fragment])
 	}

@@ -37,27 +37,27 @@ const (
 	anyProgram = program + "*"
 )
 
-// isForOthers reports whether w has the wrong role for the group. When remote hosts help a lone worker, each group
+// isForOthers reports whether a worker has the wrong role for the group. When remote hosts help a lone worker, each group
 // is either only for that worker (the planner) or only for the hosts.
-func (g *group) isForOthers(w *workers.Worker) bool {
-	return g.planner != "" && g.plans != (string(w.Worker) == g.planner)
+func (g *group) isForOthers(worker *workers.Worker) bool {
+	return g.planner != "" && g.plans != (string(worker.Worker) == g.planner)
 }
 
 // missing returns the first of the group's requirements that the worker doesn't meet, or why.Nothing.
-func (g *group) missing(w *workers.Worker) why.Reason {
-	if g.isForOthers(w) {
+func (g *group) missing(worker *workers.Worker) why.Reason {
+	if g.isForOthers(worker) {
 		return why.Reason{Kind: why.Reserved}
 	}
 	for _, key := range g.labelKeys {
-		if value, has := w.Labels[key]; !has || value != g.labels[key] {
+		if value, has := worker.Labels[key]; !has || value != g.labels[key] {
 			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + g.labels[key]}
 		}
 	}
-	if n := g.needs.GPUs.Devices(); w.GPUs < n {
+	if n := g.needs.GPUs.Devices(); worker.GPUs < n {
 		return why.Reason{Kind: why.LacksGPUs, Name: why.Count(n, "GPU", "GPUs")}
 	}
 	for _, want := range g.processors {
-		if !slices.Contains(w.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(w.Processors, anyProgram)) {
+		if !slices.Contains(worker.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(worker.Processors, anyProgram)) {
 			return why.Reason{Kind: why.LacksProcessor, Name: want}
 		}
 	}
@@ -65,20 +65,20 @@ func (g *group) missing(w *workers.Worker) why.Reason {
 }
 
 // acquireGroup returns the group for a stage, and creates it if necessary.
-func (l *Ledger) acquireGroup(k *stage) *group {
-	labels, processors := needs.Union(k.needs.Labels, k.job.Settings.Labels), k.job.Settings.Requires
-	if k.plan != nil {
-		processors = k.plan.Requires
+func (l *Ledger) acquireGroup(stage *stage) *group {
+	labels, processors := needs.Union(stage.needs.Labels, stage.job.Settings.Labels), stage.job.Settings.Requires
+	if stage.plan != nil {
+		processors = stage.plan.Requires
 	}
-	plans := l.cfg.Planner != "" && k.plansOrCommits()
-	key := fmt.Sprintf("%q%q%d %d %t", labels, processors, k.needs.CPUs, k.needs.GPUs, plans)
+	plans := l.cfg.Planner != "" && stage.plansOrCommits()
+	key := fmt.Sprintf("%q%q%d %d %t", labels, processors, stage.needs.CPUs, stage.needs.GPUs, plans)
 	g := l.groups[key]
 	if g == nil {
-		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: k.needs}
+		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: stage.needs}
 		g.planner, g.plans = l.cfg.Planner, plans
 		l.groups[key] = g
-		for w, h := range l.loads {
-			g.admit(w, h)
+		for worker, load := range l.loads {
+			g.admit(worker, load)
 		}
 	}
 	g.stages++
@@ -86,8 +86,8 @@ func (l *Ledger) acquireGroup(k *stage) *group {
 }
 
 // plansOrCommits reports whether a stage lists or moves the user's files, or changes the plan.
-func (k *stage) plansOrCommits() bool {
-	return k.plan == nil || k.plan.GetReplans() || k.plan.GetCommits()
+func (stage *stage) plansOrCommits() bool {
+	return stage.plan == nil || stage.plan.GetReplans() || stage.plan.GetCommits()
 }
 
 // releaseGroup deletes a group when its last stage has ended.
@@ -96,67 +96,67 @@ func (l *Ledger) releaseGroup(g *group) {
 		return
 	}
 	delete(l.groups, g.key)
-	for _, w := range g.members {
-		h := l.loads[w]
-		h.groups = without(h.groups, g)
+	for _, worker := range g.members {
+		load := l.loads[worker]
+		load.groups = without(load.groups, g)
 	}
 }
 
 // admit adds the worker to the group if it meets the group's requirements. A worker can't be admitted until it has
 // attached to this leader, because its labels are unknown until then.
-func (g *group) admit(w *workers.Worker, h *workerLoad) {
-	if w.Session != 0 && g.missing(w).Kind == why.Nothing {
-		g.members, g.hadMember = append(g.members, w), true
-		h.groups = append(h.groups, g)
+func (g *group) admit(worker *workers.Worker, load *workerLoad) {
+	if worker.Session != 0 && g.missing(worker).Kind == why.Nothing {
+		g.members, g.hadMember = append(g.members, worker), true
+		load.groups = append(load.groups, g)
 	}
 }
 
 // joinGroups recomputes the groups of a worker that has just attached, because its labels may have changed.
-func (l *Ledger) joinGroups(w *workers.Worker) {
-	l.leaveGroups(w)
+func (l *Ledger) joinGroups(worker *workers.Worker) {
+	l.leaveGroups(worker)
 	for _, g := range l.groups {
-		g.admit(w, l.loads[w])
+		g.admit(worker, l.loads[worker])
 	}
 }
 
-func (l *Ledger) leaveGroups(w *workers.Worker) {
-	h := l.loadOf(w)
-	for _, g := range h.groups {
-		g.members = without(g.members, w)
+func (l *Ledger) leaveGroups(worker *workers.Worker) {
+	load := l.loadOf(worker)
+	for _, g := range load.groups {
+		g.members = without(g.members, worker)
 	}
-	h.groups, h.idle, h.seats = nil, nil, nil
+	load.groups, load.idle, load.seats = nil, nil, nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.
-func (l *Ledger) slotsFor(k *stage) int {
-	if k.shared() {
-		return k.concurrency()
+func (l *Ledger) slotsFor(stage *stage) int {
+	if stage.shared() {
+		return stage.concurrency()
 	}
-	g := k.group
+	g := stage.group
 	if g.slotsAt != l.fleet.Version {
 		g.slots, g.slotsAt = 0, l.fleet.Version
-		for _, w := range g.members {
-			if w.Ready() {
-				g.slots += g.leasesAtOnce(w)
+		for _, worker := range g.members {
+			if worker.Ready() {
+				g.slots += g.leasesAtOnce(worker)
 			}
 		}
 	}
 	slots := g.slots
-	for i := range k.excluded {
-		x := &k.excluded[i]
-		if w := l.fleet.Get(x.worker); w != nil && w.Ready() && x.applies(w, l.now) {
-			slots -= g.leasesAtOnce(w)
+	for i := range stage.excluded {
+		x := &stage.excluded[i]
+		if worker := l.fleet.Get(x.worker); worker != nil && worker.Ready() && x.applies(worker, l.now) {
+			slots -= g.leasesAtOnce(worker)
 		}
 	}
-	if limit := k.concurrency(); limit > 0 {
+	if limit := stage.concurrency(); limit > 0 {
 		slots = min(slots, limit)
 	}
-	return max(min(slots, l.coresFor(k)), 1)
+	return max(min(slots, l.coresFor(stage)), 1)
 }
 
 // coresFor returns the limit that Config.Cores sets on a stage's leases.
-func (l *Ledger) coresFor(k *stage) int {
-	if l.cfg.Cores == 0 || k.runsUsersCode() {
+func (l *Ledger) coresFor(stage *stage) int {
+	if l.cfg.Cores == 0 || stage.runsUsersCode() {
 		return math.MaxInt
 	}
 	return l.cfg.Cores

@@ -23,73 +23,73 @@ const callsPerAnchor = 64
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
-func (k *stage) shared() bool { return k.calls().GetShared() && k.hasRecords() }
+func (stage *stage) shared() bool { return stage.calls().GetShared() && stage.hasRecords() }
 
 // concurrency returns the maximum number of leases that the stage may have at once, or 0 for no limit.
-func (k *stage) concurrency() int {
-	limit := int(k.limits.GetConcurrency())
-	if k.shared() {
+func (stage *stage) concurrency() int {
+	limit := int(stage.limits.GetConcurrency())
+	if stage.shared() {
 		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
 	}
 	return limit
 }
 
 // mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
-func (k *stage) mostSlots() int {
-	if k.shared() {
-		return (k.concurrency()-1)/callsPerAnchor + 1
+func (stage *stage) mostSlots() int {
+	if stage.shared() {
+		return (stage.concurrency()-1)/callsPerAnchor + 1
 	}
-	return k.concurrency()
+	return stage.concurrency()
 }
 
 // mayShare reports whether the batch's lease may share a slot with other leases, as an anchor or as a guest.
-func (t *batch) mayShare() bool { return t.stage.shared() && !t.wantsAll() }
+func (batch *batch) mayShare() bool { return batch.stage.shared() && !batch.wantsAll() }
 
 // guest reports whether the lease has no slot of its own, and runs in the slot of another lease (its anchor).
-func (x *lease) guest() bool { return x.slots == 0 }
+func (lease *lease) guest() bool { return lease.slots == 0 }
 
-// needsNoSlot reports whether a batch should run as a guest instead of taking a slot on w. That is the case if w
+// needsNoSlot reports whether a batch should run as a guest instead of taking a slot on a worker. That is the case if the worker
 // already has an anchor that can take the batch, or if the stage has enough such anchors elsewhere.
-func (l *Ledger) needsNoSlot(t *batch, w *workers.Worker) bool {
-	if !t.mayShare() {
+func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
+	if !batch.mayShare() {
 		return false
 	}
 	anchors := 0
-	for _, x := range t.stage.anchors {
-		if l.welcomes(x, t) {
-			if anchors++; x.worker == w {
+	for _, lease := range batch.stage.anchors {
+		if l.welcomes(lease, batch) {
+			if anchors++; lease.worker == worker {
 				return true
 			}
 		}
 	}
-	return anchors >= t.stage.mostSlots()
+	return anchors >= batch.stage.mostSlots()
 }
 
 // welcomes reports whether a batch may run as the guest of an anchor.
-func (l *Ledger) welcomes(anchor *lease, t *batch) bool {
-	w := anchor.worker
-	if !anchor.running || !w.Ready() || !t.mayShare() {
+func (l *Ledger) welcomes(anchor *lease, batch *batch) bool {
+	worker := anchor.worker
+	if !anchor.running || !worker.Ready() || !batch.mayShare() {
 		return false
 	}
-	return l.canFinish(t, w).Kind == why.Nothing && !l.reservedForOthers(w, t)
+	return l.canFinish(batch, worker).Kind == why.Nothing && !l.reservedForOthers(worker, batch)
 }
 
 // addAnchor registers a lease that has a slot, so that guest leases can share the slot.
-func (l *Ledger) addAnchor(x *lease) {
-	k := x.batch.stage
-	if k.anchors = append(k.anchors, x); len(k.anchors) == 1 {
-		l.anchored = append(l.anchored, k)
+func (l *Ledger) addAnchor(lease *lease) {
+	stage := lease.batch.stage
+	if stage.anchors = append(stage.anchors, lease); len(stage.anchors) == 1 {
+		l.anchored = append(l.anchored, stage)
 	}
 }
 
 // removeAnchor notes the end of a lease, which may be an anchor.
-func (l *Ledger) removeAnchor(x *lease) {
-	k := x.batch.stage
-	if !slices.Contains(k.anchors, x) {
+func (l *Ledger) removeAnchor(lease *lease) {
+	stage := lease.batch.stage
+	if !slices.Contains(stage.anchors, lease) {
 		return
 	}
-	if k.anchors = without(k.anchors, x); len(k.anchors) == 0 {
-		l.anchored = without(l.anchored, k)
+	if stage.anchors = without(stage.anchors, lease); len(stage.anchors) == 0 {
+		l.anchored = without(l.anchored, stage)
 	}
 	l.newWork = true
 }
@@ -97,12 +97,12 @@ func (l *Ledger) removeAnchor(x *lease) {
 // inviteGuests grants guest leases, which share the slot of a running lease (an anchor). It takes the anchors in
 // turn, until each stage reaches its concurrency limit.
 func (l *Ledger) inviteGuests() {
-	for _, k := range l.anchored {
-		for refused := 0; refused < len(k.anchors) && k.job.queue != nil; refused++ {
-			anchor := k.anchors[0]
-			k.anchors = append(k.anchors[1:], anchor)
-			if t := l.nextGuest(anchor); t != nil {
-				l.grantSlots(t, anchor.worker, 0)
+	for _, stage := range l.anchored {
+		for refused := 0; refused < len(stage.anchors) && stage.job.queue != nil; refused++ {
+			anchor := stage.anchors[0]
+			stage.anchors = append(stage.anchors[1:], anchor)
+			if batch := l.nextGuest(anchor); batch != nil {
+				l.grantSlots(batch, anchor.worker, 0)
 				refused = -1
 			}
 		}
@@ -111,21 +111,21 @@ func (l *Ledger) inviteGuests() {
 
 // nextGuest returns a ready or new batch that may run in the slot of the given anchor lease, or nil.
 func (l *Ledger) nextGuest(anchor *lease) *batch {
-	k := anchor.batch.stage
-	if l.stageBlocked(k).Kind != why.Nothing {
+	stage := anchor.batch.stage
+	if l.stageBlocked(stage).Kind != why.Nothing {
 		return nil
 	}
-	for _, t := range k.ready {
-		if l.leasable(t) && l.welcomes(anchor, t) {
-			return t
+	for _, batch := range stage.ready {
+		if l.leasable(batch) && l.welcomes(anchor, batch) {
+			return batch
 		}
 	}
-	from, to, ok := l.uncut(k)
+	from, to, ok := l.uncut(stage)
 	if !ok {
 		return nil
 	}
-	if next := l.cutFor(k, anchor.worker, from, to); l.welcomes(anchor, &next) {
-		return l.addBatch(k, next.from, next.to)
+	if next := l.cutFor(stage, anchor.worker, from, to); l.welcomes(anchor, &next) {
+		return l.addBatch(stage, next.from, next.to)
 	}
 	return nil
 }

@@ -25,80 +25,80 @@ type handOver struct {
 }
 
 // handOverOf returns the job's hand-over request to the given worker, or nil.
-func (j *job) handOverOf(worker plan.WorkerID) *handOver {
-	return j.findHandOver(func(h *handOver) bool { return h.worker == worker })
+func (job *job) handOverOf(worker plan.WorkerID) *handOver {
+	return job.findHandOver(func(h *handOver) bool { return h.worker == worker })
 }
 
 // awaitedHolder returns one of the job's unanswered hand-over requests, or nil if there is none.
-func (j *job) awaitedHolder() *handOver {
-	return j.findHandOver(func(h *handOver) bool { return !h.over })
+func (job *job) awaitedHolder() *handOver {
+	return job.findHandOver(func(h *handOver) bool { return !h.over })
 }
 
-func (j *job) findHandOver(match func(*handOver) bool) *handOver {
-	if i := slices.IndexFunc(j.handOvers, match); i >= 0 {
-		return j.handOvers[i]
+func (job *job) findHandOver(match func(*handOver) bool) *handOver {
+	if i := slices.IndexFunc(job.handOvers, match); i >= 0 {
+		return job.handOvers[i]
 	}
 	return nil
 }
 
 // holdersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
 // spent.
-func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
-	j, missed := x.batch.stage.job, plan.WorkerID(o.UnreachableHolders[0])
-	holders := j.Holders()
-	if h := j.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(x, h) {
-		l.restart(x, o, &facts.JobRestarted{LostHolder: string(missed)})
+func (l *Ledger) holdersUnreachable(lease *lease, o *workpb.Outcome) {
+	job, missed := lease.batch.stage.job, plan.WorkerID(o.UnreachableHolders[0])
+	holders := job.Holders()
+	if h := job.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(lease, h) {
+		l.restart(lease, o, &facts.JobRestarted{LostHolder: string(missed)})
 		return
 	}
 	// If the job was already waiting for a holder, a timer is already set.
-	wasWaiting := j.awaitedHolder() != nil
+	wasWaiting := job.awaitedHolder() != nil
 	for _, name := range o.UnreachableHolders {
-		if worker := plan.WorkerID(name); holders[worker] && j.handOverOf(worker) == nil {
-			j.handOvers = append(j.handOvers, &handOver{worker: worker, reader: x.worker.Worker})
+		if worker := plan.WorkerID(name); holders[worker] && job.handOverOf(worker) == nil {
+			job.handOvers = append(job.handOvers, &handOver{worker: worker, reader: lease.worker.Worker})
 		}
 	}
-	l.end(x, stopped, "")
+	l.end(lease, stopped, "")
 	if !wasWaiting {
-		l.askHolders(j)
+		l.askHolders(job)
 	}
 }
 
 // cameAfter reports whether a lease was granted after the end of a hand-over.
-func (l *Ledger) cameAfter(x *lease, h *handOver) bool {
-	return h.over && x.fence.Term == l.term && x.fence.Lease > h.lease
+func (l *Ledger) cameAfter(lease *lease, h *handOver) bool {
+	return h.over && lease.fence.Term == l.term && lease.fence.Lease > h.lease
 }
 
 // askHolders sends a job's unanswered hand-over requests. It gives up on holders that are dead, or have been
 // silent for one lease time. It reschedules itself until the wait is over, because an order is lost when its
 // session breaks.
-func (l *Ledger) askHolders(j *job) {
-	for _, h := range j.handOvers {
-		switch w := l.fleet.Get(h.worker); {
+func (l *Ledger) askHolders(job *job) {
+	for _, h := range job.handOvers {
+		switch worker := l.fleet.Get(h.worker); {
 		case h.over:
-		case w == nil || w.Dead(l.now) || l.now >= max(w.Heard, w.AwaySince, l.resumedAt).Add(l.cfg.Fleet.Lease):
-			l.endHandOver(j, h)
-		case w.Attached && w.Session != h.session:
-			h.session = w.Session
-			l.order(HandOver{w.Worker, w.Session, j.ID, h.reader})
+		case worker == nil || worker.Dead(l.now) || l.now >= max(worker.Heard, worker.AwaySince, l.resumedAt).Add(l.cfg.Fleet.Lease):
+			l.endHandOver(job, h)
+		case worker.Attached && worker.Session != h.session:
+			h.session = worker.Session
+			l.order(HandOver{worker.Worker, worker.Session, job.ID, h.reader})
 		}
 	}
-	if j.awaitedHolder() != nil {
-		l.scheduleJob(j, l.now.Add(l.cfg.Fleet.Heartbeat), l.askHolders)
+	if job.awaitedHolder() != nil {
+		l.scheduleJob(job, l.now.Add(l.cfg.Fleet.Heartbeat), l.askHolders)
 	}
 }
 
 func (l *Ledger) handedOver(e HandedOver) {
-	if j := l.jobs[e.Job]; j != nil {
-		if h := j.handOverOf(e.Worker); h != nil && !h.over && h.session == e.Session {
-			l.endHandOver(j, h)
+	if job := l.jobs[e.Job]; job != nil {
+		if h := job.handOverOf(e.Worker); h != nil && !h.over && h.session == e.Session {
+			l.endHandOver(job, h)
 		}
 	}
 }
 
-func (l *Ledger) endHandOver(j *job, h *handOver) {
+func (l *Ledger) endHandOver(job *job, h *handOver) {
 	h.over, h.lease = true, l.lastLease
-	l.requeue(j)
-	l.notifyJob(j.ID)
+	l.requeue(job)
+	l.notifyJob(job.ID)
 }
 
 // dropHeld tells workers to delete the outputs that they hold between two positions. The orders are sent once this

@@ -15,23 +15,23 @@ import (
 const runnableChecks = 4
 
 // checkRunnableLater schedules the next check of whether any worker can run the job (runnableDue).
-func (l *Ledger) checkRunnableLater(j *job) {
-	l.scheduleJob(j, l.now.Add(l.cfg.WaitForWorker/runnableChecks), l.runnableDue)
+func (l *Ledger) checkRunnableLater(job *job) {
+	l.scheduleJob(job, l.now.Add(l.cfg.WaitForWorker/runnableChecks), l.runnableDue)
 }
 
 // runnableDue fails a job if no worker has been able to run it for the duration Config.WaitForWorker.
-func (l *Ledger) runnableDue(j *job) {
-	reasons := l.Hopeless(j.ID)
+func (l *Ledger) runnableDue(job *job) {
+	reasons := l.Hopeless(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
 	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0
-	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(j))) != nil {
-		j.runnableAt = l.now
+	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(job))) != nil {
+		job.runnableAt = l.now
 	}
-	if l.now.Sub(j.runnableAt) < l.cfg.WaitForWorker {
-		l.checkRunnableLater(j)
+	if l.now.Sub(job.runnableAt) < l.cfg.WaitForWorker {
+		l.checkRunnableLater(job)
 		return
 	}
-	l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 
@@ -39,16 +39,18 @@ func (l *Ledger) runnableDue(j *job) {
 // nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
 // another reason.
 func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
-	j := l.jobs[id]
-	if j == nil || j.leases > 0 || l.blocked(l.neediest(j)).Kind != why.Nothing {
+	job := l.jobs[id]
+	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != why.Nothing {
 		return nil
 	}
-	t := l.next(l.neediest(j))
-	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.canFinish(t, w).Kind == why.Nothing }) {
+	batch := l.next(l.neediest(job))
+	if batch == nil || l.fleet.Some(func(worker *workers.Worker) bool {
+		return worker.Session == 0 || l.canFinish(batch, worker).Kind == why.Nothing
+	}) {
 		return nil
 	}
-	if p := l.fitPool(t); p != nil && p.Reason == "" {
+	if p := l.fitPool(batch); p != nil && p.Reason == "" {
 		return nil
 	}
-	return slices.Concat(l.explainWorkers(t), l.explainPools(t))
+	return slices.Concat(l.explainWorkers(batch), l.explainPools(batch))
 }

@@ -29,30 +29,30 @@ type hosts struct {
 
 // keepsHosts reports whether the stage's batches should wait for the workers that have already loaded its function
 // (delay scheduling).
-func (l *Ledger) keepsHosts(k *stage) bool {
-	hasFewProcesses := k.needs.Warm > 0 && k.mostSlots() > 0
-	return !l.cfg.OneWorker && k.inPipeline() && hasFewProcesses
+func (l *Ledger) keepsHosts(stage *stage) bool {
+	hasFewProcesses := stage.needs.Warm > 0 && stage.mostSlots() > 0
+	return !l.cfg.OneWorker && stage.inPipeline() && hasFewProcesses
 }
 
 // awaitHosts is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
 // workers that have loaded its function.
-func (l *Ledger) awaitHosts(k *stage) {
-	k.flow.offeredAt = l.now
-	if k.flow.hostsOnly = l.now.Add(max(hostWait, min(k.flow.loading, maxSlice))); !k.flow.hasTimer {
-		l.hostsDue(k)
+func (l *Ledger) awaitHosts(stage *stage) {
+	stage.flow.offeredAt = l.now
+	if stage.flow.hostsOnly = l.now.Add(max(hostWait, min(stage.flow.loading, maxSlice))); !stage.flow.hasTimer {
+		l.hostsDue(stage)
 	}
 }
 
 // hostsDue offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
 // its function.
-func (l *Ledger) hostsDue(k *stage) {
-	if l.now >= k.flow.hostsOnly && l.now < k.flow.offeredAt.Add(ownHostWait) && l.lendsSlot(k) {
-		k.flow.hostsOnly = l.now.Add(hostWait)
+func (l *Ledger) hostsDue(stage *stage) {
+	if l.now >= stage.flow.hostsOnly && l.now < stage.flow.offeredAt.Add(ownHostWait) && l.lendsSlot(stage) {
+		stage.flow.hostsOnly = l.now.Add(hostWait)
 	}
-	if k.flow.hasTimer = l.now < k.flow.hostsOnly; k.flow.hasTimer {
-		l.scheduleJob(k.job, k.flow.hostsOnly, func(j *job) {
-			if j.stageAt(k.index) == k {
-				l.hostsDue(k)
+	if stage.flow.hasTimer = l.now < stage.flow.hostsOnly; stage.flow.hasTimer {
+		l.scheduleJob(stage.job, stage.flow.hostsOnly, func(job *job) {
+			if job.stageAt(stage.index) == stage {
+				l.hostsDue(stage)
 			}
 		})
 	} else {
@@ -62,37 +62,39 @@ func (l *Ledger) hostsDue(k *stage) {
 
 // lendsSlot reports whether another stage of the same job is running on a worker where this stage has an idle
 // process.
-func (l *Ledger) lendsSlot(k *stage) bool {
-	return slices.ContainsFunc(k.group.members, func(w *workers.Worker) bool { return l.hasIdleProcess(k, w) && l.runsOn(k.job, w) })
+func (l *Ledger) lendsSlot(stage *stage) bool {
+	return slices.ContainsFunc(stage.group.members, func(worker *workers.Worker) bool {
+		return l.hasIdleProcess(stage, worker) && l.runsOn(stage.job, worker)
+	})
 }
 
 // hasIdleProcess reports whether a worker has more processes for the stage than it has leases of the stage.
-func (l *Ledger) hasIdleProcess(k *stage, w *workers.Worker) bool {
-	most := k.flow.most[w.Worker]
-	return most > 0 && l.leasesOn(k, w) < most
+func (l *Ledger) hasIdleProcess(stage *stage, worker *workers.Worker) bool {
+	most := stage.flow.most[worker.Worker]
+	return most > 0 && l.leasesOn(stage, worker) < most
 }
 
 // wouldLoadAgain reports whether a lease on this worker would start a new process although the stage already has
 // as many processes as it can use.
-func (l *Ledger) wouldLoadAgain(k *stage, w *workers.Worker) bool {
-	if l.now >= k.flow.hostsOnly || l.hasIdleProcess(k, w) {
+func (l *Ledger) wouldLoadAgain(stage *stage, worker *workers.Worker) bool {
+	if l.now >= stage.flow.hostsOnly || l.hasIdleProcess(stage, worker) {
 		return false
 	}
-	return k.flow.processes >= k.mostSlots()
+	return stage.flow.processes >= stage.mostSlots()
 }
 
 // noteHost updates the stage's process count after a new lease on a worker.
-func (l *Ledger) noteHost(k *stage, w *workers.Worker) {
-	if l.keepsHosts(k) && l.leasesOn(k, w) > k.flow.most[w.Worker] {
-		k.flow.most[w.Worker]++
-		k.flow.processes++
+func (l *Ledger) noteHost(stage *stage, worker *workers.Worker) {
+	if l.keepsHosts(stage) && l.leasesOn(stage, worker) > stage.flow.most[worker.Worker] {
+		stage.flow.most[worker.Worker]++
+		stage.flow.processes++
 	}
 }
 
 // leasesOn counts the leases of a stage that have a slot on a worker.
-func (l *Ledger) leasesOn(k *stage, w *workers.Worker) (n int) {
-	for _, x := range l.loads[w].leases {
-		if x.batch.stage == k && !x.guest() {
+func (l *Ledger) leasesOn(stage *stage, worker *workers.Worker) (n int) {
+	for _, lease := range l.loads[worker].leases {
+		if lease.batch.stage == stage && !lease.guest() {
 			n++
 		}
 	}

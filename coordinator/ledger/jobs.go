@@ -189,232 +189,232 @@ type lease struct {
 
 // startJob makes a job live. The job may be new, retried, or inherited from the previous leader.
 func (l *Ledger) startJob(sj *state.Job) *job {
-	j := &job{Job: sj, weight: 1000, idle: l.idle, hosts: map[stageOnHost]*hostRecord{}}
-	j.doubt = l.doubtOfRetry(j)
+	job := &job{Job: sj, weight: 1000, idle: l.idle, hosts: map[stageOnHost]*hostRecord{}}
+	job.doubt = l.doubtOfRetry(job)
 	if w := sj.Settings.Weight; w > 0 {
-		j.weight = max(int64(w*1000), 1)
+		job.weight = max(int64(w*1000), 1)
 	}
-	j.limits = sj.StepLimits()
-	j.startRates()
-	j.share = l.shareFor(j)
-	j.user = j.share.user
-	j.user.jobs++
-	l.jobs[j.ID] = j
-	l.openChronicle(j)
-	for _, g := range sj.Stages {
-		j.lastBatch += uint32(g.Total().Batches)
+	job.limits = sj.StepLimits()
+	job.startRates()
+	job.share = l.shareFor(job)
+	job.user = job.share.user
+	job.user.jobs++
+	l.jobs[job.ID] = job
+	l.openChronicle(job)
+	for _, durable := range sj.Stages {
+		job.lastBatch += uint32(durable.Total().Batches)
 	}
-	j.lastBatch = max(j.lastBatch, sj.Numbered)
-	l.updateOpenStages(j)
+	job.lastBatch = max(job.lastBatch, sj.Numbered)
+	l.updateOpenStages(job)
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
-		l.scheduleJob(j, max(sj.Submitted.Add(d), l.now), l.jobDue)
+		l.scheduleJob(job, max(sj.Submitted.Add(d), l.now), l.jobDue)
 	}
 	if d := sj.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
-		l.scheduleJob(j, sj.Began().Add(d), l.jobDue)
+		l.scheduleJob(job, sj.Began().Add(d), l.jobDue)
 	}
-	if j.Uploading {
-		l.fileArriving(FileArriving{j.ID})
-		l.scheduleJob(j, j.arriving.Add(l.cfg.UploadGone), l.uploadDue)
+	if job.Uploading {
+		l.fileArriving(FileArriving{job.ID})
+		l.scheduleJob(job, job.arriving.Add(l.cfg.UploadGone), l.uploadDue)
 	}
-	j.runnableAt = l.now
-	l.checkRunnableLater(j)
-	l.requeue(j)
-	return j
+	job.runnableAt = l.now
+	l.checkRunnableLater(job)
+	l.requeue(job)
+	return job
 }
 
 // beginStage sets up the scheduling state of an open stage. Ranges that have failed before become batches with the
 // same bounds. If the stage reads too many outputs, beginStage first sets up merges of those outputs.
-func (l *Ledger) beginStage(j *job, index int) {
-	g := j.Stages[index]
-	k := &stage{job: j, index: index, opens: index, role: roleOf(j.Job, index), durable: g, plan: j.StagePlan(index), basis: l.state.Facts, permits: map[uint32]int{}}
-	k.pace.guess(float64(g.Done.Size), g.Elapsed)
-	from, merges := l.merges(k)
+func (l *Ledger) beginStage(job *job, index int) {
+	durable := job.Stages[index]
+	stage := &stage{job: job, index: index, opens: index, role: roleOf(job.Job, index), durable: durable, plan: job.StagePlan(index), basis: l.state.Facts, permits: map[uint32]int{}}
+	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
+	from, merges := l.merges(stage)
 	switch {
 	case index == 0: // planning has no inputs
 	case len(merges) > 0:
-		k.index, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
+		stage.index, stage.role, stage.durable, stage.plan = from, roleMerge, job.Stages[from], job.StagePlan(from)
 		// A merge needs the stage's reads only to pack the inputs.
-		k.reads = plan.Reads(j.Plan, index)
+		stage.reads = plan.Reads(job.Plan, index)
 	default:
-		l.measureInputs(k)
-		k.needs = needs.Of(k.plan)
+		l.measureInputs(stage)
+		stage.needs = needs.Of(stage.plan)
 	}
-	if k.scans() {
-		k.layout = cut.New(j.Plan, k.plan)
-	} else if k.overRecords() && !k.isFed() {
-		k.numberInputs()
+	if stage.scans() {
+		stage.layout = cut.New(job.Plan, stage.plan)
+	} else if stage.overRecords() && !stage.isFed() {
+		stage.numberInputs()
 	}
-	if j.InPipeline(index) {
-		l.beginFlow(k)
+	if job.InPipeline(index) {
+		l.beginFlow(stage)
 	}
-	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), l.limitsOf(k)
-	k.startMeter()
-	k.callPace.Calls, k.callPace.Haste, k.callPace.SparesRuns = k.calls(), k.haste(), k.sparesRuns()
-	l.packInputs(k)
-	k.group = l.acquireGroup(k)
-	j.openStages = append(j.openStages, k)
-	if k.role == roleMerge {
+	stage.steps, stage.limits = jobspec.UsersSteps(stage.plan.GetSteps()), l.limitsOf(stage)
+	stage.startMeter()
+	stage.callPace.Calls, stage.callPace.Haste, stage.callPace.SparesRuns = stage.calls(), stage.haste(), stage.sparesRuns()
+	l.packInputs(stage)
+	stage.group = l.acquireGroup(stage)
+	job.openStages = append(job.openStages, stage)
+	if stage.role == roleMerge {
 		for _, r := range merges {
-			l.makeReady(l.addBatch(k, r[0], r[1]))
+			l.makeReady(l.addBatch(stage, r[0], r[1]))
 		}
 		return
 	}
-	k.free.Add(0, g.Width)
-	for i := range g.Done.List {
-		x := &g.Done.List[i]
-		k.free.Cut(x.From, x.To)
-		l.packOne(k, index, x, state.FullPile)
+	stage.free.Add(0, durable.Width)
+	for i := range durable.Done.List {
+		x := &durable.Done.List[i]
+		stage.free.Cut(x.From, x.To)
+		l.packOne(stage, index, x, state.FullPile)
 	}
-	for _, x := range g.Failed.List {
-		t := l.addBatch(k, x.From, x.To)
-		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
-		t.isolated = x.Value.Isolated
+	for _, x := range durable.Failed.List {
+		batch := l.addBatch(stage, x.From, x.To)
+		batch.spent, batch.firstFailure, batch.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
+		batch.isolated = x.Value.Isolated
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
-		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired
-		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
+		mayBeNewHalf := job.allowsBad() && batch.lastErr.class != plan.ClassExpired
+		batch.ran = batch.runsOnce() && batch.spent > 0 && !mayBeNewHalf
 		for range x.Value.Calls {
-			t.noteFailedCall(t.lastErr)
+			batch.noteFailedCall(batch.lastErr)
 		}
-		if p := x.Value.Postponed; t.hasRetry(p) {
-			l.awaitRetry(t, p)
+		if p := x.Value.Postponed; batch.hasRetry(p) {
+			l.awaitRetry(batch, p)
 		} else {
-			l.backOff(t)
+			l.backOff(batch)
 		}
 	}
 }
 
 // endStage releases the ledger's resources for a stage that has ended.
-func (l *Ledger) endStage(k *stage) {
-	l.endProcesses(k)
-	l.releaseGroup(k.group)
-	if k.flow.anyGroup != nil {
-		l.releaseGroup(k.flow.anyGroup)
+func (l *Ledger) endStage(stage *stage) {
+	l.endProcesses(stage)
+	l.releaseGroup(stage.group)
+	if stage.flow.anyGroup != nil {
+		l.releaseGroup(stage.flow.anyGroup)
 	}
 }
 
 // requeue puts a job into the right queue, or removes the job from its queue if it has nothing to lease. Call it
 // after any change to the job.
-func (l *Ledger) requeue(j *job) {
-	live := l.jobs[j.ID] == j
-	l.sizeQueues(j)
+func (l *Ledger) requeue(job *job) {
+	live := l.jobs[job.ID] == job
+	l.sizeQueues(job)
 	if live {
-		l.checkFailing(j)
+		l.checkFailing(job)
 	}
-	for _, k := range j.openStages {
-		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)
-		l.newWork = l.newWork || offered && !k.offered
-		if offered && !k.offered && l.keepsHosts(k) {
-			l.awaitHosts(k)
+	for _, stage := range job.openStages {
+		offered := live && l.stageBlocked(stage).Kind == why.Nothing && l.hasLeasable(stage)
+		l.newWork = l.newWork || offered && !stage.offered
+		if offered && !stage.offered && l.keepsHosts(stage) {
+			l.awaitHosts(stage)
 		}
-		k.offered = offered
+		stage.offered = offered
 	}
-	first := j.firstOffered()
+	first := job.firstOffered()
 	ready := first != nil
-	if j.queue != nil && (!ready || j.queue.group != j.offeredGroup(first)) {
-		l.dequeue(j)
+	if job.queue != nil && (!ready || job.queue.group != job.offeredGroup(first)) {
+		l.dequeue(job)
 	}
-	if ready && j.queue == nil {
-		l.enqueue(j, j.offeredGroup(first))
+	if ready && job.queue == nil {
+		l.enqueue(job, job.offeredGroup(first))
 	}
-	l.meterWait(j)
-	mayLease := ready && !j.user.full()
+	l.meterWait(job)
+	mayLease := ready && !job.user.full()
 	// Cancel the reservation if the job no longer needs the whole worker.
-	if j.reserved != nil && (!mayLease || !l.needsAll(j, j.reserved)) {
-		l.unreserve(j)
+	if job.reserved != nil && (!mayLease || !l.needsAll(job, job.reserved)) {
+		l.unreserve(job)
 	}
 }
 
-// needsAll reports whether a ready batch needs a whole worker and can run on w.
-func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
-	could := func(t *batch) bool {
-		leasable := t.stage.offered && l.leasable(t)
-		return t.wantsAll() && leasable && l.canFinish(t, w).Kind == why.Nothing
+// needsAll reports whether a ready batch needs a whole worker and can run on this one.
+func (l *Ledger) needsAll(job *job, worker *workers.Worker) bool {
+	could := func(batch *batch) bool {
+		leasable := batch.stage.offered && l.leasable(batch)
+		return batch.wantsAll() && leasable && l.canFinish(batch, worker).Kind == why.Nothing
 	}
-	return j.findReady(could) != nil
+	return job.findReady(could) != nil
 }
 
 // hasLeasable reports whether a stage has a batch that could be leased now.
-func (l *Ledger) hasLeasable(k *stage) bool {
-	_, _, ok := l.uncut(k)
-	return ok || slices.ContainsFunc(k.ready, l.leasable) || l.lacksExecutor(k)
+func (l *Ledger) hasLeasable(stage *stage) bool {
+	_, _, ok := l.uncut(stage)
+	return ok || slices.ContainsFunc(stage.ready, l.leasable) || l.lacksExecutor(stage)
 }
 
 // placing reports whether a worker has begun to move the job's files into place. That step can't be
 // cancelled, because the old output may be partly gone.
-func (j *job) placing() bool { return j.oldest().role == rolePlace && j.oldest().begun() }
+func (job *job) placing() bool { return job.oldest().role == rolePlace && job.oldest().begun() }
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
-func (k *stage) begun() bool {
-	return k.withheld > 0 || slices.ContainsFunc(k.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
+func (stage *stage) begun() bool {
+	return stage.withheld > 0 || slices.ContainsFunc(stage.batches.List, func(s cut.Span[*batch]) bool { return s.Value.tries > 0 })
 }
 
 // jobDue fails a job if its deadline has passed. Otherwise it checks whether the job can run again.
-func (l *Ledger) jobDue(j *job) {
-	if d := j.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
+func (l *Ledger) jobDue(job *job) {
+	if d := job.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= job.Began().Add(d) && !job.placing() {
 		cause := note.MissedDeadline.New("deadline", d.String())
-		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
-	if k := j.findStage(func(k *stage) bool { return k.tooManyInputs }); k != nil {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(k.job.Plan, k.index), l.cfg.MaxOutputs)
-		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
+	if stage := job.findStage(func(stage *stage) bool { return stage.tooManyInputs }); stage != nil {
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with a larger --batch", plan.Label(stage.job.Plan, stage.index), l.cfg.MaxOutputs)
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}
-	for _, k := range j.openStages {
-		l.checkStageExcluded(k)
+	for _, stage := range job.openStages {
+		l.checkStageExcluded(stage)
 	}
-	l.requeue(j)
+	l.requeue(job)
 }
 
 // endJob ends a job as failed or cancelled.
-func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
-	ended := l.endOf(j, phase, why)
-	ended.Time = l.takeSlotTime(j)
+func (l *Ledger) endJob(job *job, phase state.Phase, why *facts.Fault) {
+	ended := l.endOf(job, phase, why)
+	ended.Time = l.takeSlotTime(job)
 	l.record(ended)
-	l.closeJob(j)
+	l.closeJob(job)
 }
 
 // endOf returns the fact that would end a job now.
-func (l *Ledger) endOf(j *job, phase state.Phase, why *facts.Fault) *facts.JobEnded {
+func (l *Ledger) endOf(job *job, phase state.Phase, why *facts.Fault) *facts.JobEnded {
 	return &facts.JobEnded{
-		At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why,
-		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.lastBatch,
+		At: int64(l.now), Job: uint64(job.ID), Phase: pb.JobState(phase), Fault: why,
+		Resumable: l.resumable(job), Suspends: job.suspends(why), Numbered: job.lastBatch,
 	}
 }
 
 // resumable reports whether a job could be continued if it failed now.
-func (l *Ledger) resumable(j *job) bool {
+func (l *Ledger) resumable(job *job) bool {
 	switch {
-	case j.Consumed():
+	case job.Consumed():
 		return false
-	case j.PlanOnly: // a plan-only job has no batches
+	case job.PlanOnly: // a plan-only job has no batches
 		return false
 	// A stream can be continued only if it has a plan, which holds its start position and its column types.
-	case j.oldest().endless():
-		return j.Plan != nil
+	case job.oldest().endless():
+		return job.Plan != nil
 	// The job continues an earlier job and has no plan yet. Retrying it would drop the earlier job's progress.
-	case j.Settings.Earlier != 0 && j.Plan == nil:
+	case job.Settings.Earlier != 0 && job.Plan == nil:
 		return false
 	// A retry can't supply the missing uploads. Only a repeated submission can.
-	case j.Uploading && j.Reopened == 0:
-		key := l.state.Key(j.Settings.User, j.Key)
-		return key != nil && !key.Temporary && !j.Settings.Stream
+	case job.Uploading && job.Reopened == 0:
+		key := l.state.Key(job.Settings.User, job.Key)
+		return key != nil && !key.Temporary && !job.Settings.Stream
 	// Sent messages can't be taken back, so keep the job's progress, even in a retry of dead letters.
-	case j.Sending():
+	case job.Sending():
 		return true
-	case j.Before != nil: // a failed retry of dead letters reverts to the earlier result
+	case job.Before != nil: // a failed retry of dead letters reverts to the earlier result
 		return false
 	}
 	// A job can't resume while it moves files into place, because its listing of the output folder would be stale.
-	return j.oldest().role != rolePlace
+	return job.oldest().role != rolePlace
 }
 
 // suspends reports whether a running retry of dead letters would keep its progress if it failed now with the given
 // fault.
-func (j *job) suspends(why *facts.Fault) bool {
+func (job *job) suspends(why *facts.Fault) bool {
 	switch {
 	// Either this is no retry of dead letters, or resumable decides these cases.
-	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace:
+	case job.Before == nil, job.Consumed(), job.Sending(), job.oldest().role == rolePlace:
 		return false
 	// Keep the progress, because no worker is left to remove the retry's staged files.
 	case why.Interrupted:
@@ -423,59 +423,61 @@ func (j *job) suspends(why *facts.Fault) bool {
 	case why.Class == plan.ClassInputGone, why.Class == plan.ClassUnable:
 		return false
 	}
-	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
+	return job.Stages[0].Complete() && slices.ContainsFunc(job.Plan.Stages, plan.RunsUsersCode)
 }
 
 // endInterrupted ends a job that was still running when the previous process of a local run stopped. The caller
 // then continues the job with a retry, which allows changing the job before any batch runs.
-func (l *Ledger) endInterrupted(j *job) {
-	hasStarted := func(k *stage) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
+func (l *Ledger) endInterrupted(job *job) {
+	hasStarted := func(stage *stage) bool {
+		return stage.runsOnce() && len(stage.durable.Started.List)+len(stage.durable.Failed.List) > 0
+	}
 	switch {
 	// Leave the job running, because a retry could not continue it.
-	case j.Settings.Stream, j.oldest().endless(), j.oldest().role == rolePlace, j.Uploading, j.PlanOnly:
-	case j.findStage(hasStarted) != nil:
-		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
+	case job.Settings.Stream, job.oldest().endless(), job.oldest().role == rolePlace, job.Uploading, job.PlanOnly:
+	case job.findStage(hasStarted) != nil:
+		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
 	default:
-		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted", Interrupted: true})
+		l.endJob(job, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted", Interrupted: true})
 	}
 }
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.
-func (l *Ledger) closeJob(j *job) {
-	for _, k := range j.openStages {
-		l.keepFindings(k)
+func (l *Ledger) closeJob(job *job) {
+	for _, stage := range job.openStages {
+		l.keepFindings(stage)
 	}
-	l.listLoneHost(j)
-	l.cancelAll(j, "the job has ended")
-	delete(l.jobs, j.ID)
-	l.keepChronicle(j)
-	l.totals.countEnd(j.PublicState())
-	l.requeue(j)
-	for _, k := range j.openStages {
-		l.endStage(k)
+	l.listLoneHost(job)
+	l.cancelAll(job, "the job has ended")
+	delete(l.jobs, job.ID)
+	l.keepChronicle(job)
+	l.totals.countEnd(job.PublicState())
+	l.requeue(job)
+	for _, stage := range job.openStages {
+		l.endStage(stage)
 	}
-	delete(l.excluding, j.ID)
-	if j.user.jobs--; j.user.jobs == 0 {
-		delete(l.users, j.user.name)
+	delete(l.excluding, job.ID)
+	if job.user.jobs--; job.user.jobs == 0 {
+		delete(l.users, job.user.name)
 	}
-	l.promiseEnd(j.Job)
-	l.packRest(j.Job)
-	l.expireAt(l.expires(j.Job))
-	l.countEnded(j.Job, 1)
+	l.promiseEnd(job.Job)
+	l.packRest(job.Job)
+	l.expireAt(l.expires(job.Job))
+	l.countEnded(job.Job, 1)
 	l.prune()
 	l.sweepTimers()
-	l.passOnEnd(j)
+	l.passOnEnd(job)
 }
 
 // promiseEnd announces a job's end, and deletes the outputs that the job no longer needs. Both happen once the end
 // is durable.
-func (l *Ledger) promiseEnd(j *state.Job) {
-	l.notifyJob(j.ID)
-	result, letters := j.Keeps()
+func (l *Ledger) promiseEnd(job *state.Job) {
+	l.notifyJob(job.ID)
+	result, letters := job.Keeps()
 	if letters && !result {
-		for i := range j.Stages {
-			l.promise(DropStage{j.ID, i})
+		for i := range job.Stages {
+			l.promise(DropStage{job.ID, i})
 		}
 	}
-	l.promise(JobEnded{j.ID, j.Phase, !result && !letters})
+	l.promise(JobEnded{job.ID, job.Phase, !result && !letters})
 }

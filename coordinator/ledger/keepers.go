@@ -24,72 +24,72 @@ type seat struct {
 }
 
 // keeper returns the lease of a stream's keeper, or nil.
-func (k *stage) keeper() *lease {
-	if k.role != roleStream || len(k.batches.List) == 0 {
+func (stage *stage) keeper() *lease {
+	if stage.role != roleStream || len(stage.batches.List) == 0 {
 		return nil
 	}
-	return k.batches.List[0].Value.lease
+	return stage.batches.List[0].Value.lease
 }
 
 // leavesSeat reports whether the slots of a successful lease should be reserved for the next keeper lease of its
 // job. Besides keeper leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
-func (x *lease) leavesSeat() bool {
-	return x.keeps() || x.kind == plan.KindPlan && x.batch.stage.job.Settings.Replaces != 0
+func (lease *lease) leavesSeat() bool {
+	return lease.keeps() || lease.kind == plan.KindPlan && lease.batch.stage.job.Settings.Replaces != 0
 }
 
 // holdSeat reserves the slots of an ended lease for the next keeper lease of its job.
-func (l *Ledger) holdSeat(x *lease) {
-	h := l.loads[x.worker]
-	h.seats = append(h.seats, seat{x.batch.stage.job, x.slots})
+func (l *Ledger) holdSeat(lease *lease) {
+	load := l.loads[lease.worker]
+	load.seats = append(load.seats, seat{lease.batch.stage.job, lease.slots})
 }
 
 // nextKeeper returns a stream's next batch if the stream is waiting for a keeper lease, and nil otherwise.
-func (l *Ledger) nextKeeper(j *job) *batch {
-	if k := j.oldest(); j.queue != nil && k.role == roleStream && k.keeper() == nil {
-		return l.next(k)
+func (l *Ledger) nextKeeper(job *job) *batch {
+	if stage := job.oldest(); job.queue != nil && stage.role == roleStream && stage.keeper() == nil {
+		return l.next(stage)
 	}
 	return nil
 }
 
 // fillSeat grants a keeper lease in slots that were reserved for it on the worker, and reports whether it did. The
 // worker must have credit.
-func (l *Ledger) fillSeat(w *workers.Worker) bool {
-	for h := l.loads[w]; len(h.seats) > 0; {
-		s := h.seats[0]
-		h.seats = slices.Delete(h.seats, 0, 1)
-		k, t := s.job.oldest(), l.nextKeeper(s.job)
-		lacksGPUs := k.needs.GPUs > 0 && l.freeGPUs(k, w) == 0
-		fits := t != nil && !lacksGPUs
-		if !fits || s.job.user.full() || !l.maySit(t, w) {
+func (l *Ledger) fillSeat(worker *workers.Worker) bool {
+	for load := l.loads[worker]; len(load.seats) > 0; {
+		s := load.seats[0]
+		load.seats = slices.Delete(load.seats, 0, 1)
+		stage, batch := s.job.oldest(), l.nextKeeper(s.job)
+		lacksGPUs := stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0
+		fits := batch != nil && !lacksGPUs
+		if !fits || s.job.user.full() || !l.maySit(batch, worker) {
 			continue
 		}
-		if other := l.unseatedBy(s.job, w); other != nil {
-			l.grant(other, w)
+		if other := l.unseatedBy(s.job, worker); other != nil {
+			l.grant(other, worker)
 			return true
 		}
-		if t.uncut {
-			t = l.addBatch(k, t.from, l.cutFor(k, w, t.from, t.to).to)
+		if batch.uncut {
+			batch = l.addBatch(stage, batch.from, l.cutFor(stage, worker, batch.from, batch.to).to)
 		}
-		w.Credit--
-		l.grantSlots(t, w, max(k.slotsOn(w), k.needs.Slots(s.slots)))
+		worker.Credit--
+		l.grantSlots(batch, worker, max(stage.slotsOn(worker), stage.needs.Slots(s.slots)))
 		return true
 	}
 	return false
 }
 
 // maySit reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
-func (l *Ledger) maySit(t *batch, w *workers.Worker) bool {
-	return !t.wantsAll() && l.isolating(w) == nil && l.canFinish(t, w).Kind == why.Nothing
+func (l *Ledger) maySit(batch *batch, worker *workers.Worker) bool {
+	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == why.Nothing
 }
 
-// unseatedBy checks whether another job takes precedence over a stream for the stream's reserved slots on w. It
+// unseatedBy checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
 // returns that job's batch, or nil.
-func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *batch {
-	for j := range l.turns(w) {
-		if l.unseats(j, stream) {
-			if t, _ := l.choose(j.firstOffered(), w); t != nil {
-				return t
+func (l *Ledger) unseatedBy(stream *job, worker *workers.Worker) *batch {
+	for job := range l.turns(worker) {
+		if l.unseats(job, stream) {
+			if batch, _ := l.choose(job.firstOffered(), worker); batch != nil {
+				return batch
 			}
 		}
 	}
@@ -97,44 +97,44 @@ func (l *Ledger) unseatedBy(stream *job, w *workers.Worker) *batch {
 }
 
 // unseats reports whether a queued job takes precedence over a stream's keeper.
-func (l *Ledger) unseats(j, stream *job) bool {
-	usable := func(x *lease) bool { return j.queue.group.missing(x.worker).Kind == why.Nothing }
+func (l *Ledger) unseats(job, stream *job) bool {
+	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == why.Nothing }
 	switch {
-	case plan.JobID(j.Settings.Replaces) == stream.ID:
-		return j.leases == 0
+	case plan.JobID(job.Settings.Replaces) == stream.ID:
+		return job.leases == 0
 	// The keeper stays, because the other job can take the slot of one of the stream's executors instead.
 	case slices.ContainsFunc(stream.oldest().executors.leases, usable):
 		return false
-	case j.share.priority != stream.share.priority:
-		return j.share.priority > stream.share.priority
+	case job.share.priority != stream.share.priority:
+		return job.share.priority > stream.share.priority
 	}
-	return j.user.running < stream.user.running && l.now.Sub(j.waitingSince) >= keeperWait*l.cfg.PreemptAfter
+	return job.user.running < stream.user.running && l.now.Sub(job.waitingSince) >= keeperWait*l.cfg.PreemptAfter
 }
 
 // starves reports whether a batch would never get a slot on a worker, because streams' keepers occupy all slots
 // and the batch can't displace any keeper.
-func (l *Ledger) starves(t *batch, w *workers.Worker) bool {
-	j := t.stage.job
-	yields := func(x *lease) bool {
-		stream := x.batch.stage.job
-		return stream == j || plan.JobID(j.Settings.Replaces) == stream.ID || j.Settings.Priority > stream.Settings.Priority
+func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
+	job := batch.stage.job
+	yields := func(lease *lease) bool {
+		stream := lease.batch.stage.job
+		return stream == job || plan.JobID(job.Settings.Replaces) == stream.ID || job.Settings.Priority > stream.Settings.Priority
 	}
-	return w.Taken >= w.Slots && !l.occupied(w) && !slices.ContainsFunc(l.loads[w].leases, yields)
+	return worker.Taken >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
 }
 
 // seatKeepers finds slots for the keepers of streams that currently have only executors. If no slot is free, the
 // keeper takes the slot of one of its executors.
 func (l *Ledger) seatKeepers() {
 	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
-		switch k := l.executing[i]; {
-		case k.keeper() != nil:
-		case k.job.Paused:
-			l.endExecutors(k, "the job is paused")
+		switch stage := l.executing[i]; {
+		case stage.keeper() != nil:
+		case stage.job.Paused:
+			l.endExecutors(stage, "the job is paused")
 			l.match()
 		default:
-			if x := l.executorToReplace(k); x != nil {
-				l.end(x, preempted, "the stream's keeper needs its slot")
-				l.holdSeat(x)
+			if lease := l.executorToReplace(stage); lease != nil {
+				l.end(lease, preempted, "the stream's keeper needs its slot")
+				l.holdSeat(lease)
 				l.match()
 			}
 		}
@@ -142,17 +142,17 @@ func (l *Ledger) seatKeepers() {
 }
 
 // executorToReplace returns one of the stream's executors whose slot the keeper could take now, or nil.
-func (l *Ledger) executorToReplace(k *stage) *lease {
-	t := l.nextKeeper(k.job)
-	awaitsCredit := func(w *workers.Worker) bool {
-		return w.Ready() && slices.ContainsFunc(l.loads[w].seats, func(s seat) bool { return s.job == k.job })
+func (l *Ledger) executorToReplace(stage *stage) *lease {
+	batch := l.nextKeeper(stage.job)
+	awaitsCredit := func(worker *workers.Worker) bool {
+		return worker.Ready() && slices.ContainsFunc(l.loads[worker].seats, func(s seat) bool { return s.job == stage.job })
 	}
-	if t == nil || slices.ContainsFunc(k.group.members, awaitsCredit) {
+	if batch == nil || slices.ContainsFunc(stage.group.members, awaitsCredit) {
 		return nil
 	}
-	for _, x := range k.executors.leases {
-		if x.worker.Ready() && l.maySit(t, x.worker) {
-			return x
+	for _, lease := range stage.executors.leases {
+		if lease.worker.Ready() && l.maySit(batch, lease.worker) {
+			return lease
 		}
 	}
 	return nil

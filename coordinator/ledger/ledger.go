@@ -106,13 +106,13 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 		l.awaited[id] = true
 		l.scheduleCheck(l.fleet.Get(id))
 	}
-	for _, j := range s.Jobs {
-		if j.Phase.Over() {
-			l.expireAt(l.expires(j))
-			l.packRest(j)
-			l.countEnded(j, 1)
+	for _, job := range s.Jobs {
+		if job.Phase.Over() {
+			l.expireAt(l.expires(job))
+			l.packRest(job)
+			l.countEnded(job, 1)
 		} else {
-			live := l.startJob(j)
+			live := l.startJob(job)
 			live.inheritRates(at)
 			l.withhold(live)
 			l.inheritStarts(live)

@@ -16,14 +16,14 @@ const anyConcurrency = 1 << 16
 // limitsOf returns the limits of a stage's batches. If several steps run in the same batches, the lowest of their
 // concurrencies applies. The exception is a cluster with only one worker, where the worker can enforce each step's
 // concurrency exactly.
-func (l *Ledger) limitsOf(k *stage) *pb.StepLimits {
-	all := k.job.limits
-	limits := all.OfBatches(k.plan)
+func (l *Ledger) limitsOf(stage *stage) *pb.StepLimits {
+	all := stage.job.limits
+	limits := all.OfBatches(stage.plan)
 	switch {
-	case !l.cfg.OneWorker || !all.Uneven(k.plan):
+	case !l.cfg.OneWorker || !all.Uneven(stage.plan):
 	// Guest leases take no slots, so only this limit bounds the number of the stage's leases.
-	case k.plan.GetCalls().GetShared():
-		limits.Concurrency = all.OfCalls(k.plan).Concurrency
+	case stage.plan.GetCalls().GetShared():
+		limits.Concurrency = all.OfCalls(stage.plan).Concurrency
 	default:
 		limits.Concurrency = anyConcurrency
 	}
@@ -31,38 +31,38 @@ func (l *Ledger) limitsOf(k *stage) *pb.StepLimits {
 }
 
 // maxAttempts returns the max_attempts setting that applies to the stage.
-func (k *stage) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
+func (stage *stage) maxAttempts() uint32 { return stage.job.MaxAttempts(stage.limits) }
 
 // countedLeases returns the number of leases that count against the stage's concurrency limit.
-func (k *stage) countedLeases() int {
-	if len(k.steps) > 0 && k.role != roleStream || k.inPipeline() {
-		return k.leases
+func (stage *stage) countedLeases() int {
+	if len(stage.steps) > 0 && stage.role != roleStream || stage.inPipeline() {
+		return stage.leases
 	}
-	return k.job.leases
+	return stage.job.leases
 }
 
 // full reports whether the stage is at its concurrency limit.
-func (k *stage) full() bool {
-	limit := k.concurrency()
-	return limit > 0 && k.countedLeases() >= limit
+func (stage *stage) full() bool {
+	limit := stage.concurrency()
+	return limit > 0 && stage.countedLeases() >= limit
 }
 
 // fillsCores reports whether a stage without a concurrency limit already uses one slot for each of a worker's
 // cores. The stage should get no more slots there, because the worker has extra slots only to satisfy the
 // concurrency of another step.
-func (l *Ledger) fillsCores(k *stage, w *workers.Worker) bool {
-	hasAddedSlots := w.Cores > 0 && w.Cores < w.Slots
-	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {
+func (l *Ledger) fillsCores(stage *stage, worker *workers.Worker) bool {
+	hasAddedSlots := worker.Cores > 0 && worker.Cores < worker.Slots
+	if !hasAddedSlots || stage.concurrency() > 0 || stage.needs.GPUs > 0 {
 		return false
 	}
-	if !k.inPipeline() && !slices.ContainsFunc(k.job.limits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
+	if !stage.inPipeline() && !slices.ContainsFunc(stage.job.limits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
 		return false
 	}
 	taken := 0
-	for _, x := range l.loads[w].leases {
-		if x.batch.stage == k {
-			taken += x.slots
+	for _, lease := range l.loads[worker].leases {
+		if lease.batch.stage == stage {
+			taken += lease.slots
 		}
 	}
-	return taken >= w.Cores
+	return taken >= worker.Cores
 }

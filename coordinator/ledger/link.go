@@ -24,10 +24,10 @@ type linkReport struct {
 
 // noteLink stores a lease's report of how long it has waited for a network link. The argument ran is the lease's
 // total running time.
-func (l *Ledger) noteLink(x *lease, wait *workpb.LinkWait, ran time.Duration) {
-	x.link = linkReport{wait, l.now}
+func (l *Ledger) noteLink(lease *lease, wait *workpb.LinkWait, ran time.Duration) {
+	lease.link = linkReport{wait, l.now}
 	if waited := linkTime(wait); waited > 0 && waited >= ran/linkDivisor {
-		x.batch.stage.job.linksMatter = true
+		lease.batch.stage.job.linksMatter = true
 	}
 }
 
@@ -44,22 +44,22 @@ func sharedLinkTime(wait *workpb.LinkWait) time.Duration {
 
 // heldUp returns an upper estimate of how long a lease has waited for a network link. If the job's attempts are
 // known to wait for links, the estimate includes the time since the latest report, up to two heartbeats.
-func (x *lease) heldUp(at plan.Time) time.Duration {
-	held := linkTime(x.link.wait)
-	if x.batch.stage.job.linksMatter {
-		held += min(at.Sub(cmp.Or(x.link.at, x.began, x.granted)), 2*x.worker.Heartbeat)
+func (lease *lease) heldUp(at plan.Time) time.Duration {
+	held := linkTime(lease.link.wait)
+	if lease.batch.stage.job.linksMatter {
+		held += min(at.Sub(cmp.Or(lease.link.at, lease.began, lease.granted)), 2*lease.worker.Heartbeat)
 	}
-	return min(held, x.age(at))
+	return min(held, lease.age(at))
 }
 
 // ownTime returns the time since a lease's grant, minus the time that it may have spent waiting for a link.
-func (x *lease) ownTime(at plan.Time) time.Duration {
+func (lease *lease) ownTime(at plan.Time) time.Duration {
 	// Count from the lease's start and not from its grant, because a slow link may have delayed the previous lease
 	// in the same slot.
-	if x.batch.stage.job.linksMatter {
-		return x.age(at) - x.heldUp(at)
+	if lease.batch.stage.job.linksMatter {
+		return lease.age(at) - lease.heldUp(at)
 	}
-	return at.Sub(x.granted) - x.heldUp(at)
+	return at.Sub(lease.granted) - lease.heldUp(at)
 }
 
 // ownTimeOf returns an attempt's workTime, minus the time that the attempt waited for a network link.

@@ -12,18 +12,18 @@ import (
 
 // merges returns the next round of merges that a stage needs before it starts. The results are the earlier stage
 // whose outputs must be merged, and the ranges to merge.
-func (l *Ledger) merges(k *stage) (from int, runs [][2]plan.Position) {
-	if !k.partitioned() {
-		return k.index - 1, l.rangesToCombine(k)
+func (l *Ledger) merges(stage *stage) (from int, runs [][2]plan.Position) {
+	if !stage.partitioned() {
+		return stage.index - 1, l.rangesToCombine(stage)
 	}
-	if k.durable.Done.Size > 0 {
+	if stage.durable.Done.Size > 0 {
 		return 0, nil
 	}
-	j := k.job
-	input, _ := j.inputOf(k.index)
-	for _, n := range j.keyedInputs(k.plan) {
-		g := j.Stages[n]
-		if runs := input.Merges(g.Done.List, &g.Aside, &l.cfg.Sizes); len(runs) > 0 && !j.numbersRecordsOf(n) {
+	job := stage.job
+	input, _ := job.inputOf(stage.index)
+	for _, n := range job.keyedInputs(stage.plan) {
+		durable := job.Stages[n]
+		if runs := input.Merges(durable.Done.List, &durable.Aside, &l.cfg.Sizes); len(runs) > 0 && !job.numbersRecordsOf(n) {
 			return int(n), runs
 		}
 	}
@@ -31,10 +31,10 @@ func (l *Ledger) merges(k *stage) (from int, runs [][2]plan.Position) {
 }
 
 // keyedInputs returns the earlier stages whose outputs the stage s reads by key.
-func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
+func (job *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
-			if plan.ByKey(r) && plan.Keyed(j.StagePlan(int(n))) {
+			if plan.ByKey(r) && plan.Keyed(job.StagePlan(int(n))) {
 				stages = append(stages, n)
 			}
 		}
@@ -45,8 +45,8 @@ func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 
 // numbersRecordsOf reports whether a later stage numbers the output records of the given stage, and uses the
 // numbers as its positions. If so, the order of those records must not change.
-func (j *job) numbersRecordsOf(stage uint32) bool {
-	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
+func (job *job) numbersRecordsOf(stage uint32) bool {
+	return slices.ContainsFunc(job.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }
@@ -55,19 +55,19 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 // which would otherwise take twice the space. It also applies to a stage that may run again, because dropReleased
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
-func (k *stage) dropsMerged() bool {
-	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
-	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.index))
+func (stage *stage) dropsMerged() bool {
+	isExchange := plan.Keyed(stage.plan) && stage.job.Before == nil
+	return stage.role == roleMerge && (isExchange || stage.job.Rewrites(stage.index))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged before the stage starts. Inputs are
 // merged only if there are many of them, their total size is large, and the stage that wrote them has a combiner.
-func (l *Ledger) rangesToCombine(k *stage) (runs [][2]plan.Position) {
-	if k.index < 2 || !plan.Collects(k.job.Plan, k.index) {
+func (l *Ledger) rangesToCombine(stage *stage) (runs [][2]plan.Position) {
+	if stage.index < 2 || !plan.Collects(stage.job.Plan, stage.index) {
 		return nil
 	}
-	before := k.job.Stages[k.index-1]
-	if k.job.StagePlan(k.index-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
+	before := stage.job.Stages[stage.index-1]
+	if stage.job.StagePlan(stage.index-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
 	// Outputs above this size are not merged, because the merge would only copy them.

@@ -20,59 +20,59 @@ const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a seco
 
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
-func (k *stage) runsOnce() bool {
-	return k.maxAttempts() == 1 && k.runsUsersCode() && k.role != roleStream
+func (stage *stage) runsOnce() bool {
+	return stage.maxAttempts() == 1 && stage.runsUsersCode() && stage.role != roleStream
 }
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
-func (k *stage) runsUsersCode() bool {
-	return k.runsSteps() && plan.RunsUsersCode(k.plan)
+func (stage *stage) runsUsersCode() bool {
+	return stage.runsSteps() && plan.RunsUsersCode(stage.plan)
 }
 
 // runsOnce reports whether the batch may be started only once.
-func (t *batch) runsOnce() bool { return t.kind == plan.KindProcess && t.stage.runsOnce() }
+func (batch *batch) runsOnce() bool { return batch.kind == plan.KindProcess && batch.stage.runsOnce() }
 
 // usedUp reports whether the batch may not be started again, because it has had its only attempt or its record has
 // had its last call.
-func (t *batch) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
+func (batch *batch) usedUp() bool { return batch.ran && batch.kind == plan.KindProcess }
 
 // interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
 // itself.
-func (l *Ledger) interrupt(t *batch, worker plan.WorkerID, reason string) {
-	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: t.tries}
-	l.logFailure(t, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
-	l.makeReady(t)
+func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
+	batch.ran, batch.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
+	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
+	l.makeReady(batch)
 }
 
 // abandon handles a batch that has used its only allowed attempt. If that attempt was interrupted, the job fails
 // only after its other batches have finished. Failing at once would interrupt those batches too.
-func (l *Ledger) abandon(t *batch) {
-	j, interrupted := t.stage.job, t.lastErr.class == plan.ClassExpired
+func (l *Ledger) abandon(batch *batch) {
+	job, interrupted := batch.stage.job, batch.lastErr.class == plan.ClassExpired
 	switch {
-	case t.lastCall:
-		l.giveUpCall(t)
-	case interrupted && j.leases > 0:
-		l.delay(t, time.Second)
+	case batch.lastCall:
+		l.giveUpCall(batch)
+	case interrupted && job.leases > 0:
+		l.delay(batch, time.Second)
 	case interrupted:
-		l.failJobBy(t, strings.TrimSuffix(noSecondAttempt+": "+t.lastErr.reason, ": "))
-	case !j.allowsBad() || !failures[t.lastErr.class].spends:
-		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
-	case t.divisible():
-		l.changeKind(t, plan.KindHalve)
+		l.failJobBy(batch, strings.TrimSuffix(noSecondAttempt+": "+batch.lastErr.reason, ": "))
+	case !job.allowsBad() || !failures[batch.lastErr.class].spends:
+		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
+	case batch.divisible():
+		l.changeKind(batch, plan.KindHalve)
 	default:
-		l.giveUp(t)
+		l.giveUp(batch)
 	}
 }
 
 // logStart records in the log that a batch that may run only once has been leased.
-func (l *Ledger) logStart(x *lease) {
-	l.record(&facts.RangeStarted{Range: x.batch.rangeOf().Proto(), Worker: string(x.worker.Worker), Incarnation: x.worker.Incarnation, Fence: x.fence.Proto()})
+func (l *Ledger) logStart(lease *lease) {
+	l.record(&facts.RangeStarted{Range: lease.batch.rangeOf().Proto(), Worker: string(lease.worker.Worker), Incarnation: lease.worker.Incarnation, Fence: lease.fence.Proto()})
 }
 
 // inheritStarts collects the attempts of a job whose start an earlier leader has logged.
-func (l *Ledger) inheritStarts(j *job) {
-	for _, k := range j.openStages {
-		for _, x := range k.durable.Started.List {
+func (l *Ledger) inheritStarts(job *job) {
+	for _, stage := range job.openStages {
+		for _, x := range stage.durable.Started.List {
 			l.starts = append(l.starts, x.Value)
 		}
 	}
@@ -92,16 +92,16 @@ func (l *Ledger) unreported(s *facts.RangeStarted) bool {
 // settleStarts is called when a worker attaches. It resolves the worker's attempts whose start an earlier leader
 // has logged. If such an attempt has finished, its lease is adopted, so that a failure is counted. If the worker
 // is still the same process but doesn't know the lease, the grant never arrived, so the logged start is cancelled.
-func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
+func (l *Ledger) settleStarts(worker *workers.Worker, e WorkerAttached) {
 	for _, s := range l.starts {
-		if plan.WorkerID(s.Worker) != w.Worker || !l.unreported(s) {
+		if plan.WorkerID(s.Worker) != worker.Worker || !l.unreported(s) {
 			continue
 		}
 		switch fence := plan.FenceOf(s.Fence); {
 		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return plan.FenceOf(o.Fence) == fence }):
-			l.adopt(w, &workpb.HeldLease{Fence: s.Fence, Kind: plan.KindProcess, Range: s.Range, Started: true})
+			l.adopt(worker, &workpb.HeldLease{Fence: s.Fence, Kind: plan.KindProcess, Range: s.Range, Started: true})
 		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return plan.FenceOf(h.Fence) == fence }):
-		case s.Incarnation == w.Incarnation:
+		case s.Incarnation == worker.Incarnation:
 			l.record(&facts.RangeStarted{Range: s.Range})
 		}
 	}
@@ -115,10 +115,10 @@ func (l *Ledger) interruptUnreported() {
 			continue
 		}
 		r := plan.RangeOf(s.Range)
-		k := l.stageOf(r)
-		l.cancelRange(k, r.From, r.To, noSecondAttempt)
-		l.interrupt(l.addBatch(k, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
-		l.requeue(k.job)
+		stage := l.stageOf(r)
+		l.cancelRange(stage, r.From, r.To, noSecondAttempt)
+		l.interrupt(l.addBatch(stage, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
+		l.requeue(stage.job)
 	}
 	l.starts = nil
 }

@@ -7,9 +7,9 @@ type Usage struct{ Workers, Slots, Busy int }
 
 // Usage returns the current use of the workers. It leaves out a worker that only plans.
 func (l *Ledger) Usage() (u Usage) {
-	for _, w := range l.fleet.All() {
-		if w.Attached && string(w.Worker) != l.cfg.Planner {
-			u.Workers, u.Slots, u.Busy = u.Workers+1, u.Slots+w.Slots, u.Busy+min(w.Taken, w.Slots)
+	for _, worker := range l.fleet.All() {
+		if worker.Attached && string(worker.Worker) != l.cfg.Planner {
+			u.Workers, u.Slots, u.Busy = u.Workers+1, u.Slots+worker.Slots, u.Busy+min(worker.Taken, worker.Slots)
 		}
 	}
 	return u
@@ -17,6 +17,6 @@ func (l *Ledger) Usage() (u Usage) {
 
 // HasLeases reports whether any batch of a job is leased to a worker.
 func (l *Ledger) HasLeases(id plan.JobID) bool {
-	j := l.jobs[id]
-	return j != nil && j.leases > 0
+	job := l.jobs[id]
+	return job != nil && job.leases > 0
 }

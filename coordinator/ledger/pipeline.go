@@ -42,87 +42,89 @@ type flow struct {
 	hosts
 }
 
-func (k *stage) inPipeline() bool { return k.flow.anyGroup != nil }
-func (k *stage) isFed() bool      { return k.runsSteps() && k.job.IsFed(k.index) }
+func (stage *stage) inPipeline() bool { return stage.flow.anyGroup != nil }
+func (stage *stage) isFed() bool      { return stage.runsSteps() && stage.job.IsFed(stage.index) }
 
 // consumer returns the stage that reads this stage's records through a queue, or nil.
-func (k *stage) consumer() *stage {
-	if !k.plan.GetFeeds() {
+func (stage *stage) consumer() *stage {
+	if !stage.plan.GetFeeds() {
 		return nil
 	}
-	return k.job.stageAt(k.index + 1)
+	return stage.job.stageAt(stage.index + 1)
 }
 
 // beginFlow sets up a stage of a pipeline.
-func (l *Ledger) beginFlow(k *stage) {
-	anyStage := &stage{job: k.job, plan: &workpb.StagePlan{}}
-	k.flow = flow{width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: hosts{most: map[plan.WorkerID]int{}}}
-	if k.isFed() {
-		l.grow(k)
+func (l *Ledger) beginFlow(begun *stage) {
+	anyStage := &stage{job: begun.job, plan: &workpb.StagePlan{}}
+	begun.flow = flow{width: begun.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: hosts{most: map[plan.WorkerID]int{}}}
+	if begun.isFed() {
+		l.grow(begun)
 	}
 }
 
 // passOn updates a producer's consumer after the producer has finished a range.
-func (l *Ledger) passOn(k, consumer *stage) {
-	if k.durable.Batches == 1 {
-		k.flow.startUpEnd = l.now.Add(startUp)
-		l.scheduleJob(k.job, k.flow.startUpEnd, l.requeue)
+func (l *Ledger) passOn(stage, consumer *stage) {
+	if stage.durable.Batches == 1 {
+		stage.flow.startUpEnd = l.now.Add(startUp)
+		l.scheduleJob(stage.job, stage.flow.startUpEnd, l.requeue)
 	}
 	l.grow(consumer)
 }
 
 // grow extends a consumer's free range after its producer has added records to the queue.
-func (l *Ledger) grow(k *stage) {
-	g := k.durable
-	if n := len(g.Queue.List); n > 0 {
-		last := g.Queue.List[n-1]
-		k.flow.recordBytes = float64(cut.OutputBytes(last.Value)) / float64(last.To-last.From)
+func (l *Ledger) grow(stage *stage) {
+	durable := stage.durable
+	if n := len(durable.Queue.List); n > 0 {
+		last := durable.Queue.List[n-1]
+		stage.flow.recordBytes = float64(cut.OutputBytes(last.Value)) / float64(last.To-last.From)
 	}
-	k.layout = cut.OfRecords(k.plan.Cut, g.Width, int64(min(k.flow.recordBytes*float64(g.Width), 1<<60)))
-	if g.Width > k.flow.width {
-		k.free.Add(k.flow.width, g.Width)
+	stage.layout = cut.OfRecords(stage.plan.Cut, durable.Width, int64(min(stage.flow.recordBytes*float64(durable.Width), 1<<60)))
+	if durable.Width > stage.flow.width {
+		stage.free.Add(stage.flow.width, durable.Width)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
 		// could refer to different records.
-		k.flow.width, k.basis = g.Width, l.state.Facts
+		stage.flow.width, stage.basis = durable.Width, l.state.Facts
 	}
 }
 
 // endingWith takes a stage that has just ended. It returns that stage, and the other stages of the same pipeline
 // that are now complete too.
-func (j *job) endingWith(k *stage) []*stage {
-	if !k.inPipeline() {
-		return []*stage{k}
+func (job *job) endingWith(ended *stage) []*stage {
+	if !ended.inPipeline() {
+		return []*stage{ended}
 	}
-	return slices.DeleteFunc(slices.Clone(j.openStages), func(other *stage) bool { return !other.durable.Complete() })
+	return slices.DeleteFunc(slices.Clone(job.openStages), func(other *stage) bool { return !other.durable.Complete() })
 }
 
 // callPositions returns the number of positions that one call of the user's code processes.
-func (k *stage) callPositions() plan.Position { return plan.Position(max(k.calls().GetPositions(), 1)) }
+func (stage *stage) callPositions() plan.Position {
+	return plan.Position(max(stage.calls().GetPositions(), 1))
+}
 
 // wholeCalls rounds down the end of a free range so that the range holds only complete calls. It applies to the
 // last range of a stage whose input is still growing, so that a call waits until all its records have arrived.
-func (k *stage) wholeCalls(from, to plan.Position) plan.Position {
-	if !k.durable.Growing || to < k.durable.Width || k.job.failing != nil {
+func (stage *stage) wholeCalls(from, to plan.Position) plan.Position {
+	if !stage.durable.Growing || to < stage.durable.Width || stage.job.failing != nil {
 		return to
 	}
 	// Hold back one record, so that the stage has a final batch whose outcome triggers the check of the bad-record
 	// percentage.
-	if k.job.MaxBad().Share > 0 {
+	if stage.job.MaxBad().Share > 0 {
 		to--
 	}
-	return to - (to-from)%k.callPositions()
+	return to - (to-from)%stage.callPositions()
 }
 
 // yield returns how many output records the stage produces per input position, or 0 if that is unknown.
-func (k *stage) yield() float64 {
-	return float64(k.durable.Sum.GetRecordsOut()) / float64(max(k.durable.Done.Size, 1))
+func (stage *stage) yield() float64 {
+	return float64(stage.durable.Sum.GetRecordsOut()) / float64(max(stage.durable.Done.Size, 1))
 }
 
 // sizeQueues updates the target size of each queue of a job. Each size depends on the size of the next queue.
-func (l *Ledger) sizeQueues(j *job) {
-	for _, k := range slices.Backward(j.openStages) {
-		if consumer := k.consumer(); consumer != nil {
-			consumer.flow.queueSize = l.queueSize(k, consumer)
+func (l *Ledger) sizeQueues(job *job) {
+	for _, stage := range slices.Backward(job.openStages) {
+		if consumer := stage.consumer(); consumer != nil {
+			consumer.flow.queueSize = l.queueSize(stage, consumer)
 		}
 	}
 }
@@ -143,50 +145,50 @@ func (l *Ledger) queueSize(producer, consumer *stage) float64 {
 }
 
 // usualBatch returns how many records a consumer's batch has when the queue holds plenty of records.
-func (l *Ledger) usualBatch(k *stage) float64 {
-	most := l.mostFor(k)
-	if k.sizedByCalls() {
-		return float64(k.callPace.Usual(&l.cfg.Sizes, most))
+func (l *Ledger) usualBatch(stage *stage) float64 {
+	most := l.mostFor(stage)
+	if stage.sizedByCalls() {
+		return float64(stage.callPace.Usual(&l.cfg.Sizes, most))
 	}
-	return min(max(k.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
+	return min(max(stage.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
 // mostFor returns the maximum size of a stage's batch in positions, or 0 for no maximum. A batch should produce no
 // more than a LIMIT needs, and no more than its share of the consumer's queue.
-func (l *Ledger) mostFor(k *stage) plan.Position {
-	switch c := k.consumer(); {
-	case k.limited():
-		return k.callsForLimit(l.slotsFor(k))
-	case c == nil || k.yield() <= 0:
+func (l *Ledger) mostFor(stage *stage) plan.Position {
+	switch consumer := stage.consumer(); {
+	case stage.limited():
+		return stage.callsForLimit(l.slotsFor(stage))
+	case consumer == nil || stage.yield() <= 0:
 		return 0
 	default:
-		return plan.Position(min(math.Ceil(c.flow.queueSize/queuedBatches/float64(l.slotsFor(k))/k.yield()), 1<<60))
+		return plan.Position(min(math.Ceil(consumer.flow.queueSize/queuedBatches/float64(l.slotsFor(stage))/stage.yield()), 1<<60))
 	}
 }
 
 // feedable applies backpressure to a producer. It returns the last position at which the producer may start a
 // batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
-func (l *Ledger) feedable(k, consumer *stage) plan.Position {
-	g, next, size := k.durable, consumer.durable, consumer.flow.queueSize
+func (l *Ledger) feedable(stage, consumer *stage) plan.Position {
+	durable, next, size := stage.durable, consumer.durable, consumer.flow.queueSize
 	tooMuch := func(bytes float64, outputs int) bool {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
 	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
-	isStarting := l.now < k.flow.startUpEnd && k.job.Stages[k.job.PipelineEnd(k.index)].Batches == 0
-	ahead := float64(g.Sum.GetRecordsOut() - int64(next.Width))
+	isStarting := l.now < stage.flow.startUpEnd && stage.job.Stages[stage.job.PipelineEnd(stage.index)].Batches == 0
+	ahead := float64(durable.Sum.GetRecordsOut() - int64(next.Width))
 	switch {
 	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.batches.List) > 0:
 		return -1
-	case tooMuch(float64(g.Bytes), len(g.Done.List)-g.Done.After(g.Front)), isStarting && ahead >= size:
-		return g.Front
+	case tooMuch(float64(durable.Bytes), len(durable.Done.List)-durable.Done.After(durable.Front)), isStarting && ahead >= size:
+		return durable.Front
 	}
-	return g.Width
+	return durable.Width
 }
 
 // offeredGroup returns the group of workers to which a job is offered. The argument is the job's first open stage
 // that has a batch to lease.
-func (j *job) offeredGroup(first *stage) *group {
-	if j.findStage(func(k *stage) bool { return k.offered && k.group != first.group }) == nil {
+func (job *job) offeredGroup(first *stage) *group {
+	if job.findStage(func(stage *stage) bool { return stage.offered && stage.group != first.group }) == nil {
 		return first.group
 	}
 	return cmp.Or(first.flow.anyGroup, first.group)
@@ -194,14 +196,14 @@ func (j *job) offeredGroup(first *stage) *group {
 
 // badShare returns how many records a stage may set aside under a percentage limit. The stages of a pipeline share
 // one limit.
-func (k *stage) badShare() uint64 {
-	j, good := k.job, 1.0
-	for n := k.index - 1; j.Feeds(n); n-- {
-		sum := j.Stages[n].Sum
+func (stage *stage) badShare() uint64 {
+	job, good := stage.job, 1.0
+	for n := stage.index - 1; job.Feeds(n); n-- {
+		sum := job.Stages[n].Sum
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
 	}
-	width := float64(k.durable.Width)
+	width := float64(stage.durable.Width)
 	// Estimate how many records this stage would get if the earlier stages had no bad records.
 	all := math.Round(width / max(good, 1e-9))
-	return uint64(max(float64(j.MaxBad().Of(all))-(all-width), 0))
+	return uint64(max(float64(job.MaxBad().Of(all))-(all-width), 0))
 }

@@ -59,9 +59,9 @@ func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
 // workers, except for the pool that is asking.
 func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, detours: map[*pool]detour{}}
-	for w := range l.loads {
-		if w.Attached {
-			m.attached[w] = &bin{worker: w}
+	for worker := range l.loads {
+		if worker.Attached {
+			m.attached[worker] = &bin{worker: worker}
 		}
 	}
 	for _, p := range pools {
@@ -72,8 +72,8 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 	var waiting []want
 	budget := maxPlaced
 	for _, sj := range l.state.Jobs {
-		if j := l.jobs[sj.ID]; j != nil {
-			for _, x := range l.wantsOf(j, max(budget, maxPlaced/len(l.jobs), 1), at) {
+		if job := l.jobs[sj.ID]; job != nil {
+			for _, x := range l.wantsOf(job, max(budget, maxPlaced/len(l.jobs), 1), at) {
 				budget -= x.leases
 				if x.leases -= m.keep(x.running, x.leases); x.leases > 0 {
 					waiting = append(waiting, x)
@@ -91,10 +91,10 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 // number of leases that it has assigned.
 func (m *placement) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
-	for _, x := range running {
-		if b, k := m.attached[x.worker], x.batch.stage; b != nil && n < most {
-			b.slots, b.gpus = b.slots+x.slots, b.gpus+k.needs.GPUs
-			m.slots[k.job.user] += x.slots
+	for _, lease := range running {
+		if b, stage := m.attached[lease.worker], lease.batch.stage; b != nil && n < most {
+			b.slots, b.gpus = b.slots+lease.slots, b.gpus+stage.needs.GPUs
+			m.slots[stage.job.user] += lease.slots
 			n++
 		}
 	}
@@ -102,27 +102,27 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 }
 
 // add places n more leases of a stage, as far as its user's quota and the pools allow.
-func (m *placement) add(k *stage, n int) {
-	u, each := k.job.user, max(k.needs.CPUs, 1)
+func (m *placement) add(stage *stage, n int) {
+	u, each := stage.job.user, max(stage.needs.CPUs, 1)
 	if u.quota > 0 {
 		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
 	}
-	t := cmp.Or(m.l.next(k), &batch{stage: k, kind: k.kind()})
-	left := m.fillAttached(t, n)
+	batch := cmp.Or(m.l.next(stage), &batch{stage: stage, kind: stage.kind()})
+	left := m.fillAttached(batch, n)
 	for i := 0; i < len(m.growths) && left > 0; i++ {
-		left = m.grow(&m.growths[i], t, left)
+		left = m.grow(&m.growths[i], batch, left)
 	}
 	m.slots[u] += (n - left) * each
 }
 
-// fillAttached places up to n leases with the same needs as t on attached workers. It returns how many leases
+// fillAttached places up to n leases with the same needs as the batch on attached workers. It returns how many leases
 // remain unplaced.
-func (m *placement) fillAttached(t *batch, n int) int {
-	k := t.stage
-	open, known := m.open[k.group]
+func (m *placement) fillAttached(batch *batch, n int) int {
+	stage := batch.stage
+	open, known := m.open[stage.group]
 	if !known {
-		for _, w := range k.group.members {
-			if b := m.attached[w]; w.Ready() && b.slots < w.Slots {
+		for _, worker := range stage.group.members {
+			if b := m.attached[worker]; worker.Ready() && b.slots < worker.Slots {
 				open = append(open, b)
 			}
 		}
@@ -132,8 +132,8 @@ func (m *placement) fillAttached(t *batch, n int) int {
 	}
 	full := 0
 	for i := 0; i < len(open) && n > 0; i++ {
-		if m.l.canFinish(t, open[i].worker).Kind == why.Nothing {
-			n -= open[i].take(k, n)
+		if m.l.canFinish(batch, open[i].worker).Kind == why.Nothing {
+			n -= open[i].take(stage, n)
 		} else if m.refusals++; m.refusals <= maxRefusals {
 			continue
 		}
@@ -142,26 +142,26 @@ func (m *placement) fillAttached(t *batch, n int) int {
 			full++
 		}
 	}
-	m.open[k.group] = open[full:]
+	m.open[stage.group] = open[full:]
 	return n
 }
 
-// grow places up to n leases with the same needs as t on new workers of a pool. It returns how many leases remain
+// grow places up to n leases with the same needs as the batch on new workers of a pool. It returns how many leases remain
 // unplaced.
-func (m *placement) grow(g *growth, t *batch, n int) int {
-	k := t.stage
-	if m.l.poolUnfit(g.pool, t).Kind != why.Nothing {
+func (m *placement) grow(g *growth, batch *batch, n int) int {
+	stage := batch.stage
+	if m.l.poolUnfit(g.pool, batch).Kind != why.Nothing {
 		return n
 	}
-	if d := m.l.detourFor(g.pool, t); d.host != "" && m.detours[g.pool].toReplace == "" {
+	if d := m.l.detourFor(g.pool, batch); d.host != "" && m.detours[g.pool].toReplace == "" {
 		m.detours[g.pool] = d
 	}
-	w := m.l.newWorker(g.pool, k)
+	worker := m.l.newWorker(g.pool, stage)
 	for {
 		if g.last != nil {
-			g.last.worker = w
-			taken := g.last.take(k, n)
-			n, g.slots = n-taken, g.slots+taken*k.needs.Slots(w.Slots)
+			g.last.worker = worker
+			taken := g.last.take(stage, n)
+			n, g.slots = n-taken, g.slots+taken*stage.needs.Slots(worker.Slots)
 		}
 		if n == 0 || len(g.pool.workers)+g.workers >= int(g.pool.Max) {
 			return n
@@ -171,14 +171,14 @@ func (m *placement) grow(g *growth, t *batch, n int) int {
 }
 
 // take places up to n leases of a stage on the bin's worker, and returns how many it has placed.
-func (b *bin) take(k *stage, n int) int {
-	each := k.needs.Slots(b.worker.Slots)
+func (b *bin) take(stage *stage, n int) int {
+	each := stage.needs.Slots(b.worker.Slots)
 	n = min(n, (b.worker.Slots-b.slots)/each)
-	if k.needs.GPUs > 0 {
-		n = min(n, k.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+k.needs.GPUs-1)/k.needs.GPUs))
+	if stage.needs.GPUs > 0 {
+		n = min(n, stage.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+stage.needs.GPUs-1)/stage.needs.GPUs))
 	}
 	n = max(n, 0)
-	b.slots, b.gpus = b.slots+n*each, b.gpus+needs.Share(n)*k.needs.GPUs
+	b.slots, b.gpus = b.slots+n*each, b.gpus+needs.Share(n)*stage.needs.GPUs
 	return n
 }
 
@@ -187,8 +187,8 @@ func (b *bin) take(k *stage, n int) int {
 // do the work, for example because it is cordoned.
 func (m *placement) count(labels map[string]string) (slots, count int) {
 	attached, used, added := 0, 0, 0
-	for w, b := range m.attached {
-		if needs.Includes(w.Labels, labels) {
+	for worker, b := range m.attached {
+		if needs.Includes(worker.Labels, labels) {
 			attached, used, slots = attached+1, used+min(b.slots, 1), slots+b.slots
 		}
 	}

@@ -50,9 +50,9 @@ type pool struct {
 
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, shortSince: plan.Never}
-	for _, w := range l.samples {
-		if needs.Includes(w.Labels, labels) {
-			p.sample, p.life = w, w.Life
+	for _, worker := range l.samples {
+		if needs.Includes(worker.Labels, labels) {
+			p.sample, p.life = worker, worker.Life
 		}
 	}
 	return p
@@ -71,7 +71,9 @@ func (l *Ledger) poolNamed(name string) *pool {
 }
 
 // poolOf returns a worker's pool, or nil.
-func (l *Ledger) poolOf(w *workers.Worker) *pool { return l.poolNamed(w.Labels[protocol.PoolLabel]) }
+func (l *Ledger) poolOf(worker *workers.Worker) *pool {
+	return l.poolNamed(worker.Labels[protocol.PoolLabel])
+}
 
 // Pools returns the last report of each pool, with the pool's bad hosts added. The list is sorted by pool name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
@@ -136,9 +138,9 @@ func (l *Ledger) listPoolWorkers() {
 	for _, p := range l.pools {
 		p.workers = nil
 	}
-	for _, w := range l.fleet.All() {
-		if p := l.poolOf(w); p != nil && w.Attached {
-			p.workers = append(p.workers, string(w.Worker))
+	for _, worker := range l.fleet.All() {
+		if p := l.poolOf(worker); p != nil && worker.Attached {
+			p.workers = append(p.workers, string(worker.Worker))
 		}
 	}
 }
@@ -174,60 +176,60 @@ func (l *Ledger) forgetPool(p *pool) {
 }
 
 // takeSample remembers a newly attached worker as the example for all workers with the same labels.
-func (l *Ledger) takeSample(w *workers.Worker) {
-	l.samples = slices.DeleteFunc(l.samples, func(o *workers.Worker) bool { return maps.Equal(o.Labels, w.Labels) })
-	l.samples = append(l.samples[max(len(l.samples)+1-maxSamples, 0):], w)
-	if p := l.poolOf(w); p != nil {
-		p.sample, p.life, p.shortSince = w, max(p.life, w.Life), plan.Never
+func (l *Ledger) takeSample(worker *workers.Worker) {
+	l.samples = slices.DeleteFunc(l.samples, func(other *workers.Worker) bool { return maps.Equal(other.Labels, worker.Labels) })
+	l.samples = append(l.samples[max(len(l.samples)+1-maxSamples, 0):], worker)
+	if p := l.poolOf(worker); p != nil {
+		p.sample, p.life, p.shortSince = worker, max(p.life, worker.Life), plan.Never
 	}
 }
 
 // newWorker returns a model of the worker that a pool would start now. The model is based on the pool's last
 // worker, but the pool's machines may have changed since that worker left. So the model is assumed to meet the
 // stage's needs, unless the last worker has been attached at some time since the job began.
-func (l *Ledger) newWorker(p *pool, k *stage) *workers.Worker {
-	w := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: k.group.processors}}
+func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
+	worker := &workers.Worker{Speed: 1, Hello: workers.Hello{Labels: p.labels, Slots: unknownSize, GPUs: unknownSize, Processors: stage.group.processors}}
 	if p.declaresGPUs() {
-		w.GPUs = p.gpus()
+		worker.GPUs = p.gpus()
 	}
-	s := p.sample
-	if s != nil {
-		w.Slots = s.Slots
+	sample := p.sample
+	if sample != nil {
+		worker.Slots = sample.Slots
 	}
-	w.Slots = cmp.Or(int(p.Kind.GetSlots()), w.Slots)
-	if s == nil || !s.Attached && s.AwaySince < max(k.job.Began(), p.since) {
-		return w
+	worker.Slots = cmp.Or(int(p.Kind.GetSlots()), worker.Slots)
+	if sample == nil || !sample.Attached && sample.AwaySince < max(stage.job.Began(), p.since) {
+		return worker
 	}
-	w.Processors, w.GPUs = s.Processors, p.gpus()
+	worker.Processors, worker.GPUs = sample.Processors, p.gpus()
 	// Trust the example worker's GPUs over the pool's declaration, because all workers of a pool are alike.
 	if p.Name != "" {
-		w.GPUs = s.GPUs
+		worker.GPUs = sample.GPUs
 	}
 	// Assume a slightly shorter lifetime, because some workers take longer to start.
 	if p.life > 0 {
-		w.Life, w.Until = p.life, l.now.Add(p.life-p.life/freshDivisor/2)
+		worker.Life, worker.Until = p.life, l.now.Add(p.life-p.life/freshDivisor/2)
 	}
-	return w
+	return worker
 }
 
 // poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. A failure on one worker
 // usually disqualifies the whole pool. It doesn't if another of the pool's workers is running a batch of the job,
 // or if the pool can still try another host.
-func (l *Ledger) poolUnfit(p *pool, t *batch) why.Reason {
-	runsThere := func(x *lease) bool { return x.started && l.poolOf(x.worker) == p }
-	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.stage.job), runsThere) {
+func (l *Ledger) poolUnfit(p *pool, batch *batch) why.Reason {
+	runsThere := func(lease *lease) bool { return lease.started && l.poolOf(lease.worker) == p }
+	if x := l.exclusionOf(p, batch); x != nil && !slices.ContainsFunc(l.leasesOf(batch.stage.job), runsThere) {
 		return why.Reason{Kind: why.Unable, Name: cmp.Or(x.reason, "one has failed")}
 	}
-	return l.canFinish(t, l.newWorker(p, t.stage))
+	return l.canFinish(batch, l.newWorker(p, batch.stage))
 }
 
 // exclusionOf looks for a worker of the pool that is barred from the batch because it lacks the batch's program or
 // input. It returns that worker's exclusion, or nil.
-func (l *Ledger) exclusionOf(p *pool, t *batch) *exclusion {
-	if d := l.awaitedDoubt(t); d != nil && p.offersOther(d.host) {
+func (l *Ledger) exclusionOf(p *pool, batch *batch) *exclusion {
+	if d := l.awaitedDoubt(batch); d != nil && p.offersOther(d.host) {
 		return nil
 	}
-	for _, x := range slices.Concat(t.stage.excluded, t.excluded) {
+	for _, x := range slices.Concat(batch.stage.excluded, batch.excluded) {
 		if x.pool == p && plan.OfWorker(x.class) {
 			return &x
 		}
@@ -237,9 +239,9 @@ func (l *Ledger) exclusionOf(p *pool, t *batch) *exclusion {
 
 // acquitPool is called when a worker finishes a batch, and stops blaming the worker's pool for the stage's earlier
 // failures. The success shows that individual machines caused those failures.
-func (l *Ledger) acquitPool(k *stage, w *workers.Worker) {
-	for i := range k.excluded {
-		if x := &k.excluded[i]; x.pool != nil && x.pool == l.poolOf(w) {
+func (l *Ledger) acquitPool(stage *stage, worker *workers.Worker) {
+	for i := range stage.excluded {
+		if x := &stage.excluded[i]; x.pool != nil && x.pool == l.poolOf(worker) {
 			x.pool = nil
 		}
 	}
@@ -247,9 +249,9 @@ func (l *Ledger) acquitPool(k *stage, w *workers.Worker) {
 
 // fitPool returns the first pool whose new workers could run the batch, or nil. It skips pools in which the batch
 // has already failed.
-func (l *Ledger) fitPool(t *batch) *pool {
+func (l *Ledger) fitPool(batch *batch) *pool {
 	for _, p := range l.pools {
-		if l.exclusionOf(p, t) == nil && l.poolUnfit(p, t).Kind == why.Nothing {
+		if l.exclusionOf(p, batch) == nil && l.poolUnfit(p, batch).Kind == why.Nothing {
 			return p
 		}
 	}
@@ -257,21 +259,21 @@ func (l *Ledger) fitPool(t *batch) *pool {
 }
 
 // expectedSlots returns how many batches of a stage the pools could run at once.
-func (l *Ledger) expectedSlots(k *stage) (n int) {
+func (l *Ledger) expectedSlots(stage *stage) (n int) {
 	for _, p := range l.pools {
-		if w := l.newWorker(p, k); k.group.missing(w).Kind == why.Nothing {
-			n += int(p.Max) * min(k.group.leasesAtOnce(w), maxExpectedSlots)
+		if worker := l.newWorker(p, stage); stage.group.missing(worker).Kind == why.Nothing {
+			n += int(p.Max) * min(stage.group.leasesAtOnce(worker), maxExpectedSlots)
 		}
 	}
-	return min(n, maxExpectedSlots, cmp.Or(k.concurrency(), n))
+	return min(n, maxExpectedSlots, cmp.Or(stage.concurrency(), n))
 }
 
 // explainPools describes the state of the pools that could run a batch. If no pool could run it, the result says
 // why.
-func (l *Ledger) explainPools(t *batch) []why.Reason {
+func (l *Ledger) explainPools(batch *batch) []why.Reason {
 	var fit, unfit []why.Reason
 	for _, p := range l.pools {
-		if r := l.poolUnfit(p, t); r.Kind == why.Nothing {
+		if r := l.poolUnfit(p, batch); r.Kind == why.Nothing {
 			fit = append(fit, why.PoolState(p.Pool))
 		} else {
 			unfit = append(unfit, why.PoolUnfit(p.Name, r))

@@ -16,33 +16,33 @@ const waitingBatches, waitingPerLease = 100, 4
 
 // mayPostpone reports whether a batch may stop at a failed call, instead of keeping its slot while it backs off.
 // It returns false if the user has chosen the batch's bounds.
-func (t *batch) mayPostpone() bool {
-	k := t.stage
-	hasRetries := k.calls().GetRetries() > 0 && !t.runsOnce()
-	if !hasRetries || !t.ofRecords() || !k.mayStop() {
+func (batch *batch) mayPostpone() bool {
+	stage := batch.stage
+	hasRetries := stage.calls().GetRetries() > 0 && !batch.runsOnce()
+	if !hasRetries || !batch.ofRecords() || !stage.mayStop() {
 		return false
 	}
-	hasRoom := t.firstRetry > 0 || len(k.batches.List)-k.leases < waitingBatches+waitingPerLease*k.leases
-	isOneItem := t.to-t.from == 1 || k.plan.ByItem
-	return hasRoom && (k.sizedByCalls() || isOneItem)
+	hasRoom := batch.firstRetry > 0 || len(stage.batches.List)-stage.leases < waitingBatches+waitingPerLease*stage.leases
+	isOneItem := batch.to-batch.from == 1 || stage.plan.ByItem
+	return hasRoom && (stage.sizedByCalls() || isOneItem)
 }
 
 // hasRetry reports whether the batch's record may still make the postponed retry p. The argument may be nil.
-func (t *batch) hasRetry(p *workpb.PostponedRetry) bool {
-	return !t.lastCall && t.firstRetry < p.GetNumber() && p.GetNumber() <= t.stage.calls().GetRetries()
+func (batch *batch) hasRetry(p *workpb.PostponedRetry) bool {
+	return !batch.lastCall && batch.firstRetry < p.GetNumber() && p.GetNumber() <= batch.stage.calls().GetRetries()
 }
 
 // postpone logs a failed call, and makes its record wait for its retry.
-func (l *Ledger) postpone(t *batch, e attemptError, p *workpb.PostponedRetry) {
+func (l *Ledger) postpone(batch *batch, e attemptError, p *workpb.PostponedRetry) {
 	// Record the error without a worker, because no worker is blamed while the record has retries left.
-	t.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt}
-	l.record(&facts.RangeFailed{Range: t.rangeOf().Proto(), Fence: e.fence.Proto(), Class: e.class, CallRetries: e.callRetries, Postponed: p})
-	t.retryLogged = l.state.Facts
-	l.awaitRetry(t, p)
+	batch.lastErr = attemptError{class: e.class, failure: e.failure, reason: e.reason, attempt: e.attempt}
+	l.record(&facts.RangeFailed{Range: batch.rangeOf().Proto(), Fence: e.fence.Proto(), Class: e.class, CallRetries: e.callRetries, Postponed: p})
+	batch.retryLogged = l.state.Facts
+	l.awaitRetry(batch, p)
 }
 
 // awaitRetry delays a record's batch until its retry is due.
-func (l *Ledger) awaitRetry(t *batch, p *workpb.PostponedRetry) {
-	t.firstRetry, t.tries = p.Number, max(t.tries, p.Number)
-	l.delay(t, max(p.Pause.AsDuration(), 1))
+func (l *Ledger) awaitRetry(batch *batch, p *workpb.PostponedRetry) {
+	batch.firstRetry, batch.tries = p.Number, max(batch.tries, p.Number)
+	l.delay(batch, max(p.Pause.AsDuration(), 1))
 }

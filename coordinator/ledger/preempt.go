@@ -23,20 +23,20 @@ func (l *Ledger) preempt() {
 			return
 		}
 		s := l.waiting[i]
-		x := l.victim(s)
-		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
-		if x != nil {
+		lease := l.victim(s)
+		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), lease != nil
+		if lease != nil {
 			// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
-			if !x.executes() {
-				x.batch.stage.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
+			if !lease.executes() {
+				lease.batch.stage.job.time.Refused += l.now.Sub(lease.began) * time.Duration(lease.slots)
 			}
-			x.batch.slots = max(x.batch.slots, oneSlot)
-			if x.batch.wantsAll() {
-				l.loads[x.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(x))
+			lease.batch.slots = max(lease.batch.slots, oneSlot)
+			if lease.batch.wantsAll() {
+				l.loads[lease.worker].reservation.yieldsUntil = l.now.Add(l.preemptAfter(lease))
 			}
-			l.end(x, preempted, "another user has waited for its slot")
+			l.end(lease, preempted, "another user has waited for its slot")
 			l.match()
-			if l.canEmpty(s, x.worker) {
+			if l.canEmpty(s, lease.worker) {
 				s.preemptAt = l.now
 			}
 		}
@@ -47,14 +47,14 @@ func (l *Ledger) preempt() {
 // preempt, then leases of the user with the most slots, then the youngest lease.
 func (l *Ledger) victim(s *share) (found *lease) {
 	// The random map order doesn't affect the result, because compareVictims is a total order.
-	for w, h := range l.loads {
+	for worker, load := range l.loads {
 		best := found
-		for _, x := range h.leases {
-			if l.mustYield(x, s) && (best == nil || l.compareVictims(x, best) < 0) {
-				best = x
+		for _, lease := range load.leases {
+			if l.mustYield(lease, s) && (best == nil || l.compareVictims(lease, best) < 0) {
+				best = lease
 			}
 		}
-		if best != found && (l.canUse(s, w) || l.canEmpty(s, w)) {
+		if best != found && (l.canUse(s, worker) || l.canEmpty(s, worker)) {
 			found = best
 		}
 	}
@@ -63,11 +63,11 @@ func (l *Ledger) victim(s *share) (found *lease) {
 
 // preemptAfter returns the minimum time before a lease may be preempted. The lease must have run for that long,
 // and another user must have waited for that long.
-func (l *Ledger) preemptAfter(x *lease) time.Duration {
-	if x.batch.runsOnce() || x.batch.wantsAll() {
+func (l *Ledger) preemptAfter(lease *lease) time.Duration {
+	if lease.batch.runsOnce() || lease.batch.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
 	}
-	if x.keeps() {
+	if lease.keeps() {
 		return keeperWait * l.cfg.PreemptAfter
 	}
 	return l.cfg.PreemptAfter
@@ -75,14 +75,14 @@ func (l *Ledger) preemptAfter(x *lease) time.Duration {
 
 // mustYield reports whether a lease may be preempted in favour of a waiting share. The lease's user must have at
 // least two more slots than the waiting user. Otherwise the two users would only swap places.
-func (l *Ledger) mustYield(x *lease, s *share) bool {
-	j := x.batch.stage.job
+func (l *Ledger) mustYield(lease *lease, s *share) bool {
+	job := lease.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
-	if !x.running || x.guest() || x.batch.stage.commits() {
+	if !lease.running || lease.guest() || lease.batch.stage.commits() {
 		return false
 	}
-	outranked := j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority
-	return outranked && l.now.Sub(max(x.began, s.since)) >= l.preemptAfter(x)
+	outranked := job.user.running >= s.user.running+2 && job.Settings.Priority <= s.priority
+	return outranked && l.now.Sub(max(lease.began, s.since)) >= l.preemptAfter(lease)
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
@@ -91,39 +91,39 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 }
 
 // canUse reports whether one of the share's jobs could run on the worker if the worker had a free slot.
-func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
-	lacksSlot := func(k *stage) bool {
-		t := l.next(k)
-		return t != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(t, w).Kind)
+func (l *Ledger) canUse(s *share, worker *workers.Worker) bool {
+	lacksSlot := func(stage *stage) bool {
+		batch := l.next(stage)
+		return batch != nil && slices.Contains([]why.Kind{why.Busy, why.FewSlots}, l.fit(batch, worker).Kind)
 	}
-	needsSlot := func(j *job) bool { return slices.ContainsFunc(j.openStages, lacksSlot) }
+	needsSlot := func(job *job) bool { return slices.ContainsFunc(job.openStages, lacksSlot) }
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
-		return q.group.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
+		return q.group.missing(worker).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
 	})
 }
 
 // canEmpty reports whether all of a worker's leases may be preempted for a job of the share that has reserved the
 // worker. Afterwards, no preempted user may be more than one slot behind the share's user, because that user would
 // then preempt in turn.
-func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
-	stays := func(x *lease) bool {
-		return !l.mustYield(x, s) || x.batch.stage.job.user.running-w.Taken+1 < s.user.running+w.Slots
+func (l *Ledger) canEmpty(s *share, worker *workers.Worker) bool {
+	stays := func(lease *lease) bool {
+		return !l.mustYield(lease, s) || lease.batch.stage.job.user.running-worker.Taken+1 < s.user.running+worker.Slots
 	}
-	return l.reservedFor(s, w) && !slices.ContainsFunc(l.loads[w].leases, stays)
+	return l.reservedFor(s, worker) && !slices.ContainsFunc(l.loads[worker].leases, stays)
 }
 
 // recallStalled takes back leases that have been queued at a worker for a long time, behind batches that may never
 // end. The recalled batches then wait at the coordinator, where they can trigger a preemption.
-func (l *Ledger) recallStalled(w *workers.Worker) {
-	h := l.loads[w]
+func (l *Ledger) recallStalled(worker *workers.Worker) {
+	load := l.loads[worker]
 	patience := l.cfg.PreemptAfter
 	// Recall sooner if slots are free, because a new worker may have been started for these very leases.
 	if l.fleet.Free > 0 {
 		patience = min(patience, worthASlot)
 	}
-	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= patience }
-	if slices.ContainsFunc(h.leases, stalled) {
-		h.stalled = true
-		l.recallWaiting(w, "it has waited for a slot for too long")
+	stalled := func(lease *lease) bool { return !lease.running && l.now.Sub(lease.granted) >= patience }
+	if slices.ContainsFunc(load.leases, stalled) {
+		load.stalled = true
+		l.recallWaiting(worker, "it has waited for a slot for too long")
 	}
 }

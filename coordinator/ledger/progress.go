@@ -30,57 +30,57 @@ const (
 
 // addRunning adds the progress of a stage's running batches to the job's view. It also lists the batches that are
 // slow.
-func (l *Ledger) addRunning(v *why.Job, k *stage, at plan.Time) {
-	if !k.runsSteps() || k.role == roleStream {
+func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
+	if !stage.runsSteps() || stage.role == roleStream {
 		return
 	}
 	var positions float64
 	var records int64
 	var slow []*lease
-	for _, span := range k.batches.List {
-		t := span.Value
-		if v.Stats.Retrying == "" && t.spent > 0 && !t.runsOnce() {
-			v.Stats.Retrying = t.lastErr.reason
+	for _, span := range stage.batches.List {
+		batch := span.Value
+		if v.Stats.Retrying == "" && batch.spent > 0 && !batch.runsOnce() {
+			v.Stats.Retrying = batch.lastErr.reason
 		}
-		if t.phase != batchLeased || t.kind != plan.KindProcess {
+		if batch.phase != batchLeased || batch.kind != plan.KindProcess {
 			continue
 		}
-		positions, records = positions+l.positionsRead(t.lease), records+t.lease.read.GetRecords()
-		if t.lease.isSlow(at) {
-			slow = append(slow, t.lease)
+		positions, records = positions+l.positionsRead(batch.lease), records+batch.lease.read.GetRecords()
+		if batch.lease.isSlow(at) {
+			slow = append(slow, batch.lease)
 		}
 	}
 	v.Slow = l.viewLeases(slow, maxSlow, at)
-	v.Stats.AddRunning(v.Job, k.index, positions)
+	v.Stats.AddRunning(v.Job, stage.index, positions)
 	switch items := &v.Stats.Items; {
 	// Leave the counts alone. The stage's input is still growing, so only its producer knows the total.
-	case k.durable.Growing:
+	case stage.durable.Growing:
 	// Count this stage's own records, which differ from the job's input records.
-	case k.plan.Calls != nil && !k.scans():
-		*items = why.Items{Unit: protocol.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
-		if k.durable.Width > 1 && !k.partitioned() {
-			items.Total = int64(k.durable.Width)
+	case stage.plan.Calls != nil && !stage.scans():
+		*items = why.Items{Unit: protocol.UnitRecord, Done: stage.durable.Sum.GetRecordsIn() + records}
+		if stage.durable.Width > 1 && !stage.partitioned() {
+			items.Total = int64(stage.durable.Width)
 		}
-	case !k.scans():
-	case items.Unit != protocol.UnitFile || k.plan.Calls != nil && v.RecordsAreFiles():
+	case !stage.scans():
+	case items.Unit != protocol.UnitFile || stage.plan.Calls != nil && v.RecordsAreFiles():
 		items.Done += records
 	}
 }
 
 // positionsRead estimates how many positions a lease has processed.
-func (l *Ledger) positionsRead(x *lease) float64 {
-	t, bytes := x.batch, x.read.GetBytes()
-	width := float64(t.to - t.from)
-	if share := x.shareDone(); share > 0 {
+func (l *Ledger) positionsRead(lease *lease) float64 {
+	batch, bytes := lease.batch, lease.read.GetBytes()
+	width := float64(batch.to - batch.from)
+	if share := lease.shareDone(); share > 0 {
 		return width * share
 	}
-	switch calls := t.stage.plan.Calls; {
+	switch calls := batch.stage.plan.Calls; {
 	case calls == nil:
 		bytes -= readAhead
 	case calls.Positions == 1:
-		return min(float64(x.read.GetRecords()), width-1)
+		return min(float64(lease.read.GetRecords()), width-1)
 	}
-	if size := l.bytesOf(t); bytes > 0 && size > 0 {
+	if size := l.bytesOf(batch); bytes > 0 && size > 0 {
 		return min(width*float64(bytes)/float64(size), width-1)
 	}
 	return 0
@@ -88,65 +88,65 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 
 // noteStream stores a stream's status report, which may be nil. The report covers only the current lease, so
 // noteStream adds the counts of earlier leases. If the report has no checkpoint, it also adds the last checkpoint.
-func (l *Ledger) noteStream(k *stage, s *pb.StreamStatus) {
-	if s == nil || k.role != roleStream {
+func (l *Ledger) noteStream(stage *stage, s *pb.StreamStatus) {
+	if s == nil || stage.role != roleStream {
 		return
 	}
-	s.LateRecords += k.durable.Sum.GetCustom()["late"]
-	s.BadRecords += k.durable.Sum.GetRecordsSkipped()
-	if len(s.Notes) > 0 && !note.Contains(k.stream.GetNotes(), s.Notes[len(s.Notes)-1]) {
-		l.notifyJob(k.job.ID)
+	s.LateRecords += stage.durable.Sum.GetCustom()["late"]
+	s.BadRecords += stage.durable.Sum.GetRecordsSkipped()
+	if len(s.Notes) > 0 && !note.Contains(stage.stream.GetNotes(), s.Notes[len(s.Notes)-1]) {
+		l.notifyJob(stage.job.ID)
 	}
 	if s.Checkpoint == nil {
-		s.Checkpoint = k.stream.GetCheckpoint()
+		s.Checkpoint = stage.stream.GetCheckpoint()
 	}
-	k.stream = s
+	stage.stream = s
 	// Requeue the job, because the stream may now want more or fewer executors.
-	l.requeue(k.job)
+	l.requeue(stage.job)
 }
 
 // shareDone returns the fraction of a lease's work that its worker has reported as done, or 0 if it is unknown.
-func (x *lease) shareDone() float64 {
+func (lease *lease) shareDone() float64 {
 	// This comparison also rejects NaN.
-	if share := float64(x.share); share > 0 {
+	if share := float64(lease.share); share > 0 {
 		return min(share, mostDone)
 	}
 	return 0
 }
 
 // isSlow reports whether a lease of the user's code takes unusually long.
-func (x *lease) isSlow(at plan.Time) bool {
-	k, limit := x.batch.stage, slowFirstAfter
-	if g := k.durable; g.Batches > 0 {
-		limit = max(slowAfter, slowTimes*g.Elapsed/plan.Duration(g.Batches))
+func (lease *lease) isSlow(at plan.Time) bool {
+	stage, limit := lease.batch.stage, slowFirstAfter
+	if durable := stage.durable; durable.Batches > 0 {
+		limit = max(slowAfter, slowTimes*durable.Elapsed/plan.Duration(durable.Batches))
 	}
-	return x.started && at.Sub(x.began)-x.heldUp(at) > limit && k.runsUsersCode()
+	return lease.started && at.Sub(lease.began)-lease.heldUp(at) > limit && stage.runsUsersCode()
 }
 
 // showProgress notifies the watchers of a lease's job if a progress report changes the job's view.
-func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
-	x.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
-	moved := !sameProgress(p, x.read) || p.ShareDone != x.share
-	x.share = p.ShareDone
-	if k := x.batch.stage; k.role != roleStream && (moved || x.isSlow(l.now)) {
-		l.notifyJob(k.job.ID)
+func (l *Ledger) showProgress(lease *lease, p *workpb.Progress) {
+	lease.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
+	moved := !sameProgress(p, lease.read) || p.ShareDone != lease.share
+	lease.share = p.ShareDone
+	if stage := lease.batch.stage; stage.role != roleStream && (moved || lease.isSlow(l.now)) {
+		l.notifyJob(stage.job.ID)
 	}
 }
 
 // showPrograms stores the latest status of a lease's programs, and notifies the watchers of its job.
-func (l *Ledger) showPrograms(x *lease, programs []*pb.RunningProgram) {
-	if len(x.programs)+len(programs) > 0 {
-		x.programs = programs
-		l.notifyJob(x.batch.stage.job.ID)
+func (l *Ledger) showPrograms(lease *lease, programs []*pb.RunningProgram) {
+	if len(lease.programs)+len(programs) > 0 {
+		lease.programs = programs
+		l.notifyJob(lease.batch.stage.job.ID)
 	}
 }
 
 // programsOf returns the latest status of a job's running programs, starting with the oldest lease.
-func (l *Ledger) programsOf(j *job) (programs []*pb.RunningProgram) {
-	leases := slices.DeleteFunc(l.leasesOf(j), func(x *lease) bool { return len(x.programs) == 0 })
+func (l *Ledger) programsOf(job *job) (programs []*pb.RunningProgram) {
+	leases := slices.DeleteFunc(l.leasesOf(job), func(lease *lease) bool { return len(lease.programs) == 0 })
 	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.Lease, b.fence.Lease) })
-	for _, x := range leases {
-		programs = append(programs, x.programs...)
+	for _, lease := range leases {
+		programs = append(programs, lease.programs...)
 	}
 	return protocol.ClipPrograms(programs)
 }

@@ -23,47 +23,47 @@ type rate struct {
 }
 
 // startRates sets up the rate limit of each of the job's steps.
-func (j *job) startRates() {
-	j.rates = make([]rate, len(j.limits))
-	for step, limits := range j.limits {
-		j.rates[step].interval = jobspec.Interval(limits.GetRate())
+func (job *job) startRates() {
+	job.rates = make([]rate, len(job.limits))
+	for step, limits := range job.limits {
+		job.rates[step].interval = jobspec.Interval(limits.GetRate())
 	}
 }
 
 // inheritRates delays a new leader's first permits, because the previous leader may have just granted permits.
-func (j *job) inheritRates(now plan.Time) {
-	for step, r := range j.rates {
-		j.rates[step].next = now.Add(r.interval)
+func (job *job) inheritRates(now plan.Time) {
+	for step, r := range job.rates {
+		job.rates[step].next = now.Add(r.interval)
 	}
 }
 
 // rateOf returns the rate of a step, or nil if it has none.
-func (j *job) rateOf(step uint32) *rate {
-	if step >= uint32(len(j.rates)) || j.rates[step].interval == 0 {
+func (job *job) rateOf(step uint32) *rate {
+	if step >= uint32(len(job.rates)) || job.rates[step].interval == 0 {
 		return nil
 	}
-	return &j.rates[step]
+	return &job.rates[step]
 }
 
 // stageOfStep returns the open stage that contains a step, or the oldest open stage if none does.
-func (j *job) stageOfStep(step uint32) *stage {
-	return j.openStages[max(slices.IndexFunc(j.openStages, func(k *stage) bool { return k.hasStep(step) }), 0)]
+func (job *job) stageOfStep(step uint32) *stage {
+	return job.openStages[max(slices.IndexFunc(job.openStages, func(stage *stage) bool { return stage.hasStep(step) }), 0)]
 }
 
 // hasStep reports whether the stage contains the step with the given number. A stage without a program or function
 // counts as containing step 0.
-func (k *stage) hasStep(step uint32) bool {
-	return step == 0 && len(k.steps) == 0 || slices.ContainsFunc(k.steps, func(s *workpb.Step) bool { return s.JobStage == step })
+func (stage *stage) hasStep(step uint32) bool {
+	return step == 0 && len(stage.steps) == 0 || slices.ContainsFunc(stage.steps, func(s *workpb.Step) bool { return s.JobStage == step })
 }
 
 // permitsAsked queues a worker's request for permits. If the worker already has a request in the queue, the new
 // request takes over its place.
 func (l *Ledger) permitsAsked(e PermitsAsked) {
-	j := l.jobs[e.Job]
-	if j == nil || j.rateOf(e.Step) == nil || !l.runsOn(j, l.fleet.Of(e.Worker, e.Session)) {
+	job := l.jobs[e.Job]
+	if job == nil || job.rateOf(e.Step) == nil || !l.runsOn(job, l.fleet.Of(e.Worker, e.Session)) {
 		return
 	}
-	r := j.rateOf(e.Step)
+	r := job.rateOf(e.Step)
 	if i := slices.IndexFunc(r.asks, func(a PermitsAsked) bool { return a.Worker == e.Worker }); i >= 0 {
 		r.asks[i] = e
 		return
@@ -73,18 +73,18 @@ func (l *Ledger) permitsAsked(e PermitsAsked) {
 		// Round the slack down to whole intervals, so that with a low rate, calls are always a full interval
 		// apart.
 		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval)))
-		l.permit(j, e.Step)
+		l.permit(job, e.Step)
 	}
 }
 
 // permit grants the permits that are due to the queued requests, in order. It sets a timer for the remaining
 // requests.
-func (l *Ledger) permit(j *job, step uint32) {
-	r := &j.rates[step]
+func (l *Ledger) permit(limited *job, step uint32) {
+	r := &limited.rates[step]
 	r.next = max(r.next, l.now.Add(-RateSlack))
 	for ; len(r.asks) > 0 && r.next <= l.now; r.asks = r.asks[1:] {
 		ask := r.asks[0]
-		if !l.runsOn(j, l.fleet.Of(ask.Worker, ask.Session)) {
+		if !l.runsOn(limited, l.fleet.Of(ask.Worker, ask.Session)) {
 			continue
 		}
 		due := 1 + int(l.now.Sub(r.next)/r.interval)
@@ -95,15 +95,15 @@ func (l *Ledger) permit(j *job, step uint32) {
 			calls += (due - calls) / 2
 		}
 		r.next = r.next.Add(time.Duration(calls) * r.interval)
-		j.stageOfStep(step).permits[step] += calls
-		l.order(Permit{ask.Worker, ask.Session, j.ID, step, calls})
+		limited.stageOfStep(step).permits[step] += calls
+		l.order(Permit{ask.Worker, ask.Session, limited.ID, step, calls})
 	}
 	if len(r.asks) > 0 {
-		l.scheduleJob(j, r.next, func(j *job) { l.permit(j, step) })
+		l.scheduleJob(limited, r.next, func(job *job) { l.permit(job, step) })
 	}
 }
 
 // runsOn reports whether a job has a lease on a worker. The worker may be nil.
-func (l *Ledger) runsOn(j *job, w *workers.Worker) bool {
-	return w != nil && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return x.batch.stage.job == j })
+func (l *Ledger) runsOn(job *job, worker *workers.Worker) bool {
+	return worker != nil && slices.ContainsFunc(l.loads[worker].leases, func(lease *lease) bool { return lease.batch.stage.job == job })
 }

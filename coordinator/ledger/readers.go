@@ -34,9 +34,9 @@ func (l *Ledger) readerClosed(e ReaderClosed) {
 
 // closeOldReaders records that the reads that were open under the previous leader have ended.
 func (l *Ledger) closeOldReaders() {
-	for _, j := range l.state.Jobs {
-		if j.Reading {
-			l.setReading(j.ID, false)
+	for _, job := range l.state.Jobs {
+		if job.Reading {
+			l.setReading(job.ID, false)
 		}
 	}
 }
@@ -50,16 +50,16 @@ const keptEvery = time.Minute
 
 // expires returns when an ended job will be forgotten, unless it is read again. The expiry is postponed again and
 // again while the job has a reader, is kept for its bookmark, or is a failed stream.
-func (l *Ledger) expires(j *state.Job) plan.Time {
+func (l *Ledger) expires(job *state.Job) plan.Time {
 	keep := l.cfg.KeepFor
-	if own := j.Settings.KeepFor.AsDuration(); own > 0 {
+	if own := job.Settings.KeepFor.AsDuration(); own > 0 {
 		keep = own
 	}
-	due, lastRead := j.Ended.Add(keep), j.LastRead
+	due, lastRead := job.Ended.Add(keep), job.LastRead
 	switch {
-	case j.KeptByBookmark(), j.AwaitsRetry():
+	case job.KeptByBookmark(), job.AwaitsRetry():
 		return max(due, l.now.Add(keptEvery))
-	case j.Reading:
+	case job.Reading:
 		lastRead = l.now
 	case lastRead == 0:
 		return due

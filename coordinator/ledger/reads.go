@@ -13,34 +13,34 @@ import (
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
-func (k *stage) scans() bool { return k.runsSteps() && plan.Scans(k.plan) }
+func (stage *stage) scans() bool { return stage.runsSteps() && plan.Scans(stage.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (k *stage) overRecords() bool { return k.runsSteps() && plan.OverRecords(k.plan) }
+func (stage *stage) overRecords() bool { return stage.runsSteps() && plan.OverRecords(stage.plan) }
 
 // hasRecords reports whether the stage's positions refer to records, either in the source or in the outputs of
 // earlier stages.
-func (k *stage) hasRecords() bool { return k.scans() || k.overRecords() }
+func (stage *stage) hasRecords() bool { return stage.scans() || stage.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (k *stage) partitioned() bool { return k.runsSteps() && plan.Partitioned(k.plan) }
+func (stage *stage) partitioned() bool { return stage.runsSteps() && plan.Partitioned(stage.plan) }
 
 // repeats reports whether the stage is part of a round of an iteration.
-func (k *stage) repeats() bool {
-	step := plan.IterationOf(k.job.Plan, k.opens)
-	return step != nil && k.opens >= int(step.First)
+func (stage *stage) repeats() bool {
+	step := plan.IterationOf(stage.job.Plan, stage.opens)
+	return step != nil && stage.opens >= int(step.First)
 }
 
 // outputs yields the inputs of the read r. Each input is a range with an output, along with the number of the
 // stage that produced it.
-func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
+func (job *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
 			// Skip a stage that feeds a pipeline, because its outputs are read through a queue.
-			if j.Feeds(int(stage)) {
+			if job.Feeds(int(stage)) {
 				continue
 			}
-			list := j.Stages[stage].Done.List
+			list := job.Stages[stage].Done.List
 			for i := range list {
 				if list[i].Value != nil && !yield(int(stage), &list[i]) {
 					return
@@ -51,15 +51,15 @@ func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 }
 
 // inputOf returns the total sizes and the number of the outputs that a stage reads.
-func (j *job) inputOf(index int) (input cut.Exchange, count int) {
-	input = cut.Exchange{Cut: j.StagePlan(index).Cut, Width: j.Stages[index].Width}
-	for _, r := range plan.Reads(j.Plan, index) {
+func (job *job) inputOf(index int) (input cut.Exchange, count int) {
+	input = cut.Exchange{Cut: job.StagePlan(index).Cut, Width: job.Stages[index].Width}
+	for _, r := range plan.Reads(job.Plan, index) {
 		sum := &input.Shared
 		if plan.Divided(r) {
 			sum = &input.Divided
 		}
 		input.Keyed = input.Keyed || plan.ByKey(r)
-		for _, x := range j.outputs(r) {
+		for _, x := range job.outputs(r) {
 			if count++; count > mostCounted {
 				return input, count
 			}
@@ -75,11 +75,11 @@ const mostCounted = 1 << 22
 
 // measureInputs records the size of a stage's inputs. If the stage reads too many outputs, jobDue later fails the
 // job.
-func (l *Ledger) measureInputs(k *stage) {
-	input, count := k.job.inputOf(k.index)
-	if k.reads, k.input = plan.Reads(k.job.Plan, k.index), input; count > l.cfg.MaxOutputs {
-		k.reads, k.tooManyInputs = nil, true
-		l.scheduleJob(k.job, l.now, l.jobDue)
+func (l *Ledger) measureInputs(stage *stage) {
+	input, count := stage.job.inputOf(stage.index)
+	if stage.reads, stage.input = plan.Reads(stage.job.Plan, stage.index), input; count > l.cfg.MaxOutputs {
+		stage.reads, stage.tooManyInputs = nil, true
+		l.scheduleJob(stage.job, l.now, l.jobDue)
 	}
 }
 
@@ -89,53 +89,53 @@ func (l *Ledger) measureInputs(k *stage) {
 const sharedInlineDivisor = 32
 
 // packInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
-func (l *Ledger) packInputs(k *stage) {
+func (l *Ledger) packInputs(stage *stage) {
 	inline, limit := 0, l.cfg.MaxInline
-	if k.hasRecords() || k.partitioned() || k.repeats() {
+	if stage.hasRecords() || stage.partitioned() || stage.repeats() {
 		limit /= sharedInlineDivisor
 	}
-	for _, r := range k.reads {
-		for _, x := range k.job.outputs(r) {
+	for _, r := range stage.reads {
+		for _, x := range stage.job.outputs(r) {
 			inline += len(x.Value.GetData())
 		}
 	}
-	if k.unpacked = inline > limit; !k.unpacked {
+	if stage.unpacked = inline > limit; !stage.unpacked {
 		return
 	}
-	for _, r := range k.reads {
-		for index, x := range k.job.outputs(r) {
-			l.packOne(k, index, x, 1)
+	for _, r := range stage.reads {
+		for index, x := range stage.job.outputs(r) {
+			l.packOne(stage, index, x, 1)
 		}
 	}
 }
 
 // numberInputs assigns a position to each input record, for a stage that reads the records of earlier stages. If
 // there are no records, the stage gets one position with an empty output, from which it learns the columns.
-func (k *stage) numberInputs() {
-	k.layout = cut.OfRecords(k.plan.Cut, k.durable.Width, k.input.Divided)
+func (stage *stage) numberInputs() {
+	stage.layout = cut.OfRecords(stage.plan.Cut, stage.durable.Width, stage.input.Divided)
 	var last *state.Span
-	for _, last = range k.job.outputs(k.plan.Reads[0]) {
-		if at, n := k.numbered.Size, state.RecordsOf(last.Value); n > 0 {
-			k.numbered.Put(at, at+n, last)
+	for _, last = range stage.job.outputs(stage.plan.Reads[0]) {
+		if at, n := stage.numbered.Size, state.RecordsOf(last.Value); n > 0 {
+			stage.numbered.Put(at, at+n, last)
 		}
 	}
-	if k.numbered.Size == 0 && last != nil {
-		k.numbered.Put(0, 1, last)
+	if stage.numbered.Size == 0 && last != nil {
+		stage.numbered.Put(0, 1, last)
 	}
 }
 
 // numberedInputs returns the outputs that contain a batch's records. It also returns the position of the first
 // record of the first output.
-func (t *batch) numberedInputs() (list []*workpb.Output, from int64) {
-	if t.stage.isFed() {
-		return inputsAt(t, &t.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
+func (batch *batch) numberedInputs() (list []*workpb.Output, from int64) {
+	if batch.stage.isFed() {
+		return inputsAt(batch, &batch.stage.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
 	}
-	return inputsAt(t, &t.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
+	return inputsAt(batch, &batch.stage.numbered, func(x *state.Span) *workpb.Output { return x.Value })
 }
 
-func inputsAt[T any](t *batch, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
-	for _, x := range all.List[all.After(t.from):] {
-		if x.From >= t.to {
+func inputsAt[T any](batch *batch, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
+	for _, x := range all.List[all.After(batch.from):] {
+		if x.From >= batch.to {
 			break
 		}
 		if list = append(list, outputOf(x.Value)); len(list) == 1 {
@@ -146,21 +146,21 @@ func inputsAt[T any](t *batch, all *cut.Spans[T], outputOf func(T) *workpb.Outpu
 }
 
 // inputs returns the outputs that a batch receives from the read r.
-func (t *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
-	j := t.stage.job
+func (batch *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
+	job := batch.stage.job
 	if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
-		for _, x := range j.outputs(r) {
+		for _, x := range job.outputs(r) {
 			list = append(list, x.Value)
 		}
 		return list
 	}
 	size := func(x *state.Span) int64 { return max(cut.OutputBytes(x.Value), 1) }
 	var before, total int64
-	for _, x := range j.outputs(r) {
+	for _, x := range job.outputs(r) {
 		total += size(x)
 	}
-	for _, x := range j.outputs(r) {
-		if at := cut.Forwarded(before, size(x), total, t.stage.durable.Width); t.from <= at && at < t.to {
+	for _, x := range job.outputs(r) {
+		if at := cut.Forwarded(before, size(x), total, batch.stage.durable.Width); batch.from <= at && at < batch.to {
 			list = append(list, x.Value)
 		}
 		before += size(x)
@@ -171,17 +171,17 @@ func (t *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 // dropReleased is called after a batch has finished, and deletes the outputs that the job no longer needs. During
 // a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
 // hold the job's earlier result.
-func (l *Ledger) dropReleased(j *job) {
-	l.dropOutputs(j.Spent(), 0, endOfInput)
-	for _, r := range j.Released() {
+func (l *Ledger) dropReleased(job *job) {
+	l.dropOutputs(job.Spent(), 0, endOfInput)
+	for _, r := range job.Released() {
 		switch {
-		case j.Before != nil && plan.IterationOf(j.Plan, r.Stage) == nil:
+		case job.Before != nil && plan.IterationOf(job.Plan, r.Stage) == nil:
 		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next
 		// run's outputs.
-		case j.Rewrites(r.Stage):
+		case job.Rewrites(r.Stage):
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
-			l.promise(DropStage{j.ID, r.Stage})
+			l.promise(DropStage{job.ID, r.Stage})
 			l.dropHeld(r.Outputs, 0, endOfInput)
 		}
 	}

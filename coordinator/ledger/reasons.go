@@ -13,37 +13,37 @@ import (
 // not logged, so they begin again after a failover.
 
 // startMeter begins to measure a stage.
-func (k *stage) startMeter() {
-	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.limits}
-	if k.runsSteps() && !k.commits() {
-		k.meter.Number = k.index
+func (stage *stage) startMeter() {
+	stage.meter = slow.Stage{Plan: stage.job.Plan, Limits: stage.limits}
+	if stage.runsSteps() && !stage.commits() {
+		stage.meter.Number = stage.index
 	}
-	if k.scans() {
-		k.meter.Layout = k.layout
+	if stage.scans() {
+		stage.meter.Layout = stage.layout
 	}
 }
 
 // waitOf returns the reason why a job isn't running more batches. The argument is the job's slowest stage.
-func (l *Ledger) waitOf(k *stage) slow.Wait {
-	switch j := k.job; {
-	case j.queue != nil && j.leases == 0:
+func (l *Ledger) waitOf(stage *stage) slow.Wait {
+	switch job := stage.job; {
+	case job.queue != nil && job.leases == 0:
 		// The batch has hit a full disk, and waits for a worker with free space.
-		if len(k.ready) > 0 && k.ready[0].noRoom.class == plan.ClassNoRoom {
+		if len(stage.ready) > 0 && stage.ready[0].noRoom.class == plan.ClassNoRoom {
 			return slow.Room
 		}
 		return slow.Slot
-	case j.queue != nil, j.Paused, j.Phase.Over(), k.role == roleStream:
-	case l.awaitsRoom(k).Kind != why.Nothing:
+	case job.queue != nil, job.Paused, job.Phase.Over(), stage.role == roleStream:
+	case l.awaitsRoom(stage).Kind != why.Nothing:
 		return slow.Room
-	case k.breaker.until > 0:
+	case stage.breaker.until > 0:
 		return slow.Backoff
-	case !k.hasUnleased() && len(k.batches.List) > k.leasedBatches():
+	case !stage.hasUnleased() && len(stage.batches.List) > stage.leasedBatches():
 		return slow.Backoff
-	case !k.hasUnleased():
+	case !stage.hasUnleased():
 		return slow.Tail
-	case l.readable(k) < 0:
+	case l.readable(stage) < 0:
 		return slow.Reader
-	case k.limits.GetConcurrency() > 0 && k.full() && l.hasSpareSlots(k):
+	case stage.limits.GetConcurrency() > 0 && stage.full() && l.hasSpareSlots(stage):
 		return slow.Limit
 	}
 	return slow.Nothing
@@ -51,35 +51,37 @@ func (l *Ledger) waitOf(k *stage) slow.Wait {
 
 // hasSpareSlots reports whether the cluster has free slots, and the stage uses fewer slots than its eligible
 // workers have.
-func (l *Ledger) hasSpareSlots(k *stage) bool {
-	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
+func (l *Ledger) hasSpareSlots(stage *stage) bool {
+	return l.fleet.Free > 0 && (stage.shared() || stage.group.slots > stage.job.leases)
 }
 
 // meterWait records the job's current reason for waiting. The waiting time is attributed only to the job's slowest
 // stage.
-func (l *Ledger) meterWait(j *job) {
-	slowest, running := l.bottleneck(j), 0
-	for _, k := range j.openStages {
-		if running += k.leasedBatches(); k != slowest {
-			k.meter.Enter(l.now, slow.Nothing, k.leasedBatches())
+func (l *Ledger) meterWait(job *job) {
+	slowest, running := l.bottleneck(job), 0
+	for _, stage := range job.openStages {
+		if running += stage.leasedBatches(); stage != slowest {
+			stage.meter.Enter(l.now, slow.Nothing, stage.leasedBatches())
 		}
 	}
 	slowest.meter.Enter(l.now, l.waitOf(slowest), running)
 }
 
 // bottleneck returns the job's oldest stage that is not held back by backpressure from its consumer.
-func (l *Ledger) bottleneck(j *job) *stage {
-	return j.findStage(func(k *stage) bool { return k.consumer() == nil || l.readable(k) >= 0 })
+func (l *Ledger) bottleneck(job *job) *stage {
+	return job.findStage(func(stage *stage) bool { return stage.consumer() == nil || l.readable(stage) >= 0 })
 }
 
 // meterSlots notes how many batches of a stage could run at once.
-func (l *Ledger) meterSlots(k *stage) { k.meter.Slots = min(l.slotsFor(k), l.coresFor(k)) }
+func (l *Ledger) meterSlots(stage *stage) {
+	stage.meter.Slots = min(l.slotsFor(stage), l.coresFor(stage))
+}
 
 // measured returns a lease's measurements in the form that package slow uses.
-func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
-	b := slow.Batch{Number: x.batch.number, Worker: x.worker.Worker, From: x.batch.from, To: to, Slots: x.slots, Records: records, Took: took}
-	b.Input, b.OnLink = cmp.Or(x.report.GetInput(), x.attempt.Input()), linkTime(x.link.wait)
-	for _, call := range x.report.GetCalls() {
+func (lease *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
+	b := slow.Batch{Number: lease.batch.number, Worker: lease.worker.Worker, From: lease.batch.from, To: to, Slots: lease.slots, Records: records, Took: took}
+	b.Input, b.OnLink = cmp.Or(lease.report.GetInput(), lease.attempt.Input()), linkTime(lease.link.wait)
+	for _, call := range lease.report.GetCalls() {
 		if call.Time.AsDuration() > took/2 {
 			b.SlowRecord = cmp.Or(call.Name, call.File)
 		}
@@ -88,50 +90,50 @@ func (x *lease) measured(to plan.Position, records int64, took plan.Duration) sl
 }
 
 // withStage analyses why an open stage is slow, and returns these findings combined with the earlier findings.
-func (l *Ledger) withStage(earlier slow.Findings, k *stage, at plan.Time) slow.Findings {
-	j := k.job
-	if k.meter.Brief(at) {
+func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) slow.Findings {
+	job := stage.job
+	if stage.meter.Brief(at) {
 		return earlier
 	}
 	m := slow.Moment{Now: at}
-	m.Error, m.Failures = j.chronicle.MostFailures()
-	for _, x := range k.activeLeases() {
-		if !x.running {
+	m.Error, m.Failures = job.chronicle.MostFailures()
+	for _, lease := range stage.activeLeases() {
+		if !lease.running {
 			continue
 		}
-		m.RunningTime += max(x.link.at.Sub(x.began), 0)
-		if m.RunningOnLinks.Add(x.link.wait); x.link.wait != nil {
-			m.HeldUp = append(m.HeldUp, x.measured(x.batch.to, 0, 0))
+		m.RunningTime += max(lease.link.at.Sub(lease.began), 0)
+		if m.RunningOnLinks.Add(lease.link.wait); lease.link.wait != nil {
+			m.HeldUp = append(m.HeldUp, lease.measured(lease.batch.to, 0, 0))
 		}
-		if own := at.Sub(x.began) - x.heldUp(at); own > m.Oldest.Took {
-			m.Oldest = x.measured(x.batch.to, x.read.GetRecords(), own)
-			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
+		if own := at.Sub(lease.began) - lease.heldUp(at); own > m.Oldest.Took {
+			m.Oldest = lease.measured(lease.batch.to, lease.read.GetRecords(), own)
+			m.Oldest.Running, m.Oldest.SlowRecord = !job.Phase.Over(), lease.slowRecord
 		}
 	}
 	// Use the stream's status report only while a keeper is running. Otherwise the report is out of date.
-	if !j.Phase.Over() && k.keeper() != nil {
-		m.Stream = k.stream
+	if !job.Phase.Over() && stage.keeper() != nil {
+		m.Stream = stage.stream
 	}
-	return earlier.With(k.meter, m)
+	return earlier.With(stage.meter, m)
 }
 
 // keepFindings is called when a stage ends, and saves the reasons why the stage was slow.
-func (l *Ledger) keepFindings(k *stage) {
-	if found := l.withStage(l.findings[k.job.ID], k, l.now); len(found) > 0 {
-		l.findings[k.job.ID] = found
+func (l *Ledger) keepFindings(stage *stage) {
+	if found := l.withStage(l.findings[stage.job.ID], stage, l.now); len(found) > 0 {
+		l.findings[stage.job.ID] = found
 	}
 }
 
 // slowReasons returns why a job is or was slower than it could be.
 func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
 	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
-	switch j := l.jobs[v.ID]; {
-	case j == nil:
-	case j.oldest().role == roleStream: // for a stream, only the current state matters, not its history
-		found, elapsed = l.withStage(nil, j.oldest(), at), 0
+	switch job := l.jobs[v.ID]; {
+	case job == nil:
+	case job.oldest().role == roleStream: // for a stream, only the current state matters, not its history
+		found, elapsed = l.withStage(nil, job.oldest(), at), 0
 	default:
-		for _, k := range j.openStages {
-			found = l.withStage(found, k, at)
+		for _, stage := range job.openStages {
+			found = l.withStage(found, stage, at)
 		}
 	}
 	return found.Reasons(elapsed)

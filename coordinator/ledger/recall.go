@@ -9,11 +9,11 @@ import (
 )
 
 // updateCrowded updates the worker's membership in l.crowded, the list of workers that have queued leases.
-func (l *Ledger) updateCrowded(w *workers.Worker) {
-	i, in := slices.BinarySearchFunc(l.crowded, w, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
-	switch waits := w.Taken > w.Slots; {
+func (l *Ledger) updateCrowded(worker *workers.Worker) {
+	i, in := slices.BinarySearchFunc(l.crowded, worker, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
+	switch waits := worker.Taken > worker.Slots; {
 	case waits && !in:
-		l.crowded = slices.Insert(l.crowded, i, w)
+		l.crowded = slices.Insert(l.crowded, i, worker)
 	case !waits && in:
 		l.crowded = slices.Delete(l.crowded, i, i+1)
 	}
@@ -26,13 +26,13 @@ func (l *Ledger) recall() {
 		return
 	}
 	from := 0
-	for w := range l.fleet.WithDemand(workers.Idle) {
+	for worker := range l.fleet.WithDemand(workers.Idle) {
 		if l.recallAt <= l.now {
 			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
 			l.tickAt(l.recallAt)
 		}
 		for ; from < len(l.crowded); from++ {
-			if l.recallFor(w, l.crowded[from]) {
+			if l.recallFor(worker, l.crowded[from]) {
 				from++
 				break
 			}
@@ -43,26 +43,28 @@ func (l *Ledger) recall() {
 	}
 }
 
-// recallFor tries to move work from a busy worker to the idle worker w. It recalls the busy worker's newest lease,
+// recallFor tries to move work from a busy worker to an idle worker. It recalls the busy worker's newest lease,
 // if that lease has been queued for a long time and could run on w.
-func (l *Ledger) recallFor(w, from *workers.Worker) bool {
+func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 	list := l.loads[from].leases
 	for list[len(list)-1].guest() {
 		list = list[:len(list)-1]
 	}
-	x := list[len(list)-1]
-	if !l.mayRecall(x) || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.batch, w).Kind != why.Nothing {
+	lease := list[len(list)-1]
+	if !l.mayRecall(lease) || l.now.Sub(lease.granted) < l.cfg.RecallAfter || l.fit(lease.batch, worker).Kind != why.Nothing {
 		return false
 	}
-	l.recallLease(x, "another worker is idle")
+	l.recallLease(lease, "another worker is idle")
 	return true
 }
 
-func (l *Ledger) mayRecall(x *lease) bool { return !x.started && !x.guest() && l.now >= x.recallAt }
+func (l *Ledger) mayRecall(lease *lease) bool {
+	return !lease.started && !lease.guest() && l.now >= lease.recallAt
+}
 
 // recallLease asks a worker to return a lease, unless the lease has started. The request may have to be repeated
 // later: it is lost if the session breaks, or if the grant is still waiting for the log.
-func (l *Ledger) recallLease(x *lease, reason string) {
-	x.recallAt = l.now.Add(l.cfg.Fleet.Lease)
-	l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, true, reason})
+func (l *Ledger) recallLease(lease *lease, reason string) {
+	lease.recallAt = l.now.Add(l.cfg.Fleet.Lease)
+	l.order(Revoke{lease.worker.Worker, lease.worker.Session, lease.fence, true, reason})
 }

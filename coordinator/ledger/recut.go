@@ -21,46 +21,46 @@ const (
 
 // recut stops a stage's batches, and cuts their ranges into smaller batches that use all slots. It does so if
 // slots are idle while most of the stage runs much longer than its size suggests. A stage is recut at most once.
-func (l *Ledger) recut(k *stage) {
-	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
+func (l *Ledger) recut(stage *stage) {
+	if !stage.sizedByPieces() || stage.job.Paused || stage.job.user.full() {
 		return
 	}
-	ask := l.askFor(k, 0)
-	ask.Left, ask.Costly = k.durable.Width, true
+	ask := l.askFor(stage, 0)
+	ask.Left, ask.Costly = stage.durable.Width, true
 	var costly []*batch
 	var positions plan.Position
-	for _, span := range k.batches.List {
-		if t := span.Value; l.isCostly(t) && l.batchEnd(k, t.from, t.to, ask)-t.from <= (t.to-t.from)/leastParts {
-			costly, positions = append(costly, t), positions+t.to-t.from
+	for _, span := range stage.batches.List {
+		if batch := span.Value; l.isCostly(batch) && l.batchEnd(stage, batch.from, batch.to, ask)-batch.from <= (batch.to-batch.from)/leastParts {
+			costly, positions = append(costly, batch), positions+batch.to-batch.from
 		}
 	}
-	slots := len(costly) + len(k.duplicates) + l.fleet.Free
-	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
+	slots := len(costly) + len(stage.duplicates) + l.fleet.Free
+	if positions <= stage.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
 		return
 	}
 	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
-	k.wasRecut, k.pace = true, pace{}
-	for _, t := range costly {
-		l.cancelRange(k, t.from, t.to, "the batch is divided among idle slots")
+	stage.wasRecut, stage.pace = true, pace{}
+	for _, batch := range costly {
+		l.cancelRange(stage, batch.from, batch.to, "the batch is divided among idle slots")
 	}
 	l.newWork = true
-	l.requeue(k.job)
+	l.requeue(stage.job)
 }
 
 // sizedByPieces reports whether the stage's number of batches is limited by the size of an exchange.
-func (k *stage) sizedByPieces() bool {
-	if !k.runsSteps() || k.wasRecut || k.runsUsersCode() {
+func (stage *stage) sizedByPieces() bool {
+	if !stage.runsSteps() || stage.wasRecut || stage.runsUsersCode() {
 		return false
 	}
-	return k.cutsAnywhere() && (k.input.Keyed || plan.Keyed(k.plan))
+	return stage.cutsAnywhere() && (stage.input.Keyed || plan.Keyed(stage.plan))
 }
 
 // isCostly reports whether a batch has run, without a failure, for much longer than its size would suggest.
-func (l *Ledger) isCostly(t *batch) bool {
-	if t.phase != batchLeased || t.lease.waits() {
+func (l *Ledger) isCostly(batch *batch) bool {
+	if batch.phase != batchLeased || batch.lease.waits() {
 		return false
 	}
-	s, healthy := &l.cfg.Sizes, t.firstFailure == 0 && !t.isolated
-	own := t.lease.age(l.now) - t.lease.heldUp(l.now)
-	return healthy && own/s.Target >= time.Duration(costlyTargets+l.bytesOf(t)/s.First)
+	s, healthy := &l.cfg.Sizes, batch.firstFailure == 0 && !batch.isolated
+	own := batch.lease.age(l.now) - batch.lease.heldUp(l.now)
+	return healthy && own/s.Target >= time.Duration(costlyTargets+l.bytesOf(batch)/s.First)
 }

@@ -11,45 +11,45 @@ import (
 
 // mayRelease reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
 // next leader recreates the range's batch from the log.
-func (x *lease) mayRelease() bool {
-	t := x.batch
-	return x.callFor > 0 && t.to-t.from > 1 && !t.stage.durable.Failed.Overlaps(t.from, t.to)
+func (lease *lease) mayRelease() bool {
+	batch := lease.batch
+	return lease.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.Failed.Overlaps(batch.from, batch.to)
 }
 
 // canEndAt reports whether a batch can be shortened to end at the given position.
-func (t *batch) canEndAt(at plan.Position) bool {
-	inside := t.from < at && at < t.to
-	return inside && t.kind == plan.KindProcess && t.stage.mayStop()
+func (batch *batch) canEndAt(at plan.Position) bool {
+	inside := batch.from < at && at < batch.to
+	return inside && batch.kind == plan.KindProcess && batch.stage.mayStop()
 }
 
 // release shrinks a lease if its worker has given back more of the lease's positions.
-func (l *Ledger) release(x *lease, from int64) {
-	t, at := x.batch, plan.Position(from)
-	if !t.canEndAt(at) {
+func (l *Ledger) release(lease *lease, from int64) {
+	batch, at := lease.batch, plan.Position(from)
+	if !batch.canEndAt(at) {
 		return
 	}
 	// Don't free the positions of a duplicate lease. Its batch is already dropped, and other batches own the
 	// positions.
-	if x.duplicate {
-		t.to = at
+	if lease.duplicate {
+		batch.to = at
 		return
 	}
-	l.shrink(t, at)
-	if t.runsOnce() {
-		l.logStart(x)
+	l.shrink(batch, at)
+	if batch.runsOnce() {
+		l.logStart(lease)
 	}
 }
 
 // shrink shortens a batch to end at the given position, and frees the rest. Slow records are often adjacent, so the
 // next batches start small again.
-func (l *Ledger) shrink(t *batch, at plan.Position) {
-	k := t.stage
-	k.batches.RemoveOverlapping(t.from, t.to)
-	k.batches.Put(t.from, at, t)
-	k.free.Add(at, t.to)
-	t.to, k.releasedAt, l.newWork = at, l.now, true
-	k.callPace.Restart()
-	l.requeue(k.job)
+func (l *Ledger) shrink(batch *batch, at plan.Position) {
+	stage := batch.stage
+	stage.batches.RemoveOverlapping(batch.from, batch.to)
+	stage.batches.Put(batch.from, at, batch)
+	stage.free.Add(at, batch.to)
+	batch.to, stage.releasedAt, l.newWork = at, l.now, true
+	stage.callPace.Restart()
+	l.requeue(stage.job)
 }
 
 // withoutReleased returns the outcome with its range shortened, so that it omits the positions that the worker has
@@ -65,9 +65,9 @@ func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
 
 // shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
-func (l *Ledger) shrinkWaiting(k *stage, h *workpb.HeldLease) {
+func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
 	r, at := plan.RangeOf(h.Range), plan.Position(h.ReleasedFrom)
-	if x := k.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
+	if x := stage.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}
 }

@@ -33,38 +33,40 @@ func (r reservation) outranks(priority int32, now plan.Time) bool {
 
 // reserve stops giving new leases to a worker, so that the worker becomes empty for a batch that needs all of its
 // slots. A job reserves at most one worker. If another worker becomes idle first, the batch may run there instead.
-func (l *Ledger) reserve(j *job, w *workers.Worker) {
-	if r := &l.loads[w].reservation; r.job == nil && (j.reserved == nil || !j.reserved.Ready()) {
-		l.unreserve(j)
-		j.reserved, r.job = w, j
+func (l *Ledger) reserve(job *job, worker *workers.Worker) {
+	if r := &l.loads[worker].reservation; r.job == nil && (job.reserved == nil || !job.reserved.Ready()) {
+		l.unreserve(job)
+		job.reserved, r.job = worker, job
 	}
 }
 
 // unreserve ends a job's reservation.
-func (l *Ledger) unreserve(j *job) {
-	if w := j.reserved; w != nil {
-		l.loads[w].reservation.job, j.reserved = nil, nil
+func (l *Ledger) unreserve(job *job) {
+	if worker := job.reserved; worker != nil {
+		l.loads[worker].reservation.job, job.reserved = nil, nil
 		l.newWork = true
 	}
 }
 
 // reservedForOthers reports whether a reservation bars a batch from a worker. It never bars a batch
 // that needs a whole worker.
-func (l *Ledger) reservedForOthers(w *workers.Worker, t *batch) bool {
-	h, j := l.loads[w], t.stage.job
-	if h == nil || t.wantsAll() || !h.reservation.outranks(j.Settings.Priority, l.now) {
+func (l *Ledger) reservedForOthers(worker *workers.Worker, batch *batch) bool {
+	load, job := l.loads[worker], batch.stage.job
+	if load == nil || batch.wantsAll() || !load.reservation.outranks(job.Settings.Priority, l.now) {
 		return false
 	}
 	// Don't bar other users while the reserving user has a batch running on this worker, because that batch may
 	// never end.
-	user := h.reservation.job.user
-	own := func(x *lease) bool { return x.batch.stage.job.user == user && x.batch.stage.role != roleStream }
-	return j.user == user || !slices.ContainsFunc(h.leases, own)
+	user := load.reservation.job.user
+	own := func(lease *lease) bool {
+		return lease.batch.stage.job.user == user && lease.batch.stage.role != roleStream
+	}
+	return job.user == user || !slices.ContainsFunc(load.leases, own)
 }
 
 // reservedFor reports whether a job of the share has reserved the worker, and would get the worker once it is
 // empty.
-func (l *Ledger) reservedFor(s *share, w *workers.Worker) bool {
-	r := l.loads[w].reservation
-	return r.outranks(s.priority, l.now) && r.job.share == s && l.occupied(w)
+func (l *Ledger) reservedFor(s *share, worker *workers.Worker) bool {
+	r := l.loads[worker].reservation
+	return r.outranks(s.priority, l.now) && r.job.share == s && l.occupied(worker)
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // mayRestart reports whether an attempt at the batch can make its job start again.
-func (t *batch) mayRestart() bool { return t.ofRecords() && t.stage.job.MayRestart() }
+func (batch *batch) mayRestart() bool { return batch.ofRecords() && batch.stage.job.MayRestart() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
 func asksForWiderTypes(o *workpb.Outcome) bool {
@@ -18,32 +18,32 @@ func asksForWiderTypes(o *workpb.Outcome) bool {
 // restartsJob reports whether the job should restart if this lease asks for wider column types. It doesn't restart
 // for a duplicate lease, whose failure doesn't count. Nor does it restart for a batch beyond a LIMIT, which must
 // not change the types of the result.
-func (x *lease) restartsJob() bool {
-	return !x.duplicate && x.batch.mayRestart() && !x.batch.unneeded()
+func (lease *lease) restartsJob() bool {
+	return !lease.duplicate && lease.batch.mayRestart() && !lease.batch.unneeded()
 }
 
 // restart ends an attempt, and starts its job again from the beginning. The caller sets only the cause in the fact
 // f, and restart fills in the other fields.
-func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
-	j := x.batch.stage.job
-	l.end(x, reported, "")
-	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())
-	l.cancelAll(j, "the job starts again")
-	l.dropStages(j.Stages)
-	l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
-	f.Job, f.Time, f.Numbered = uint64(j.ID), l.takeSlotTime(j), j.lastBatch
+func (l *Ledger) restart(lease *lease, o *workpb.Outcome, f *facts.JobRestarted) {
+	job := lease.batch.stage.job
+	l.end(lease, reported, "")
+	job.time.Refused += lease.slotTime(o.Elapsed.AsDuration())
+	l.cancelAll(job, "the job starts again")
+	l.dropStages(job.Stages)
+	l.dropOutputs(job.Letters.Done.List, 0, endOfInput)
+	f.Job, f.Time, f.Numbered = uint64(job.ID), l.takeSlotTime(job), job.lastBatch
 	l.record(f)
-	j.lettersPacked, j.sent, j.handOvers = 0, 0, nil
-	j.chronicle.Restart()
-	l.updateOpenStages(j, j.openStages...)
+	job.lettersPacked, job.sent, job.handOvers = 0, 0, nil
+	job.chronicle.Restart()
+	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true
-	l.requeue(j)
+	l.requeue(job)
 }
 
 // dropStages deletes the outputs of a job that starts again. It deletes objects by name and not by folder, because
 // the new run uses the same folders in the store.
 func (l *Ledger) dropStages(stages []*state.Stage) {
-	for _, g := range stages {
-		l.dropOutputs(g.Done.List, 0, endOfInput)
+	for _, durable := range stages {
+		l.dropOutputs(durable.Done.List, 0, endOfInput)
 	}
 }

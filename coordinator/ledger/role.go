@@ -36,9 +36,9 @@ var roles = [...]struct {
 }
 
 // roleOf returns the role of a stage, assuming that its inputs don't have to be merged first.
-func roleOf(j *state.Job, index int) role {
-	switch p := j.StagePlan(index); {
-	case index == 0 && j.Settings.Stream:
+func roleOf(job *state.Job, index int) role {
+	switch p := job.StagePlan(index); {
+	case index == 0 && job.Settings.Stream:
 		return rolePlanStream
 	case index == 0:
 		return rolePlan
@@ -46,7 +46,7 @@ func roleOf(j *state.Job, index int) role {
 		return roleStream
 	case plan.Sends(p):
 		return roleSend
-	case p.Commits && index == len(j.Plan.Stages):
+	case p.Commits && index == len(job.Plan.Stages):
 		return rolePlace
 	case p.Commits:
 		return rolePrepare
@@ -55,24 +55,24 @@ func roleOf(j *state.Job, index int) role {
 }
 
 // kind returns the kind of the stage's new batches.
-func (k *stage) kind() plan.Kind { return roles[k.role].kind }
+func (stage *stage) kind() plan.Kind { return roles[stage.role].kind }
 
 // endless reports whether the stage's leases may never end, because they wait for a stream's input.
-func (k *stage) endless() bool { return roles[k.role].endless }
+func (stage *stage) endless() bool { return roles[stage.role].endless }
 
 // commits reports whether the stage is one of the steps that commit the job's output files.
-func (k *stage) commits() bool { return roles[k.role].commits }
+func (stage *stage) commits() bool { return roles[stage.role].commits }
 
 // runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
-func (k *stage) runsSteps() bool { return k.kind() == plan.KindProcess }
+func (stage *stage) runsSteps() bool { return stage.kind() == plan.KindProcess }
 
 // grants reports whether the stage's batches can have leases of a kind.
-func (k *stage) grants(kind plan.Kind) bool {
-	return kind == k.kind() || k.runsSteps() && plan.SearchesBadRecord(kind)
+func (stage *stage) grants(kind plan.Kind) bool {
+	return kind == stage.kind() || stage.runsSteps() && plan.SearchesBadRecord(kind)
 }
 
 // keeps reports whether the lease is a stream's keeper.
-func (x *lease) keeps() bool { return x.batch.stage.role == roleStream && !x.executes() }
+func (lease *lease) keeps() bool { return lease.batch.stage.role == roleStream && !lease.executes() }
 
 // executes reports whether the lease is one of a stream's executors.
-func (x *lease) executes() bool { return x.kind == plan.KindExecute }
+func (lease *lease) executes() bool { return lease.kind == plan.KindExecute }

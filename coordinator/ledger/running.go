@@ -21,37 +21,37 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 	})
 	list := make([]why.Lease, min(len(leases), limit))
 	for i := range list {
-		x := leases[i]
-		t := x.batch
-		usual := t.estimate(x.worker)
+		lease := leases[i]
+		batch := lease.batch
+		usual := batch.estimate(lease.worker)
 		// Estimate how much longer the lease will wait for a network link.
-		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0)
+		onLink := max(usual-batch.ownEstimate(lease.worker)-linkTime(lease.link.wait), 0)
 		list[i] = why.Lease{
-			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
-			Age: max(at, l.now).Sub(x.granted), Usual: usual, Left: l.timeLeft(x) + onLink, Waits: x.waits(), Read: x.read,
+			Fence: lease.fence, Worker: lease.worker.Worker, Kind: batch.kind, Range: batch.rangeOf(), Batch: batch.number, Attempt: batch.tries, SlowRecord: lease.slowRecord,
+			Age: max(at, l.now).Sub(lease.granted), Usual: usual, Left: l.timeLeft(lease) + onLink, Waits: lease.waits(), Read: lease.read,
 		}
-		if t.kind == plan.KindProcess && t.stage.scans() {
-			list[i].Ends = t.stage.layout.Ends(t.from, t.to)
+		if batch.kind == plan.KindProcess && batch.stage.scans() {
+			list[i].Ends = batch.stage.layout.Ends(batch.from, batch.to)
 		}
 	}
 	return list
 }
 
 // leasesOf returns a job's active leases, in no order.
-func (l *Ledger) leasesOf(j *job) (leases []*lease) {
-	if j == nil || j.leases == 0 {
+func (l *Ledger) leasesOf(job *job) (leases []*lease) {
+	if job == nil || job.leases == 0 {
 		return nil
 	}
-	for _, k := range j.openStages {
-		leases = append(leases, k.activeLeases()...)
+	for _, stage := range job.openStages {
+		leases = append(leases, stage.activeLeases()...)
 	}
 	return leases
 }
 
 // activeLeases returns a stage's leases, in no order.
-func (k *stage) activeLeases() []*lease {
-	leases := slices.Concat(k.duplicates, k.executors.leases)
-	for _, x := range k.batches.List {
+func (stage *stage) activeLeases() []*lease {
+	leases := slices.Concat(stage.duplicates, stage.executors.leases)
+	for _, x := range stage.batches.List {
 		if x.Value.phase == batchLeased {
 			leases = append(leases, x.Value.lease)
 		}
@@ -61,17 +61,17 @@ func (k *stage) activeLeases() []*lease {
 
 // remaining estimates a job's remaining time. The argument bySpeed is an estimate from the job's overall speed.
 // The result is that estimate, or the remaining time of the job's slowest lease if that is longer.
-func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
+func (l *Ledger) remaining(job *job, bySpeed plan.Duration) plan.Duration {
 	if bySpeed < 0 {
 		return bySpeed
 	}
-	for _, x := range l.leasesOf(j) {
-		switch share := x.shareDone(); {
-		case x.duplicate || x.batch.stage.role == roleStream:
+	for _, lease := range l.leasesOf(job) {
+		switch share := lease.shareDone(); {
+		case lease.duplicate || lease.batch.stage.role == roleStream:
 		case share > 0:
-			bySpeed = max(bySpeed, plan.Duration(float64(x.age(l.now))*(1-share)/max(share, 1-mostDone)))
+			bySpeed = max(bySpeed, plan.Duration(float64(lease.age(l.now))*(1-share)/max(share, 1-mostDone)))
 		default:
-			bySpeed = max(bySpeed, l.timeLeft(x))
+			bySpeed = max(bySpeed, l.timeLeft(lease))
 		}
 	}
 	return bySpeed
@@ -80,15 +80,15 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 // Failing describes a failed batch of a live job, so that the batch can be replayed. The result is a lease without
 // a fence, or nil if no batch has failed.
 func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
-	j := l.jobs[id]
-	if j == nil {
+	job := l.jobs[id]
+	if job == nil {
 		return nil
 	}
-	for _, k := range j.openStages {
-		for _, x := range k.batches.List {
-			if t := x.Value; t.lastErr.attempt > 0 {
-				d := l.describe(&lease{batch: t, slots: 1})
-				d.Kind, d.Attempt = t.purpose(), t.lastErr.attempt
+	for _, stage := range job.openStages {
+		for _, x := range stage.batches.List {
+			if batch := x.Value; batch.lastErr.attempt > 0 {
+				d := l.describe(&lease{batch: batch, slots: 1})
+				d.Kind, d.Attempt = batch.purpose(), batch.lastErr.attempt
 				return d
 			}
 		}
@@ -99,9 +99,9 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 // StreamLease looks up a lease by its fence, and returns the lease's job and kind. It succeeds only if the worker
 // holds the lease as a stream's keeper or executor.
 func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
-	x := l.leases[fence]
-	if x == nil || x.worker != l.fleet.Get(worker) || x.batch.stage.role != roleStream {
+	lease := l.leases[fence]
+	if lease == nil || lease.worker != l.fleet.Get(worker) || lease.batch.stage.role != roleStream {
 		return 0, 0, false
 	}
-	return x.batch.stage.job.ID, x.kind, true
+	return lease.batch.stage.job.ID, lease.kind, true
 }

@@ -24,71 +24,71 @@ import (
 const firstRuns = 20
 
 // failedAsRun reports whether an error means that a run of the batch's program has failed.
-func (t *batch) failedAsRun(e attemptError) bool {
+func (batch *batch) failedAsRun(e attemptError) bool {
 	// Only these classes of failure come from the program. The other classes blame the worker.
 	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal
-	return t.stage.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
+	return batch.stage.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
 }
 
 // repeatsRun reports whether a batch gets another attempt after its program's run has failed. It doesn't after
 // ClassFatal, which means that the worker has already made the retries.
-func (t *batch) repeatsRun(class plan.Class) bool {
-	return class != plan.ClassFatal && t.spent+1 < t.stage.maxAttempts()
+func (batch *batch) repeatsRun(class plan.Class) bool {
+	return class != plan.ClassFatal && batch.spent+1 < batch.stage.maxAttempts()
 }
 
 // lastRunFailed handles a batch whose run has failed and gets no further attempt. If the batch is a file, it is
 // set aside as an item. Any other batch, such as a reducer's batch, fails its job.
-func (l *Ledger) lastRunFailed(t *batch, w *workers.Worker, e attemptError) {
-	if t.stage.plan.Runs.OfItems {
-		l.callFailed(t, w, e)
+func (l *Ledger) lastRunFailed(batch *batch, worker *workers.Worker, e attemptError) {
+	if batch.stage.plan.Runs.OfItems {
+		l.callFailed(batch, worker, e)
 	} else {
 		l.totals.countFailure(e.class)
-		l.doubtHost(t, w, plan.ClassRetryable)
-		t.lastErr = e
-		l.failJobBy(t, FailedForGood)
+		l.doubtHost(batch, worker, plan.ClassRetryable)
+		batch.lastErr = e
+		l.failJobBy(batch, FailedForGood)
 	}
-	l.requeue(t.stage.job)
+	l.requeue(batch.stage.job)
 }
 
 // giveUpRun sets aside the item for which a program's run has failed.
-func (l *Ledger) giveUpRun(t *batch) {
-	k := t.stage
-	t.lastErr.failure = t.blameLoneHost(t.lastErr.failure)
-	if k.failedRun == nil || int64(t.from) < k.failedRun.Range.From {
-		k.failedRun = &facts.Fault{Class: t.lastErr.class, Detail: t.lastErr.failure}
-		t.describeIn(k.failedRun)
+func (l *Ledger) giveUpRun(batch *batch) {
+	stage := batch.stage
+	batch.lastErr.failure = batch.blameLoneHost(batch.lastErr.failure)
+	if stage.failedRun == nil || int64(batch.from) < stage.failedRun.Range.From {
+		stage.failedRun = &facts.Fault{Class: batch.lastErr.class, Detail: batch.lastErr.failure}
+		batch.describeIn(stage.failedRun)
 	}
-	l.setAside(t)
+	l.setAside(batch)
 }
 
 // excusesRun reports whether the batch is a failed run that can be set aside although the job has no limit on bad
 // records.
-func (t *batch) excusesRun() bool {
-	return t.lastCall && t.failedAsRun(t.lastErr) && t.stage.job.ExcusesRuns()
+func (batch *batch) excusesRun() bool {
+	return batch.lastCall && batch.failedAsRun(batch.lastErr) && batch.stage.job.ExcusesRuns()
 }
 
 // maySkipRuns reports whether the worker may skip a failed run and continue with the batch (Lease.may_skip_runs).
 // A retry never repeats a skipped record, so a stage that needs every run must not skip any.
-func (t *batch) maySkipRuns() bool {
-	k := t.stage
-	mayLackRuns := t.kind == plan.KindSetAside || k.whyAllRuns() == ""
-	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && mayLackRuns
+func (batch *batch) maySkipRuns() bool {
+	stage := batch.stage
+	mayLackRuns := batch.kind == plan.KindSetAside || stage.whyAllRuns() == ""
+	return stage.plan.GetRuns() != nil && stage.job.ExcusesRuns() && mayLackRuns
 }
 
 // whyAllRuns returns the reason why every run of the stage must succeed, or "" if the job can tolerate failed
 // runs.
-func (k *stage) whyAllRuns() string {
-	switch runs := k.plan.GetRuns(); {
+func (stage *stage) whyAllRuns() string {
+	switch runs := stage.plan.GetRuns(); {
 	// The retry reruns the whole stage. A run that fails now may have succeeded before, and its result would be
 	// lost.
-	case k.job.RedoesStage(k.index):
+	case stage.job.RedoesStage(stage.index):
 		return "the retry would replace the earlier result"
 	// Failures are tolerable in a retry of dead letters, because the earlier result already lacks these runs.
-	case k.job.Before != nil:
+	case stage.job.Before != nil:
 		return ""
 	case runs.GetCombined():
 		return "a later step combines the results"
-	case runs.GetReplacesOutput(), k.job.Settings.ReplacesFile:
+	case runs.GetReplacesOutput(), stage.job.Settings.ReplacesFile:
 		return "the result would replace existing output"
 	}
 	return ""
@@ -96,49 +96,49 @@ func (k *stage) whyAllRuns() string {
 
 // runsFault is called for an outcome that may complete the stage. It decides whether the stage's failed runs make
 // the whole job fail, and returns the fault or nil.
-func (k *stage) runsFault(o *workpb.Outcome) *facts.Fault {
-	if k.plan.GetRuns() == nil || !k.mayEndWith(plan.RangeOf(o.Range)) || !k.job.ExcusesRuns() {
+func (stage *stage) runsFault(o *workpb.Outcome) *facts.Fault {
+	if stage.plan.GetRuns() == nil || !stage.mayEndWith(plan.RangeOf(o.Range)) || !stage.job.ExcusesRuns() {
 		return nil
 	}
-	failed, allFailed := k.durable.AsideSum.GetRecordsSkipped(), k.allRunsFailed()
+	failed, allFailed := stage.durable.AsideSum.GetRecordsSkipped(), stage.allRunsFailed()
 	if o.Kind == plan.KindSetAside {
 		failed += o.Counters.GetRecordsSkipped()
 	} else {
 		allFailed = false
 	}
-	switch reason := k.whyAllRuns(); {
+	switch reason := stage.whyAllRuns(); {
 	case failed == 0:
 	// Fail the job if all runs failed. An incremental job is exempt, because a bad new file must not block all
 	// later runs of that job.
-	case allFailed && (reason != "" || !k.job.Incremental()):
-		return k.faultOfRuns(note.NoRunSucceeded.New())
+	case allFailed && (reason != "" || !stage.job.Incremental()):
+		return stage.faultOfRuns(note.NoRunSucceeded.New())
 	case reason != "":
-		ofAllStages := strconv.FormatInt(k.job.badRecords()+o.Counters.GetRecordsSkipped(), 10)
-		return k.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason, "limit", ofAllStages))
+		ofAllStages := strconv.FormatInt(stage.job.badRecords()+o.Counters.GetRecordsSkipped(), 10)
+		return stage.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason, "limit", ofAllStages))
 	}
 	return nil
 }
 
 // allRunsFailed reports whether all finished ranges of the stage were set aside.
-func (k *stage) allRunsFailed() bool {
-	return k.durable.Done.Size == k.durable.Aside.Size && k.job.Before == nil
+func (stage *stage) allRunsFailed() bool {
+	return stage.durable.Done.Size == stage.durable.Aside.Size && stage.job.Before == nil
 }
 
 // stopsEarly reports whether the stage's first runs have all failed. It looks at the first runs in input order,
 // not the first to finish, because failures are often faster than successes. A retry never stops early.
-func (k *stage) stopsEarly() bool {
-	if k.failedRun == nil || k.job.Reopened != 0 || !k.job.ExcusesRuns() {
+func (stage *stage) stopsEarly() bool {
+	if stage.failedRun == nil || stage.job.Reopened != 0 || !stage.job.ExcusesRuns() {
 		return false
 	}
-	return k.allRunsFailed() && k.durable.Done.After(k.durable.Front) >= firstRuns
+	return stage.allRunsFailed() && stage.durable.Done.After(stage.durable.Front) >= firstRuns
 }
 
 // faultOfRuns returns the fault for a job that fails because of failed runs. It includes the details of the
 // stage's first failed run, if this leader has seen that run.
-func (k *stage) faultOfRuns(cause *pb.Note) *facts.Fault {
+func (stage *stage) faultOfRuns(cause *pb.Note) *facts.Fault {
 	fault := &facts.Fault{Class: plan.ClassRetryable}
-	if k.failedRun != nil {
-		fault = plan.Copy(k.failedRun)
+	if stage.failedRun != nil {
+		fault = plan.Copy(stage.failedRun)
 	}
 	fault.Reason, fault.Causes = cause.Text, []*pb.Note{cause}
 	return fault

@@ -80,9 +80,9 @@ func (h *harness) step(e ledger.Event) {
 	if leader, replica := h.l.State().Snapshot(), h.replica.Snapshot(); !bytes.Equal(leader, replica) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
-	for _, j := range h.l.State().Jobs {
+	for _, job := range h.l.State().Jobs {
 		// Call Detail after every step, to check that it works in every state and doesn't affect any decision.
-		h.l.Detail(j.ID, h.at)
+		h.l.Detail(job.ID, h.at)
 	}
 	all := slices.Concat(d.Orders, d.Promises)
 	if d.Answer != nil {

@@ -52,15 +52,15 @@ type queue struct {
 }
 
 // shareFor returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
-func (l *Ledger) shareFor(j *job) *share {
-	name, priority := j.Settings.User, j.Settings.Priority
+func (l *Ledger) shareFor(job *job) *share {
+	name, priority := job.Settings.User, job.Settings.Priority
 	u := l.users[name]
 	if u == nil {
 		quota, own := l.cfg.Quotas[name]
 		if !own {
 			quota = l.cfg.DefaultQuota
 		}
-		u = &user{name: name, firstJob: j.ID, quota: quota, shares: map[int32]*share{}}
+		u = &user{name: name, firstJob: job.ID, quota: quota, shares: map[int32]*share{}}
 		l.users[name] = u
 	}
 	if u.shares[priority] == nil {
@@ -85,17 +85,17 @@ func (u *user) run(slots int, now plan.Time) {
 }
 
 // fillSlots marks a worker's leases as running once they have a slot.
-func (l *Ledger) fillSlots(w *workers.Worker) {
+func (l *Ledger) fillSlots(worker *workers.Worker) {
 	taken := 0
-	for _, x := range l.loads[w].leases {
-		if taken >= w.Slots {
+	for _, lease := range l.loads[worker].leases {
+		if taken >= worker.Slots {
 			return
 		}
-		if taken += x.slots; !x.running {
-			x.running, x.began = true, l.now
-			l.chronicleBegin(x)
-			x.batch.stage.job.running += x.slots
-			x.batch.stage.job.user.run(x.slots, l.now)
+		if taken += lease.slots; !lease.running {
+			lease.running, lease.began = true, l.now
+			l.chronicleBegin(lease)
+			lease.batch.stage.job.running += lease.slots
+			lease.batch.stage.job.user.run(lease.slots, l.now)
 		}
 	}
 }
@@ -115,10 +115,10 @@ func (l *Ledger) servedBefore(a, b *job) bool {
 
 // turns yields the queued jobs that a worker can serve, in the order defined by servedBefore. The caller must stop
 // iterating after it grants a lease.
-func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
+func (l *Ledger) turns(worker *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
 		next := &l.candidates
-		for _, p := range l.loads[w].groups {
+		for _, p := range l.loads[worker].groups {
 			for _, q := range p.queues {
 				if !q.share.user.full() {
 					heap.Push(next, q.list[0])
@@ -126,9 +126,9 @@ func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 			}
 		}
 		for next.Len() > 0 && yield(next.list[0]) {
-			j := heap.Pop(next).(*job)
-			for child := 2*j.index + 1; child <= 2*j.index+2 && child < j.queue.Len(); child++ {
-				heap.Push(next, j.queue.list[child])
+			job := heap.Pop(next).(*job)
+			for child := 2*job.index + 1; child <= 2*job.index+2 && child < job.queue.Len(); child++ {
+				heap.Push(next, job.queue.list[child])
 			}
 		}
 		clear(next.list)
@@ -159,23 +159,23 @@ func (s *share) clockFor(g *group) float64 {
 	return clock
 }
 
-func (l *Ledger) enqueue(j *job, p *group) {
-	s := j.share
+func (l *Ledger) enqueue(queued *job, p *group) {
+	s := queued.share
 	if len(s.queues) == 0 {
 		l.waiting = append(l.waiting, s)
 	}
 	if !s.servable() {
 		l.startWait(s)
 	}
-	j.virtualTime, j.waitingSince = max(j.virtualTime, s.clockFor(p)), l.now
+	queued.virtualTime, queued.waitingSince = max(queued.virtualTime, s.clockFor(p)), l.now
 	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.group == p }); i >= 0 {
-		j.queue = s.queues[i]
+		queued.queue = s.queues[i]
 	} else {
-		j.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(j *job, i int) { j.index = i }}, s, p}
-		s.queues, p.queues = append(s.queues, j.queue), append(p.queues, j.queue)
+		queued.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(job *job, i int) { job.index = i }}, s, p}
+		s.queues, p.queues = append(s.queues, queued.queue), append(p.queues, queued.queue)
 	}
-	j.index = j.queue.Len()
-	heap.Push(j.queue, j)
+	queued.index = queued.queue.Len()
+	heap.Push(queued.queue, queued)
 	l.newWork = true
 }
 
@@ -185,10 +185,10 @@ func (l *Ledger) startWait(s *share) {
 	s.since, s.preemptAt, s.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
 }
 
-func (l *Ledger) dequeue(j *job) {
-	s, q := j.share, j.queue
-	heap.Remove(q, j.index)
-	j.queue = nil
+func (l *Ledger) dequeue(job *job) {
+	s, q := job.share, job.queue
+	heap.Remove(q, job.index)
+	job.queue = nil
 	if q.Len() == 0 {
 		s.queues, q.group.queues = without(s.queues, q), without(q.group.queues, q)
 	}
@@ -200,13 +200,13 @@ func (l *Ledger) dequeue(j *job) {
 // charge adds work, in nanoseconds, to a job's virtual time. The cost may be negative. A stream is not charged.
 // Its virtual time follows the share's clock instead, which keeps the stream near the front of its queue. See
 // fairTurns.
-func (j *job) charge(cost int64) {
-	if j.oldest().role == roleStream {
-		j.virtualTime = j.share.clock
+func (job *job) charge(cost int64) {
+	if job.oldest().role == roleStream {
+		job.virtualTime = job.share.clock
 	} else {
-		j.virtualTime += float64(cost) / float64(j.weight)
+		job.virtualTime += float64(cost) / float64(job.weight)
 	}
-	if j.queue != nil {
-		heap.Fix(j.queue, j.index)
+	if job.queue != nil {
+		heap.Fix(job.queue, job.index)
 	}
 }

@@ -27,8 +27,8 @@ func TestTurnsSkipOtherGroups(t *testing.T) {
 			want = append(want, l.jobs[id])
 		}
 	}
-	for _, j := range want[:50] {
-		l.Step(0, 0, JobCancelled{Job: j.ID})
+	for _, job := range want[:50] {
+		l.Step(0, 0, JobCancelled{Job: job.ID})
 	}
 	want = want[50:]
 	slices.SortStableFunc(want, func(a, b *job) int {

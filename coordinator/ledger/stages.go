@@ -13,31 +13,31 @@ import (
 
 // oldest returns the job's oldest open stage. For a stream or a commit, which always run alone, this is the only
 // open stage.
-func (j *job) oldest() *stage { return j.openStages[0] }
+func (job *job) oldest() *stage { return job.openStages[0] }
 
 // stageAt returns the open stage whose leases have the given stage number in their ranges, or nil.
-func (j *job) stageAt(index int) *stage {
-	return j.findStage(func(k *stage) bool { return k.index == index })
+func (job *job) stageAt(index int) *stage {
+	return job.findStage(func(stage *stage) bool { return stage.index == index })
 }
 
 // firstOffered returns the oldest open stage that has a batch to lease, or nil.
-func (j *job) firstOffered() *stage {
-	return j.findStage(func(k *stage) bool { return k.offered })
+func (job *job) firstOffered() *stage {
+	return job.findStage(func(stage *stage) bool { return stage.offered })
 }
 
 // findStage returns the oldest open stage for which match returns true, or nil.
-func (j *job) findStage(match func(*stage) bool) *stage {
-	if i := slices.IndexFunc(j.openStages, match); i >= 0 {
-		return j.openStages[i]
+func (job *job) findStage(match func(*stage) bool) *stage {
+	if i := slices.IndexFunc(job.openStages, match); i >= 0 {
+		return job.openStages[i]
 	}
 	return nil
 }
 
 // findReady returns the job's first ready batch that matches, or nil.
-func (j *job) findReady(match func(*batch) bool) *batch {
-	for _, k := range j.openStages {
-		if i := slices.IndexFunc(k.ready, match); i >= 0 {
-			return k.ready[i]
+func (job *job) findReady(match func(*batch) bool) *batch {
+	for _, stage := range job.openStages {
+		if i := slices.IndexFunc(stage.ready, match); i >= 0 {
+			return stage.ready[i]
 		}
 	}
 	return nil
@@ -48,56 +48,56 @@ func (l *Ledger) stageOf(r plan.Range) *stage { return l.jobs[r.Job].stageAt(r.S
 
 // updateOpenStages releases the scheduling state of the stages that have ended, and sets it up for each stage that has
 // newly opened.
-func (l *Ledger) updateOpenStages(j *job, ended ...*stage) {
-	j.openStages = slices.DeleteFunc(slices.Clone(j.openStages), func(k *stage) bool { return slices.Contains(ended, k) })
-	if len(j.openStages) == 0 {
-		delete(l.excluding, j.ID)
+func (l *Ledger) updateOpenStages(job *job, ended ...*stage) {
+	job.openStages = slices.DeleteFunc(slices.Clone(job.openStages), func(stage *stage) bool { return slices.Contains(ended, stage) })
+	if len(job.openStages) == 0 {
+		delete(l.excluding, job.ID)
 	}
-	for _, index := range j.Open() {
-		if j.findStage(func(k *stage) bool { return k.opens == index }) == nil {
-			l.beginStage(j, index)
+	for _, index := range job.Open() {
+		if job.findStage(func(stage *stage) bool { return stage.opens == index }) == nil {
+			l.beginStage(job, index)
 		}
 	}
 	// Release the ended stages last, so that the new stages can reuse their worker groups.
-	for _, k := range ended {
-		l.keepFindings(k)
-		l.endStage(k)
+	for _, stage := range ended {
+		l.keepFindings(stage)
+		l.endStage(stage)
 	}
 }
 
 // cancelAll ends all leases of a job, and drops its batches.
-func (l *Ledger) cancelAll(j *job, reason string) {
-	for _, k := range j.openStages {
-		l.cancelRange(k, 0, endOfInput, reason)
+func (l *Ledger) cancelAll(job *job, reason string) {
+	for _, stage := range job.openStages {
+		l.cancelRange(stage, 0, endOfInput, reason)
 	}
 }
 
 // chooseOf returns the job's next batch for a worker. It tries each open stage with chooseWarm, and returns the
 // first batch that it finds.
-func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *batch, busy bool) {
-	for _, k := range l.stagesFor(j, w) {
-		if !k.offered {
+func (l *Ledger) chooseOf(job *job, worker *workers.Worker) (batch *batch, busy bool) {
+	for _, stage := range l.stagesFor(job, worker) {
+		if !stage.offered {
 			continue
 		}
-		if t, busy = l.chooseWarm(k, w); t != nil || busy {
+		if batch, busy = l.chooseWarm(stage, worker); batch != nil || busy {
 			break
 		}
 	}
-	return t, busy
+	return batch, busy
 }
 
 // stagesFor returns a job's open stages in the order in which they are offered a worker's slot. In a pipeline, the
 // last stage goes first. But a stage that waits for this worker goes before stages that can run elsewhere.
-func (l *Ledger) stagesFor(j *job, w *workers.Worker) []*stage {
-	if !j.oldest().inPipeline() {
-		return j.openStages
+func (l *Ledger) stagesFor(job *job, worker *workers.Worker) []*stage {
+	if !job.oldest().inPipeline() {
+		return job.openStages
 	}
 	var loaded, others []*stage
-	for _, k := range slices.Backward(j.openStages) {
-		if !k.shared() && l.hasIdleProcess(k, w) {
-			loaded = append(loaded, k)
+	for _, stage := range slices.Backward(job.openStages) {
+		if !stage.shared() && l.hasIdleProcess(stage, worker) {
+			loaded = append(loaded, stage)
 		} else {
-			others = append(others, k)
+			others = append(others, stage)
 		}
 	}
 	return append(loaded, others...)
@@ -106,13 +106,13 @@ func (l *Ledger) stagesFor(j *job, w *workers.Worker) []*stage {
 // crampedOn reports whether a large batch would get only some of a worker's slots, because other stages of its job
 // hold the remaining slots. The batch could not gain more slots later, so it is better to wait for the other
 // stages.
-func (l *Ledger) crampedOn(t *batch, w *workers.Worker) bool {
-	k := t.stage
-	if k.job.leases == k.leases || w.Leases == 0 || w.Slots == 1 {
+func (l *Ledger) crampedOn(batch *batch, worker *workers.Worker) bool {
+	stage := batch.stage
+	if stage.job.leases == stage.leases || worker.Leases == 0 || worker.Slots == 1 {
 		return false
 	}
-	if t.uncut {
-		t = new(l.cutFor(k, w, t.from, t.to))
+	if batch.uncut {
+		batch = new(l.cutFor(stage, worker, batch.from, batch.to))
 	}
-	return l.takesFreeSlots(t) && l.bytesOf(t) >= l.cfg.LoneBytes && l.runsOn(k.job, w)
+	return l.takesFreeSlots(batch) && l.bytesOf(batch) >= l.cfg.LoneBytes && l.runsOn(stage.job, worker)
 }

@@ -117,91 +117,93 @@ var transitions = [...][]batchPhase{
 
 // enter changes a batch's phase, and is the only function that does so. It updates the stage's lists, and clears
 // the fields of the old phase. The caller sets the lease or the retry time for the new phase.
-func (t *batch) enter(next batchPhase) {
-	if !slices.Contains(transitions[t.phase], next) {
-		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", t.number, t.stage.job.ID, t.phase, next))
+func (batch *batch) enter(next batchPhase) {
+	if !slices.Contains(transitions[batch.phase], next) {
+		panic(fmt.Sprintf("ledger: batch %d of job %d is %v, and can't become %v", batch.number, batch.stage.job.ID, batch.phase, next))
 	}
-	k := t.stage
-	if t.phase == batchReady {
-		i := k.readyIndex(t)
-		k.ready = slices.Delete(k.ready, i, i+1)
+	stage := batch.stage
+	if batch.phase == batchReady {
+		i := stage.readyIndex(batch)
+		stage.ready = slices.Delete(stage.ready, i, i+1)
 	}
-	t.phase, t.lease, t.retryAt = next, nil, 0
+	batch.phase, batch.lease, batch.retryAt = next, nil, 0
 	switch next {
 	case batchReady:
-		k.ready = slices.Insert(k.ready, k.readyIndex(t), t)
+		stage.ready = slices.Insert(stage.ready, stage.readyIndex(batch), batch)
 	case batchSuspect:
-		k.suspects = true
+		stage.suspects = true
 	case batchDropped:
-		i := k.batches.After(t.from)
-		k.batches.Remove(i, i+1)
+		i := stage.batches.After(batch.from)
+		stage.batches.Remove(i, i+1)
 	}
 }
 
 // readyIndex returns the batch's place in the list of ready batches.
-func (k *stage) readyIndex(t *batch) int {
-	i, _ := slices.BinarySearchFunc(k.ready, t, func(a, b *batch) int { return cmp.Compare(a.from, b.from) })
+func (stage *stage) readyIndex(wanted *batch) int {
+	i, _ := slices.BinarySearchFunc(stage.ready, wanted, func(a, b *batch) int { return cmp.Compare(a.from, b.from) })
 	return i
 }
 
 // pending reports whether the batch waits only for a worker, or for its delay to pass.
-func (t *batch) pending() bool { return t.phase == batchReady || t.phase == batchDelayed }
+func (batch *batch) pending() bool { return batch.phase == batchReady || batch.phase == batchDelayed }
 
 // waitsForOthers reports whether the batch waits for the outcomes of other batches.
-func (t *batch) waitsForOthers() bool { return t.phase == batchSuspect || t.phase == batchParked }
+func (batch *batch) waitsForOthers() bool {
+	return batch.phase == batchSuspect || batch.phase == batchParked
+}
 
 // addBatch cuts a batch from the stage's free positions, and returns it. The caller must then set the batch's
 // phase.
-func (l *Ledger) addBatch(k *stage, from, to plan.Position) *batch {
-	k.job.lastBatch++
-	t := &batch{stage: k, kind: k.kind(), from: from, to: to, number: k.job.lastBatch}
+func (l *Ledger) addBatch(stage *stage, from, to plan.Position) *batch {
+	stage.job.lastBatch++
+	batch := &batch{stage: stage, kind: stage.kind(), from: from, to: to, number: stage.job.lastBatch}
 	// If a duplicate lease still runs on this range, continue from its attempt number. Programs use that number in
 	// file names, so it must not repeat.
-	for _, x := range k.duplicates {
-		if x.batch.from < to && from < x.batch.to {
-			t.tries = max(t.tries, x.batch.tries)
+	for _, lease := range stage.duplicates {
+		if lease.batch.from < to && from < lease.batch.to {
+			batch.tries = max(batch.tries, lease.batch.tries)
 		}
 	}
-	k.free.Cut(from, to)
-	k.batches.Put(from, to, t)
-	return t
+	stage.free.Cut(from, to)
+	stage.batches.Put(from, to, batch)
+	return batch
 }
 
 // makeReady offers a batch to the workers, unless it has had its only attempt.
-func (l *Ledger) makeReady(t *batch) {
-	if t.usedUp() {
+func (l *Ledger) makeReady(batch *batch) {
+	if batch.usedUp() {
 		// Let batchDue call abandon in a later step, because abandon may end the job.
-		l.delay(t, 1)
+		l.delay(batch, 1)
 		return
 	}
-	t.enter(batchReady)
+	batch.enter(batchReady)
 	l.newWork = true
 }
 
 // delay makes a batch wait for the given duration, after which batchDue handles it.
-func (l *Ledger) delay(t *batch, d time.Duration) {
-	t.enter(batchDelayed)
-	t.retryAt = l.now.Add(d)
-	l.schedule(t.retryAt, func() { l.batchDue(t) })
+func (l *Ledger) delay(batch *batch, d time.Duration) {
+	batch.enter(batchDelayed)
+	batch.retryAt = l.now.Add(d)
+	l.schedule(batch.retryAt, func() { l.batchDue(batch) })
 }
 
 // batchDue runs when a batch's delay ends, or when a worker's exclusion from the batch ends.
-func (l *Ledger) batchDue(t *batch) {
+func (l *Ledger) batchDue(batch *batch) {
 	switch {
-	case !t.pending() || t.retryAt > l.now:
+	case !batch.pending() || batch.retryAt > l.now:
 		return
 	// A worker's exclusion has ended, so that worker may now take the batch.
-	case t.phase == batchReady:
+	case batch.phase == batchReady:
 		l.newWork = true
-	case t.usedUp():
-		l.abandon(t)
+	case batch.usedUp():
+		l.abandon(batch)
 	default:
-		l.makeReady(t)
+		l.makeReady(batch)
 	}
-	l.requeue(t.stage.job)
+	l.requeue(batch.stage.job)
 }
 
 // rangeOf returns the batch's range.
-func (t *batch) rangeOf() plan.Range {
-	return plan.Range{Job: t.stage.job.ID, Stage: t.stage.index, From: t.from, To: t.to}
+func (batch *batch) rangeOf() plan.Range {
+	return plan.Range{Job: batch.stage.job.ID, Stage: batch.stage.index, From: batch.from, To: batch.to}
 }

@@ -10,8 +10,8 @@ import (
 )
 
 func TestAnIllegalTransitionPanics(t *testing.T) {
-	l, k := &Ledger{}, &stage{job: &job{Job: &state.Job{ID: 7}}}
-	batch := l.addBatch(k, 0, 1)
+	l, stage := &Ledger{}, &stage{job: &job{Job: &state.Job{ID: 7}}}
+	batch := l.addBatch(stage, 0, 1)
 	batch.enter(batchLeased)
 	defer func() {
 		if got, want := recover(), "ledger: batch 1 of job 7 is leased, and can't become dropped"; got != want {
@@ -25,8 +25,8 @@ func TestAnIllegalTransitionPanics(t *testing.T) {
 func TestTransitionsKeepTheListsInStep(t *testing.T) {
 	for from, allowed := range transitions {
 		for _, to := range allowed {
-			l, k := &Ledger{}, &stage{job: &job{Job: &state.Job{}}}
-			before, batch, after := l.addBatch(k, 0, 1), l.addBatch(k, 1, 2), l.addBatch(k, 2, 3)
+			l, stage := &Ledger{}, &stage{job: &job{Job: &state.Job{}}}
+			before, batch, after := l.addBatch(stage, 0, 1), l.addBatch(stage, 1, 2), l.addBatch(stage, 2, 3)
 			after.enter(batchReady)
 			before.enter(batchReady)
 			if batchPhase(from) != batchUndecided {
@@ -35,12 +35,12 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 			batch.lease, batch.retryAt = &lease{}, 1
 			batch.enter(to)
 
-			ready := slices.Index(k.ready, batch) == 1
-			listed := k.batches.Get(1, 2) != nil
+			ready := slices.Index(stage.ready, batch) == 1
+			listed := stage.batches.Get(1, 2) != nil
 			if ready != (to == batchReady) || listed != (to != batchDropped) {
 				t.Errorf("%v to %v: ready is %t and listed is %t", batchPhase(from), to, ready, listed)
 			}
-			if k.ready[0] != before || k.ready[len(k.ready)-1] != after {
+			if stage.ready[0] != before || stage.ready[len(stage.ready)-1] != after {
 				t.Errorf("%v to %v: the other ready batches have changed", batchPhase(from), to)
 			}
 			if batch.lease != nil || batch.retryAt != 0 {

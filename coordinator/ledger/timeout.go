@@ -12,21 +12,21 @@ import (
 
 // timeout returns the time limit for an attempt at a batch, or 0 for none. The operator's limit doesn't apply to
 // commits. Nor does it apply to streams, which wait for their input.
-func (l *Ledger) timeout(t *batch) time.Duration {
+func (l *Ledger) timeout(batch *batch) time.Duration {
 	// Sending has no time limit, because its duration grows with the result. The sink has its own limit for each
 	// epoch.
-	if t.stage.role == roleSend {
+	if batch.stage.role == roleSend {
 		return 0
 	}
-	limit := t.stage.limits.GetTimeout().AsDuration()
+	limit := batch.stage.limits.GetTimeout().AsDuration()
 	// Here the job's timeout applies to each call, so the batch as a whole has no limit.
-	if t.stage.calls().GetTimed() || t.stage.job.Settings.Stream {
+	if batch.stage.calls().GetTimed() || batch.stage.job.Settings.Stream {
 		limit = 0
 	}
-	if t.stage.endless() || t.stage.commits() {
+	if batch.stage.endless() || batch.stage.commits() {
 		return limit
 	}
-	if t.kind == plan.KindPlan {
+	if batch.kind == plan.KindPlan {
 		limit = cmp.Or(limit, l.cfg.PlanTime)
 	}
 	if most := l.cfg.MaxBatchTime; most > 0 {
@@ -37,16 +37,16 @@ func (l *Ledger) timeout(t *batch) time.Duration {
 
 // endOverdue ends the leases that have exceeded their time limit, and that the worker has failed to stop. The
 // ledger knows only roughly when an attempt began, so it allows twice the time limit plus one lease time.
-func (l *Ledger) endOverdue(w *workers.Worker) {
+func (l *Ledger) endOverdue(worker *workers.Worker) {
 	if l.catchingUp() {
 		return
 	}
-	overdue := func(x *lease) bool {
-		return x.running && x.limit > 0 && l.now > x.began.Add(x.limit).Add(x.limit).Add(l.cfg.Fleet.Lease)
+	overdue := func(lease *lease) bool {
+		return lease.running && lease.limit > 0 && l.now > lease.began.Add(lease.limit).Add(lease.limit).Add(l.cfg.Fleet.Lease)
 	}
-	h := l.loads[w]
-	for i := slices.IndexFunc(h.leases, overdue); i >= 0; i = slices.IndexFunc(h.leases, overdue) {
-		x := h.leases[i]
-		l.end(x, stuck, fmt.Sprintf("the batch did not stop at its time limit of %v (--timeout)", x.limit))
+	load := l.loads[worker]
+	for i := slices.IndexFunc(load.leases, overdue); i >= 0; i = slices.IndexFunc(load.leases, overdue) {
+		lease := load.leases[i]
+		l.end(lease, stuck, fmt.Sprintf("the batch did not stop at its time limit of %v (--timeout)", lease.limit))
 	}
 }

@@ -59,8 +59,8 @@ func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: wh
 
 // scheduleJob is like schedule, but the callback gets the job, and is skipped if the job has ended by then. The
 // timer holds only the job's ID, so it doesn't keep the job in memory.
-func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
-	id := j.ID
+func (l *Ledger) scheduleJob(job *job, when plan.Time, do func(*job)) {
+	id := job.ID
 	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})
 }
 

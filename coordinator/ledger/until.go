@@ -25,78 +25,78 @@ const (
 )
 
 // canFinish is like canRun, but also checks that the worker has enough time left.
-func (l *Ledger) canFinish(t *batch, w *workers.Worker) why.Reason {
-	if r := l.canRun(t, w); r.Kind != why.Nothing || w.Until == 0 {
+func (l *Ledger) canFinish(batch *batch, worker *workers.Worker) why.Reason {
+	if r := l.canRun(batch, worker); r.Kind != why.Nothing || worker.Until == 0 {
 		return r
 	}
-	if t.uncut {
-		t = new(l.cutFor(t.stage, w, t.from, t.to))
+	if batch.uncut {
+		batch = new(l.cutFor(batch.stage, worker, batch.from, batch.to))
 	}
-	if l.endsInTime(t, w, 1) || l.mayEndInTime(t, w) {
+	if l.endsInTime(batch, worker, 1) || l.mayEndInTime(batch, worker) {
 		return why.Reason{}
 	}
-	return why.Reason{Kind: why.Ending, For: t.leastTime(w)}
+	return why.Reason{Kind: why.Ending, For: batch.leastTime(worker)}
 }
 
-// endsInTime reports whether n batches like t, run one after another, are expected to finish before the worker's
+// endsInTime reports whether n batches like this one, run one after another, are expected to finish before the worker's
 // allocation ends.
-func (l *Ledger) endsInTime(t *batch, w *workers.Worker, n int) bool {
-	if w.Until == 0 {
+func (l *Ledger) endsInTime(batch *batch, worker *workers.Worker, n int) bool {
+	if worker.Until == 0 {
 		return true
 	}
-	takes := max(t.usualTime(w), t.leastTime(w))
+	takes := max(batch.usualTime(worker), batch.leastTime(worker))
 	// Assume at least the mean batch time, because a program's running time may not depend on the size of its
 	// file.
-	if t.stage.plan.GetCut().GetWholeFiles() {
-		takes = max(takes, t.stage.meanBatchTime())
+	if batch.stage.plan.GetCut().GetWholeFiles() {
+		takes = max(takes, batch.stage.meanBatchTime())
 	}
-	return float64(n)*endMargin*float64(takes) < float64(w.Until.Sub(l.now)-endSlack)
+	return float64(n)*endMargin*float64(takes) < float64(worker.Until.Sub(l.now)-endSlack)
 }
 
 // mayEndInTime reports whether a batch is worth trying on a worker despite a high estimate. The worker must be
 // fresh, and the batch must not be known to take too long for it.
-func (l *Ledger) mayEndInTime(t *batch, w *workers.Worker) bool {
-	left := w.Until.Sub(l.now)
-	fresh := w.Life > 0 && left >= w.Life-w.Life/freshDivisor
-	return fresh && t.leastTime(w) < left
+func (l *Ledger) mayEndInTime(batch *batch, worker *workers.Worker) bool {
+	left := worker.Until.Sub(l.now)
+	fresh := worker.Life > 0 && left >= worker.Life-worker.Life/freshDivisor
+	return fresh && batch.leastTime(worker) < left
 }
 
 // usualTime returns a batch's expected duration on a worker. Unlike estimate, it is not capped at an hour. It
 // returns 0 for a stream, which can stop at any time.
-func (t *batch) usualTime(w *workers.Worker) time.Duration {
+func (batch *batch) usualTime(worker *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
-	speed := t.stage.pace.withLink(w)
-	if speed == 0 || t.kind != plan.KindProcess || t.stage.role == roleStream {
+	speed := batch.stage.pace.withLink(worker)
+	if speed == 0 || batch.kind != plan.KindProcess || batch.stage.role == roleStream {
 		return 0
 	}
-	return time.Duration(min(float64(t.to-t.from)/speed, year) * 1e9)
+	return time.Duration(min(float64(batch.to-batch.from)/speed, year) * 1e9)
 }
 
 // leastTime returns a lower bound on a batch's duration, based on earlier attempts.
-func (t *batch) leastTime(w *workers.Worker) time.Duration {
-	if t.stage.durable.Batches == 0 {
-		return t.stage.takesAtLeast
+func (batch *batch) leastTime(worker *workers.Worker) time.Duration {
+	if batch.stage.durable.Batches == 0 {
+		return batch.stage.takesAtLeast
 	}
-	return max(t.takesAtLeast, min(t.usualTime(w), t.stage.meanBatchTime()))
+	return max(batch.takesAtLeast, min(batch.usualTime(worker), batch.stage.meanBatchTime()))
 }
 
 // noteCutOff records an attempt that was lost because its worker left.
-func (l *Ledger) noteCutOff(x *lease, how ending) {
-	t, k, w := x.batch, x.batch.stage, x.worker
-	leaves := w.Draining || w.Until > 0 && l.now >= w.Until
+func (l *Ledger) noteCutOff(lease *lease, how ending) {
+	batch, stage, worker := lease.batch, lease.batch.stage, lease.worker
+	leaves := worker.Draining || worker.Until > 0 && l.now >= worker.Until
 	interrupted := how == stopped || how == lost || how == expired
-	if !leaves || !interrupted || k.role == roleStream {
+	if !leaves || !interrupted || stage.role == roleStream {
 		return
 	}
-	ran := max(x.age(w.Heard), 0)
+	ran := max(lease.age(worker.Heard), 0)
 	// Count the wasted time only for this ending. The other endings are failures, whose time is counted elsewhere.
 	if how == stopped {
-		k.job.time.Retried += x.slotTime(ran)
+		stage.job.time.Retried += lease.slotTime(ran)
 	}
-	k.job.cutOff = why.CutOff{Attempts: k.job.cutOff.Attempts + 1, Longest: max(k.job.cutOff.Longest, ran)}
-	t.takesAtLeast = max(t.takesAtLeast, ran)
-	if w.Until > 0 {
-		t.takesAtLeast += ran / longerDivisor
+	stage.job.cutOff = why.CutOff{Attempts: stage.job.cutOff.Attempts + 1, Longest: max(stage.job.cutOff.Longest, ran)}
+	batch.takesAtLeast = max(batch.takesAtLeast, ran)
+	if worker.Until > 0 {
+		batch.takesAtLeast += ran / longerDivisor
 	}
-	k.takesAtLeast = max(k.takesAtLeast, t.takesAtLeast)
+	stage.takesAtLeast = max(stage.takesAtLeast, batch.takesAtLeast)
 }

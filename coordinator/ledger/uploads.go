@@ -11,8 +11,8 @@ import (
 // uploads starts over.
 
 func (l *Ledger) fileArriving(e FileArriving) {
-	if j := l.jobs[e.Job]; j != nil {
-		j.arriving = l.now
+	if job := l.jobs[e.Job]; job != nil {
+		job.arriving = l.now
 	}
 }
 
@@ -20,23 +20,23 @@ func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
 	if l.state.Job(e.Job) == nil {
 		return AnswerNotFound
 	}
-	if j := l.jobs[e.Job]; j != nil && j.Uploading {
+	if job := l.jobs[e.Job]; job != nil && job.Uploading {
 		l.record(&facts.FilesUploaded{Job: uint64(e.Job)})
-		l.requeue(j)
+		l.requeue(job)
 		l.notifyJob(e.Job)
 	}
 	return AnswerOK // a repeated request succeeds too
 }
 
 // uploadDue fails a job whose client has uploaded nothing for UploadGone.
-func (l *Ledger) uploadDue(j *job) {
-	if !j.Uploading {
+func (l *Ledger) uploadDue(job *job) {
+	if !job.Uploading {
 		return
 	}
-	if due := j.arriving.Add(l.cfg.UploadGone); due > l.now {
-		l.scheduleJob(j, due, l.uploadDue)
+	if due := job.arriving.Add(l.cfg.UploadGone); due > l.now {
+		l.scheduleJob(job, due, l.uploadDue)
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
-	l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputGone, Reason: reason})
+	l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputGone, Reason: reason})
 }

@@ -31,20 +31,20 @@ type activity struct {
 	positions plan.Position // total positions of the running batches
 }
 
-func (l *Ledger) activityOf(k *stage, at plan.Time) (a activity) {
-	last := l.readable(k)
-	for _, span := range k.batches.List {
-		switch t, x := span.Value, span.Value.lease; {
-		case t.waitsForOthers(), x != nil && x.guest():
+func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
+	last := l.readable(stage)
+	for _, span := range stage.batches.List {
+		switch batch, lease := span.Value, span.Value.lease; {
+		case batch.waitsForOthers(), lease != nil && lease.guest():
 		// Don't count a batch that may not be leased yet.
-		case x == nil && t.from > last:
-		case x == nil || x.waits():
+		case lease == nil && batch.from > last:
+		case lease == nil || lease.waits():
 			a.waiting++
 		default:
-			a.running = append(a.running, x)
-			age := max(x.age(at)-sharedLinkTime(x.link.wait), 0)
-			a.age, a.positions = a.age+age, a.positions+t.to-t.from
-			if x.age(at) > worthASlot {
+			a.running = append(a.running, lease)
+			age := max(lease.age(at)-sharedLinkTime(lease.link.wait), 0)
+			a.age, a.positions = a.age+age, a.positions+batch.to-batch.from
+			if lease.age(at) > worthASlot {
 				a.long++
 			}
 			if age > worthASlot {
@@ -52,12 +52,14 @@ func (l *Ledger) activityOf(k *stage, at plan.Time) (a activity) {
 			}
 		}
 	}
-	a.running = append(a.running, k.executors.leases...)
+	a.running = append(a.running, stage.executors.leases...)
 	return a
 }
 
 // age returns how long a lease has been running.
-func (x *lease) age(at plan.Time) time.Duration { return at.Sub(cmp.Or(x.began, x.granted)) }
+func (lease *lease) age(at plan.Time) time.Duration {
+	return at.Sub(cmp.Or(lease.began, lease.granted))
+}
 
 // want is how many leases a stage should have at once.
 type want struct {
@@ -69,51 +71,51 @@ type want struct {
 // wantsOf returns how many leases each of a job's open stages wants. The argument most limits the total, and older
 // stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
 // their slots.
-func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
+func (l *Ledger) wantsOf(job *job, most int, at plan.Time) (wants []want) {
 	long, given := 0, 0
-	for i, k := range j.openStages {
-		a := l.activityOf(k, at)
-		if i > 0 && long+len(a.running) == 0 && !k.isFed() {
+	for i, stage := range job.openStages {
+		a := l.activityOf(stage, at)
+		if i > 0 && long+len(a.running) == 0 && !stage.isFed() {
 			continue
 		}
 		n := a.long
-		limit := cmp.Or(k.concurrency(), most)
+		limit := cmp.Or(stage.concurrency(), most)
 		// Stages without a program or function share the job's concurrency limit, so subtract what earlier stages
 		// got.
-		if len(k.steps) == 0 {
+		if len(stage.steps) == 0 {
 			limit -= given
 		}
 		if room := min(most-given, limit); room > 0 {
-			n = l.leasesWanted(k, a, room, at)
+			n = l.leasesWanted(stage, a, room, at)
 		}
-		wants, given, long = append(wants, want{k, n, a.running}), given+n, long+a.long
+		wants, given, long = append(wants, want{stage, n, a.running}), given+n, long+a.long
 	}
 	return wants
 }
 
 // leasesWanted returns how many batches of a stage should run at once. The result is limited by the argument most,
 // but is never less than the number of long batches that are already running.
-func (l *Ledger) leasesWanted(k *stage, a activity, most int, at plan.Time) int {
-	j := k.job
+func (l *Ledger) leasesWanted(stage *stage, a activity, most int, at plan.Time) int {
+	job := stage.job
 	switch {
-	case j.Uploading, j.Paused, l.earlierOf(j) != nil, at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
+	case job.Uploading, job.Paused, l.earlierOf(job) != nil, at < job.Submitted.Add(job.Settings.Delay.AsDuration()):
 		return len(a.running)
-	case k.role == roleStream:
-		return min(1+l.executorsWanted(k), most)
-	case k.plan == nil || k.breaker.until > 0 || l.awaitsRoom(k).Kind != why.Nothing:
+	case stage.role == roleStream:
+		return min(1+l.executorsWanted(stage), most)
+	case stage.plan == nil || stage.breaker.until > 0 || l.awaitsRoom(stage).Kind != why.Nothing:
 		return max(a.long, 1)
 	}
-	useful := min(l.leasesForWork(k, a, at), k.leasesForRate(a), float64(most))
-	most = min(max(int(math.Ceil(useful)), 1), cmp.Or(k.mostSlots(), most))
+	useful := min(l.leasesForWork(stage, a, at), stage.leasesForRate(a), float64(most))
+	most = min(max(int(math.Ceil(useful)), 1), cmp.Or(stage.mostSlots(), most))
 	batches := len(a.running) + a.waiting
-	return max(min(batches+l.countUncut(k, most-batches), most), a.long)
+	return max(min(batches+l.countUncut(stage, most-batches), most), a.long)
 }
 
 // countUncut returns how many new batches could be cut and leased now. It stops counting at the given maximum.
-func (l *Ledger) countUncut(k *stage, most int) (n int) {
-	ask, last := l.askFor(k, k.pace.mean), l.readable(k)
-	for _, free := range k.free.List {
-		for from := free.From; from < free.To; from = l.batchEnd(k, from, free.To, ask) {
+func (l *Ledger) countUncut(stage *stage, most int) (n int) {
+	ask, last := l.askFor(stage, stage.pace.mean), l.readable(stage)
+	for _, free := range stage.free.List {
+		for from := free.From; from < free.To; from = l.batchEnd(stage, from, free.To, ask) {
 			if n >= most || from > last {
 				return n
 			}
@@ -126,14 +128,14 @@ func (l *Ledger) countUncut(k *stage, most int) (n int) {
 // leasesForWork returns how many slots a job's remaining work justifies: that work divided by the time that each
 // slot should work. There is no estimate of the work until a batch of the stage has finished. Until then, one
 // long-running batch is taken as evidence that every batch is worth a slot.
-func (l *Ledger) leasesForWork(k *stage, a activity, at plan.Time) float64 {
+func (l *Ledger) leasesForWork(stage *stage, a activity, at plan.Time) float64 {
 	switch {
-	case k.runsSteps() && k.durable.Done.Size > 0:
-		return k.secondsLeft(a) / l.timePerSlot(k, at).Seconds()
-	case a.costly == 0 && k.takesAtLeast <= worthASlot:
+	case stage.runsSteps() && stage.durable.Done.Size > 0:
+		return stage.secondsLeft(a) / l.timePerSlot(stage, at).Seconds()
+	case a.costly == 0 && stage.takesAtLeast <= worthASlot:
 		return float64(len(a.running))
-	case k.limited():
-		return float64(k.plan.GetPrefixLimit())
+	case stage.limited():
+		return float64(stage.plan.GetPrefixLimit())
 	}
 	return math.Inf(1)
 }
@@ -141,22 +143,22 @@ func (l *Ledger) leasesForWork(k *stage, a activity, at plan.Time) float64 {
 // secondsLeft estimates the slot time needed for the rest of a stage and for the later stages. At least one batch
 // of the stage must have finished. The estimate uses processing rates that exclude idle time, so the number of
 // slots converges in a few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
-func (k *stage) secondsLeft(a activity) float64 {
-	g := k.durable
-	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
-	perPosition *= 1 - float64(k.onSharedLink)/float64(max(k.worked, 1))
+func (stage *stage) secondsLeft(a activity) float64 {
+	durable := stage.durable
+	perPosition := durable.Elapsed.Seconds() / float64(durable.Done.Size)
+	perPosition *= 1 - float64(stage.onSharedLink)/float64(max(stage.worked, 1))
 	// Also consider the running batches, because the finished batches may have been the quick ones.
 	if a.costly > 0 {
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
-	left := k.job.ExpectedWidth(k.index) - float64(g.Done.Size)
-	if made := g.Sum.GetRecordsOut(); k.limited() && made > 0 {
-		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
+	left := stage.job.ExpectedWidth(stage.index) - float64(durable.Done.Size)
+	if made := durable.Sum.GetRecordsOut(); stage.limited() && made > 0 {
+		return perPosition * min(left, float64(durable.Done.Size)*float64(stage.plan.GetPrefixLimit()-made)/float64(made))
 	}
-	for _, later := range k.job.Stages[k.index+1:] {
+	for _, later := range stage.job.Stages[stage.index+1:] {
 		// Add the later stages only to the oldest stage's estimate, so that each stage is counted once.
-		if k == k.job.oldest() && later.Done.Size == 0 {
-			left += float64(g.Width) * float64(later.Weight) / float64(max(g.Weight, 1))
+		if stage == stage.job.oldest() && later.Done.Size == 0 {
+			left += float64(durable.Width) * float64(later.Weight) / float64(max(durable.Weight, 1))
 		}
 	}
 	return perPosition * left
@@ -164,33 +166,33 @@ func (k *stage) secondsLeft(a activity) float64 {
 
 // timePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
 // duration of as many whole batches as can finish before that deadline.
-func (l *Ledger) timePerSlot(k *stage, at plan.Time) time.Duration {
-	by, began := plan.Time(k.job.Settings.FinishBy), k.job.Began()
+func (l *Ledger) timePerSlot(stage *stage, at plan.Time) time.Duration {
+	by, began := plan.Time(stage.job.Settings.FinishBy), stage.job.Began()
 	if by == 0 {
 		return worthASlot
 	}
 	has := by.Sub(began.Add(l.state.Skew))
 	left := began.Add(has - has/reserveDivisor).Sub(at)
-	return max(left.Truncate(k.meanBatchTime()), worthASlot)
+	return max(left.Truncate(stage.meanBatchTime()), worthASlot)
 }
 
 // meanBatchTime returns the mean duration of the stage's finished batches, or 0 if no batch has finished.
-func (k *stage) meanBatchTime() time.Duration {
-	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
+func (stage *stage) meanBatchTime() time.Duration {
+	return stage.durable.Elapsed / time.Duration(max(stage.durable.Batches, 1))
 }
 
 // leasesForRate returns how many leases a stage's rate limits can keep busy: the duration of a call, divided by
 // the interval between two calls. The measured duration includes waiting for permits, so it is ignored while a
 // call is waiting.
-func (k *stage) leasesForRate(a activity) float64 {
+func (stage *stage) leasesForRate(a activity) float64 {
 	most := math.Inf(1)
-	for step, r := range k.job.rates {
-		switch permits := k.permits[uint32(step)]; {
-		case r.interval == 0, !k.hasStep(uint32(step)), k.calls() == nil && permits == 0:
+	for step, r := range stage.job.rates {
+		switch permits := stage.permits[uint32(step)]; {
+		case r.interval == 0, !stage.hasStep(uint32(step)), stage.calls() == nil && permits == 0:
 		case len(r.asks) > 0:
 			most = min(most, float64(len(a.running)))
 		default:
-			most = min(most, float64(k.worked+a.age)/float64(max(permits, 1))/float64(r.interval))
+			most = min(most, float64(stage.worked+a.age)/float64(max(permits, 1))/float64(r.interval))
 		}
 	}
 	return most

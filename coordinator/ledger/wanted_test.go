@@ -141,11 +141,11 @@ func TestWorkersWantedInAClosedLoop(t *testing.T) {
 			if most := slices.Max(history); most != c.most || slices.Index(history, most) > c.mostBy {
 				t.Errorf("wanted in each second: %v; want %d by second %d, and never more", history, c.most, c.mostBy)
 			}
-			j := p.h.l.State().Job(1)
-			if took := j.Ended.Sub(0); j.Phase != state.PhaseDone || took.Seconds() > float64(c.endsBy) || p.lost > 0 {
+			job := p.h.l.State().Job(1)
+			if took := job.Ended.Sub(0); job.Phase != state.PhaseDone || took.Seconds() > float64(c.endsBy) || p.lost > 0 {
 				t.Errorf("after %v, with %d lost attempts: %s; want it done within %d s", took, p.lost, p.h.describe(1), c.endsBy)
 			}
-			t.Logf("done after %v; wanted: %v", j.Ended.Sub(0), slices.Compact(history))
+			t.Logf("done after %v; wanted: %v", job.Ended.Sub(0), slices.Compact(history))
 		})
 	}
 }

@@ -29,70 +29,70 @@ type idleProcess struct {
 }
 
 // keepProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
-func (l *Ledger) keepProcess(x *lease, loading time.Duration) {
-	if x == nil || x.batch.stage.needs.Warm == 0 || x.guest() {
+func (l *Ledger) keepProcess(lease *lease, loading time.Duration) {
+	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.guest() {
 		return
 	}
-	x.batch.stage.flow.loading = max(x.batch.stage.flow.loading, loading)
-	if x.sliceEnd == 0 {
-		x.sliceEnd = l.now.Add(slicePerLoad * min(max(loading, minSlice/slicePerLoad), maxSlice/slicePerLoad))
+	lease.batch.stage.flow.loading = max(lease.batch.stage.flow.loading, loading)
+	if lease.sliceEnd == 0 {
+		lease.sliceEnd = l.now.Add(slicePerLoad * min(max(loading, minSlice/slicePerLoad), maxSlice/slicePerLoad))
 	}
-	h := l.loads[x.worker]
-	h.idle = append(h.idle, idleProcess{x.batch.stage, x.gpus, x.sliceEnd})
-	h.idle = slices.Delete(h.idle, 0, max(len(h.idle)-x.worker.Slots, 0))
+	load := l.loads[lease.worker]
+	load.idle = append(load.idle, idleProcess{lease.batch.stage, lease.gpus, lease.sliceEnd})
+	load.idle = slices.Delete(load.idle, 0, max(len(load.idle)-lease.worker.Slots, 0))
 }
 
 // takeProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
-func (l *Ledger) takeProcess(x *lease) {
-	if x.guest() {
+func (l *Ledger) takeProcess(lease *lease) {
+	if lease.guest() {
 		return
 	}
-	k, h := x.batch.stage, l.loads[x.worker]
-	if i := slices.IndexFunc(h.idle, func(p idleProcess) bool { return p.stage == k && p.gpus == x.gpus }); i >= 0 {
-		x.sliceEnd = h.idle[i].sliceEnd
-		h.idle = slices.Delete(h.idle, i, i+1)
-	} else if k.displaces() {
-		h.idle = slices.DeleteFunc(h.idle, func(p idleProcess) bool { return p.sliceEnd <= l.now })
+	stage, load := lease.batch.stage, l.loads[lease.worker]
+	if i := slices.IndexFunc(load.idle, func(p idleProcess) bool { return p.stage == stage && p.gpus == lease.gpus }); i >= 0 {
+		lease.sliceEnd = load.idle[i].sliceEnd
+		load.idle = slices.Delete(load.idle, i, i+1)
+	} else if stage.displaces() {
+		load.idle = slices.DeleteFunc(load.idle, func(p idleProcess) bool { return p.sliceEnd <= l.now })
 	}
 }
 
 // endProcesses ends the processes of a stage that has ended.
-func (l *Ledger) endProcesses(k *stage) {
-	if k.needs.Warm == 0 {
+func (l *Ledger) endProcesses(stage *stage) {
+	if stage.needs.Warm == 0 {
 		return
 	}
 	// If the whole job has ended, no order is needed, because JobEnded stops the processes too.
-	if !k.job.Phase.Over() {
-		l.order(StageEnded{k.job.ID, k.index})
+	if !stage.job.Phase.Over() {
+		l.order(StageEnded{stage.job.ID, stage.index})
 	}
-	for _, w := range k.group.members {
-		h := l.loads[w]
-		h.idle = slices.DeleteFunc(h.idle, func(p idleProcess) bool { return p.stage == k })
+	for _, worker := range stage.group.members {
+		load := l.loads[worker]
+		load.idle = slices.DeleteFunc(load.idle, func(p idleProcess) bool { return p.stage == stage })
 	}
 }
 
 // displaces reports whether starting a lease of this stage may end another stage's idle process.
-func (k *stage) displaces() bool { return k.needs.Warm > 0 || k.needs.GPUs > 0 }
+func (stage *stage) displaces() bool { return stage.needs.Warm > 0 || stage.needs.GPUs > 0 }
 
 // chooseWarm is like choose, but first serves a stage whose idle process on the worker is still within its time
 // slice.
-func (l *Ledger) chooseWarm(k *stage, w *workers.Worker) (t *batch, busy bool) {
-	if !k.displaces() || k.role == roleStream {
-		return l.choose(k, w)
+func (l *Ledger) chooseWarm(stage *stage, worker *workers.Worker) (batch *batch, busy bool) {
+	if !stage.displaces() || stage.role == roleStream {
+		return l.choose(stage, worker)
 	}
-	h := l.loads[w]
-	other := func(x *lease) bool { return x.batch.stage != k && x.batch.stage.needs.Warm > 0 }
-	if w.Demand() == workers.Ahead && slices.ContainsFunc(h.leases, other) {
+	load := l.loads[worker]
+	other := func(lease *lease) bool { return lease.batch.stage != stage && lease.batch.stage.needs.Warm > 0 }
+	if worker.Demand() == workers.Ahead && slices.ContainsFunc(load.leases, other) {
 		// Don't queue a lease at the worker, because it would take whichever slot becomes free.
 		return nil, true
 	}
-	for _, p := range h.idle {
-		displaced := p.stage.job != k.job || p.stage == k // stages of the same job don't displace each other
-		if displaced && l.now < p.sliceEnd && p.stage.job.Settings.Priority >= k.job.Settings.Priority {
-			if t, _ := l.choose(p.stage, w); t != nil {
-				return t, false
+	for _, p := range load.idle {
+		displaced := p.stage.job != stage.job || p.stage == stage // stages of the same job don't displace each other
+		if displaced && l.now < p.sliceEnd && p.stage.job.Settings.Priority >= stage.job.Settings.Priority {
+			if next, _ := l.choose(p.stage, worker); next != nil {
+				return next, false
 			}
 		}
 	}
-	return l.choose(k, w)
+	return l.choose(stage, worker)
 }

@@ -73,64 +73,64 @@ func (s *State) termBegan(n plan.Term) error {
 func (s *State) applyToJob(f Fact) error {
 	switch f := f.(type) {
 	case *facts.FilesUploaded:
-		return s.updateLiveJob(f.Job, func(j *Job) error { j.Uploading = false; return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.Uploading = false; return nil })
 	case *facts.PauseSet:
-		return s.updateLiveJob(f.Job, func(j *Job) error { j.setPaused(f.Paused, plan.Time(f.At)); return nil })
+		return s.updateLiveJob(f.Job, func(job *Job) error { job.setPaused(f.Paused, plan.Time(f.At)); return nil })
 	case *facts.HandedOut:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.handedOut(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.handedOut(f) })
 	case *facts.RangeDone:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error {
-			repairs := j.Before != nil
-			err := j.rangeDone(f, s.Facts+1)
-			if j.Phase == PhaseDone {
-				s.supersede(j, repairs)
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error {
+			repairs := job.Before != nil
+			err := job.rangeDone(f, s.Facts+1)
+			if job.Phase == PhaseDone {
+				s.supersede(job, repairs)
 			}
 			return err
 		})
 	case *facts.RangeStarted:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeStarted(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeStarted(f) })
 	case *facts.RangeFailed:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeFailed(f) })
 	case *facts.RangeCrashed:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeCrashed(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.rangeCrashed(f) })
 	case *facts.RangeSplit:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.split(f) })
+		return s.updateLiveJob(f.Range.GetJob(), func(job *Job) error { return job.split(f) })
 	case *facts.JobEnded:
-		return s.updateLiveJob(f.Job, func(j *Job) error { return j.ended(f) })
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.ended(f) })
 	case *facts.LettersDropped:
-		return s.updateJob(f.Job, func(j *Job) error { return j.dropLetters() })
+		return s.updateJob(f.Job, func(job *Job) error { return job.dropLetters() })
 	case *facts.JobReopened:
-		return s.updateJob(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
+		return s.updateJob(f.Job, func(job *Job) error { job.Basis = s.Facts; return job.reopen(f) })
 	case *facts.JobDropped:
 		return s.updateJob(f.Job, (*Job).drop)
 	case *facts.JobRestarted:
-		return s.updateLiveJob(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
+		return s.updateLiveJob(f.Job, func(job *Job) error { return job.restart(f, s.Facts+1) })
 	case *facts.RangePacked:
-		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.packed(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.packed(f) })
 	case *facts.ResultRead:
-		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.resultRead(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.resultRead(f) })
 	case *facts.ReadingSet:
-		return s.updateJob(f.Job, func(j *Job) error { j.Reading, j.LastRead = f.Reading, plan.Time(f.At); return nil })
+		return s.updateJob(f.Job, func(job *Job) error { job.Reading, job.LastRead = f.Reading, plan.Time(f.At); return nil })
 	case *facts.JobForgotten:
-		return s.updateJob(f.Job, func(j *Job) error { return s.forget(j, plan.Time(f.At)) })
+		return s.updateJob(f.Job, func(job *Job) error { return s.forget(job, plan.Time(f.At)) })
 	}
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
 func (s *State) updateJob(id uint64, do func(*Job) error) error {
-	j := s.jobs[plan.JobID(id)]
-	if j == nil {
+	job := s.jobs[plan.JobID(id)]
+	if job == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
-	return do(j)
+	return do(job)
 }
 
 func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
-	return s.updateJob(id, func(j *Job) error {
-		if j.Phase.Over() {
+	return s.updateJob(id, func(job *Job) error {
+		if job.Phase.Over() {
 			return fmt.Errorf("a fact of job %d, which has ended", id)
 		}
-		return do(j)
+		return do(job)
 	})
 }
 
@@ -159,33 +159,33 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 		return fmt.Errorf("a job with the key %q, which is taken", f.Key)
 	}
 	s.LastJob++
-	j := &Job{
+	job := &Job{
 		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: plan.Time(f.At),
 		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
-	s.Jobs = append(s.Jobs, j)
-	s.jobs[j.ID] = j
+	s.Jobs = append(s.Jobs, job)
+	s.jobs[job.ID] = job
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Temporary: f.TemporaryKey}
+		k := &Key{Name: f.Key, User: job.Settings.User, Job: job.ID, Temporary: f.TemporaryKey}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}
 	return nil
 }
 
-func (s *State) forget(j *Job, at plan.Time) error {
-	if !j.Phase.Over() {
-		return fmt.Errorf("job %d is forgotten, and has not ended", j.ID)
+func (s *State) forget(job *Job, at plan.Time) error {
+	if !job.Phase.Over() {
+		return fmt.Errorf("job %d is forgotten, and has not ended", job.ID)
 	}
-	if k := s.keys[keyOf{j.Settings.User, j.Key}]; k != nil {
-		k.Gone, k.Complete = at, j.PublicState() == pb.JobState_JOB_STATE_DONE
+	if k := s.keys[keyOf{job.Settings.User, job.Key}]; k != nil {
+		k.Gone, k.Complete = at, job.PublicState() == pb.JobState_JOB_STATE_DONE
 		if !k.Temporary {
-			k.Identity = j.Settings.Identity
+			k.Identity = job.Settings.Identity
 		}
 	}
-	delete(s.jobs, j.ID)
-	i, _ := slices.BinarySearchFunc(s.Jobs, j.ID, func(x *Job, id plan.JobID) int { return cmp.Compare(x.ID, id) })
+	delete(s.jobs, job.ID)
+	i, _ := slices.BinarySearchFunc(s.Jobs, job.ID, func(x *Job, id plan.JobID) int { return cmp.Compare(x.ID, id) })
 	s.Jobs = slices.Delete(s.Jobs, i, i+1)
 	return nil
 }
@@ -201,77 +201,77 @@ func (s *State) keysDropped(f *facts.KeysDropped) {
 }
 
 // planned stores the job's plan, and creates its stages.
-func (j *Job) planned(p *workpb.Plan) error {
+func (job *Job) planned(p *workpb.Plan) error {
 	if p == nil {
-		return fmt.Errorf("job %d has no plan", j.ID)
+		return fmt.Errorf("job %d has no plan", job.ID)
 	}
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
-	if j.Before != nil {
+	if job.Before != nil {
 		again := plan.Copy(p)
-		again.Fragments, again.FileList = slices.Clone(j.Plan.Fragments), j.Plan.FileList
+		again.Fragments, again.FileList = slices.Clone(job.Plan.Fragments), job.Plan.FileList
 		// Take the new paths, because a file may have been renamed. See sameFile.
 		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] {
 			again.Fragments[i] = plan.Copy(again.Fragments[i])
 			again.Fragments[i].Path = f.Path
 		}
-		j.setPlan(again)
+		job.setPlan(again)
 		return nil
 	}
-	j.setPlan(p)
-	j.Fragments = plan.Count(p)
-	j.addStages()
+	job.setPlan(p)
+	job.Fragments = plan.Count(p)
+	job.addStages()
 	return nil
 }
 
 // Step returns by how many positions each HandedOut fact advances the stage's HandedOut field.
-func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
+func (stage *Stage) Step() plan.Position { return stage.Width/steps + 1 }
 
-func (j *Job) handedOut(f *facts.HandedOut) error {
-	g, err := j.stage(plan.RangeOf(f.Range))
+func (job *Job) handedOut(f *facts.HandedOut) error {
+	stage, err := job.stage(plan.RangeOf(f.Range))
 	if err == nil {
-		g.HandedOut = max(g.HandedOut, plan.Position(f.Range.To))
+		stage.HandedOut = max(stage.HandedOut, plan.Position(f.Range.To))
 	}
 	return err
 }
 
 // end ends a job, and frees the state that only a live job needs.
-func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
+func (job *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if why != nil && why.Spent {
-		j.Retries-- // the last failure was counted as a retry, but won't be retried
-		j.notRepeated(plan.RangeOf(why.Range))
+		job.Retries-- // the last failure was counted as a retry, but won't be retried
+		job.notRepeated(plan.RangeOf(why.Range))
 	}
-	j.setPaused(false, at)
-	j.Phase, j.Ended, j.Fault = p, max(at, j.Submitted), why
-	for _, g := range j.Stages {
-		g.Failed, g.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
+	job.setPaused(false, at)
+	job.Phase, job.Ended, job.Fault = p, max(at, job.Submitted), why
+	for _, stage := range job.Stages {
+		stage.Failed, stage.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
 	}
 	if p == PhaseDone {
-		j.recordCommit()
+		job.recordCommit()
 	}
-	j.freeEnded()
+	job.freeEnded()
 }
 
 // freeEnded drops an ended job's outputs and uploads, unless a retry or a client still needs them.
-func (j *Job) freeEnded() {
-	if j.Before != nil && j.Phase != PhaseDone && !j.Resumable {
-		j.restore()
+func (job *Job) freeEnded() {
+	if job.Before != nil && job.Phase != PhaseDone && !job.Resumable {
+		job.restore()
 	}
 	// A resumable job keeps Before, because its current retry may continue later.
-	if !j.Resumable {
-		j.Before = nil
+	if !job.Resumable {
+		job.Before = nil
 	}
-	again := j.mayRun()
-	for i, g := range j.Stages {
-		isResult := j.AwaitsClient(i) && j.Phase == PhaseDone
-		isCheckpoint := i > 0 && j.StagePlan(i).Cut.GetSerial()
+	again := job.mayRun()
+	for i, stage := range job.Stages {
+		isResult := job.AwaitsClient(i) && job.Phase == PhaseDone
+		isCheckpoint := i > 0 && job.StagePlan(i).Cut.GetSerial()
 		if !isResult && !isCheckpoint && !again {
-			g.dropOutputs()
+			stage.dropOutputs()
 		}
 	}
 	if !again {
-		j.Uploads, j.Uploading = nil, false
+		job.Uploads, job.Uploading = nil, false
 	}
-	j.setPlan(j.Plan) // trims the plan if the job can't run again
+	job.setPlan(job.Plan) // trims the plan if the job can't run again
 }
 
 // forDisplay returns a smaller copy of a plan, for display. It leaves out the large fields that are needed only to
@@ -292,12 +292,12 @@ func forDisplay(p *workpb.Plan) *workpb.Plan {
 // keptFragments is how many inline fragments an ended job keeps in its plan, for display.
 const keptFragments = 100
 
-func (j *Job) ended(f *facts.JobEnded) error {
-	j.Time.Add(plan.SlotTimeOf(f.Time))
-	j.Resumable, j.Numbered = f.Resumable, f.Numbered
+func (job *Job) ended(f *facts.JobEnded) error {
+	job.Time.Add(plan.SlotTimeOf(f.Time))
+	job.Resumable, job.Numbered = f.Resumable, f.Numbered
 	if f.Suspends {
-		j.Suspended = j.progress()
+		job.Suspended = job.progress()
 	}
-	j.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
+	job.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
 	return nil
 }

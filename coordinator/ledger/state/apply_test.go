@@ -24,8 +24,8 @@ func TestAnEndedJobKeepsNoCuts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if j := s.Job(1); j.Planned() > 1000 || j.Plan.Fragments[0].Path != file.Path {
-		t.Errorf("the plan takes %d bytes and names %q, want at most 1000 and %q", j.Planned(), j.Plan.Fragments[0].Path, file.Path)
+	if job := s.Job(1); job.Planned() > 1000 || job.Plan.Fragments[0].Path != file.Path {
+		t.Errorf("the plan takes %d bytes and names %q, want at most 1000 and %q", job.Planned(), job.Plan.Fragments[0].Path, file.Path)
 	}
 	if len(file.Cuts) != cuts {
 		t.Error("the fact's plan has changed")

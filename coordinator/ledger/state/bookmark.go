@@ -14,12 +14,12 @@ import (
 
 // Incremental reports whether the job is incremental: it processes only new input, and adds to the result of
 // earlier runs with the same bookmark.
-func (j *Job) Incremental() bool { return j.Settings.Identity.GetIncremental() }
+func (job *Job) Incremental() bool { return job.Settings.Identity.GetIncremental() }
 
 // KeptByBookmark reports whether an incremental job must not expire, because it has set records aside. Later runs
 // with the same bookmark won't read these records again, so only a retry of this job can process them.
-func (j *Job) KeptByBookmark() bool {
-	return j.Incremental() && j.Phase == PhaseDone && j.Retriable() && j.SupersededBy == 0
+func (job *Job) KeptByBookmark() bool {
+	return job.Incremental() && job.Phase == PhaseDone && job.Retriable() && job.SupersededBy == 0
 }
 
 // JobsOfBookmark yields the jobs that use the bookmark in the given settings, newest first.
@@ -28,8 +28,8 @@ func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 		if of.Identity.GetBookmark() == 0 {
 			return
 		}
-		for _, j := range slices.Backward(s.Jobs) {
-			if j.Settings.User == of.User && jobspec.SameBookmark(j.Settings.Identity, of.Identity) && !yield(j) {
+		for _, job := range slices.Backward(s.Jobs) {
+			if job.Settings.User == of.User && jobspec.SameBookmark(job.Settings.Identity, of.Identity) && !yield(job) {
 				return
 			}
 		}
@@ -39,96 +39,96 @@ func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 // ToContinue returns an earlier, unfinished job that should be retried before a new job runs, or nil if there is
 // none. The argument holds the new job's settings. Both jobs use the same bookmark.
 func (s *State) ToContinue(by *facts.Settings) *Job {
-	for j := range s.JobsOfBookmark(by) {
-		hasProgress := j.Resumable && j.HasProgress() && !j.Uploading
-		if hasProgress && j.SupersededBy == 0 && jobspec.Continues(j.Settings.Identity, by.Identity) {
-			return j
+	for job := range s.JobsOfBookmark(by) {
+		hasProgress := job.Resumable && job.HasProgress() && !job.Uploading
+		if hasProgress && job.SupersededBy == 0 && jobspec.Continues(job.Settings.Identity, by.Identity) {
+			return job
 		}
 	}
 	return nil
 }
 
-func (j *Job) drop() error {
-	if !j.Resumable {
-		return fmt.Errorf("job %d is dropped, and has kept nothing", j.ID)
+func (job *Job) drop() error {
+	if !job.Resumable {
+		return fmt.Errorf("job %d is dropped, and has kept nothing", job.ID)
 	}
-	j.Resumable = false
-	j.freeEnded()
+	job.Resumable = false
+	job.freeEnded()
 	return nil
 }
 
 // AwaitsClient reports whether a stage's outputs are kept for the client. Such outputs are either the job's
 // result, or changes to the bookmark that the client has to confirm.
-func (j *Job) AwaitsClient(stage int) bool {
-	result := j.ResultStage()
-	return result > 0 && (stage == result || j.changesBookmark(stage))
+func (job *Job) AwaitsClient(index int) bool {
+	result := job.ResultStage()
+	return result > 0 && (index == result || job.changesBookmark(index))
 }
 
-func (j *Job) changesBookmark(stage int) bool {
-	return slices.Contains(j.Plan.Bookmark.GetChangeStages(), uint32(stage))
+func (job *Job) changesBookmark(index int) bool {
+	return slices.Contains(job.Plan.Bookmark.GetChangeStages(), uint32(index))
 }
 
 // readsTotals reports whether a stage comes after the stages that update the bookmark's totals. Such a stage gets
 // all totals in every run, not only the new rows.
-func (j *Job) readsTotals(stage int) bool {
-	d := j.Plan.Bookmark
-	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= stage })
+func (job *Job) readsTotals(index int) bool {
+	d := job.Plan.Bookmark
+	return d.GetReplacesResult() && !slices.ContainsFunc(d.ChangeStages, func(n uint32) bool { return int(n) >= index })
 }
 
 // SetAsideOnlyTotals reports whether the records that a done job has set aside are rows of the bookmark's totals,
 // rather than input records.
-func (j *Job) SetAsideOnlyTotals() bool { return j.readsTotals(j.retryFrom(j.Stages)) }
+func (job *Job) SetAsideOnlyTotals() bool { return job.readsTotals(job.retryFrom(job.Stages)) }
 
 // When a done incremental job is retried, it must produce rows only for the records that were set aside. So each
 // stage that has set records aside forgets its earlier outputs, and the later stages read only the new outputs.
 
 // RetryAdds reports whether a done incremental job is retrying its set-aside records, and adding their rows to the
 // output.
-func (j *Job) RetryAdds() bool { return j.Incremental() && j.Before != nil }
+func (job *Job) RetryAdds() bool { return job.Incremental() && job.Before != nil }
 
 // NeedsRebuild reports whether the job's output can be completed only by building it again. This is the case if
 // the job has set records aside, and neither a retry nor a later run can add their rows.
-func (j *Job) NeedsRebuild() bool {
-	return j.KeptByBookmark() && !j.canAdd() && !j.SetAsideOnlyTotals()
+func (job *Job) NeedsRebuild() bool {
+	return job.KeptByBookmark() && !job.canAdd() && !job.SetAsideOnlyTotals()
 }
 
 // canAdd reports whether a retry of this done job can add the rows of its set-aside records.
-func (j *Job) canAdd() bool {
-	from := j.retryFrom(j.Stages)
-	for n := 1; n < len(j.Stages); n++ {
-		restarts := j.runsOnlyAside(n, from)
-		isReplaced := j.Plan.Original != nil && n > j.firstVarying()
-		losesRecords, rereadsAll := j.Stages[n].hasAside() && !restarts && !j.readsTotals(n), restarts && isReplaced
-		if losesRecords || rereadsAll || plan.RepeatOf(j.StagePlan(n)) != nil {
+func (job *Job) canAdd() bool {
+	from := job.retryFrom(job.Stages)
+	for n := 1; n < len(job.Stages); n++ {
+		restarts := job.runsOnlyAside(n, from)
+		isReplaced := job.Plan.Original != nil && n > job.firstVarying()
+		losesRecords, rereadsAll := job.Stages[n].hasAside() && !restarts && !job.readsTotals(n), restarts && isReplaced
+		if losesRecords || rereadsAll || plan.RepeatOf(job.StagePlan(n)) != nil {
 			return false
 		}
 	}
-	return from == 1 || j.carriesAllInput(from) && !j.readsTotals(from)
+	return from == 1 || job.carriesAllInput(from) && !job.readsTotals(from)
 }
 
 // runsOnlyAside reports whether a retry of an incremental job runs only the ranges of a stage that were set aside,
 // instead of the whole stage. The argument from is the first stage of the retry; see retryFrom.
-func (j *Job) runsOnlyAside(stage, from int) bool {
-	if j.IsFed(stage) && stage > from {
-		return j.runsOnlyAside(stage-1, from)
+func (job *Job) runsOnlyAside(index, from int) bool {
+	if job.IsFed(index) && index > from {
+		return job.runsOnlyAside(index-1, from)
 	}
 	if from > 1 {
 		// An earlier stage that changes the bookmark also counts, so that its old changes are not committed a
 		// second time.
-		return stage == from || stage < from && j.changesBookmark(stage)
+		return index == from || index < from && job.changesBookmark(index)
 	}
-	return scansSource(j.StagePlan(stage))
+	return scansSource(job.StagePlan(index))
 }
 
 func scansSource(s *workpb.StagePlan) bool { return plan.Scans(s) && s.Scan.GetTable().GetName() == "" }
 
 // carriesAllInput reports whether the source's records can reach the later stages only through the given stage.
-func (j *Job) carriesAllInput(stage int) bool {
-	bypasses := make([]bool, len(j.Stages))
-	for n := 1; n < len(j.Stages); n++ {
-		hasInput := scansSource(j.StagePlan(n)) || j.readsAny(n, func(from int) bool { return bypasses[from] })
-		bypasses[n] = hasInput && !j.runsOnlyAside(n, stage)
-		if bypasses[n] && n > stage {
+func (job *Job) carriesAllInput(index int) bool {
+	bypasses := make([]bool, len(job.Stages))
+	for n := 1; n < len(job.Stages); n++ {
+		hasInput := scansSource(job.StagePlan(n)) || job.readsAny(n, func(from int) bool { return bypasses[from] })
+		bypasses[n] = hasInput && !job.runsOnlyAside(n, index)
+		if bypasses[n] && n > index {
 			return false
 		}
 	}
@@ -137,14 +137,14 @@ func (j *Job) carriesAllInput(stage int) bool {
 
 // onlyAside returns a copy of a complete stage, prepared for a retry. The copy has no outputs, and all of its
 // ranges are done except those that were set aside.
-func (g *Stage) onlyAside() *Stage {
+func (stage *Stage) onlyAside() *Stage {
 	var others cut.Set
-	others.Add(0, g.Width)
-	for _, x := range g.Aside.List {
+	others.Add(0, stage.Width)
+	for _, x := range stage.Aside.List {
 		others.Cut(x.From, x.To)
 	}
 	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were set aside.
-	bare := *g
+	bare := *stage
 	bare.Done, bare.Dropped = cut.Spans[*workpb.Output]{}, false
 	for _, x := range others.List {
 		bare.Done.Put(x.From, x.To, nil)

@@ -22,34 +22,34 @@ const (
 const maxWeight = 1 << 52
 
 // addStages creates the stages of the plan that the job doesn't have yet.
-func (j *Job) addStages() {
+func (job *Job) addStages() {
 	var sums []fragmentSum
-	for n := len(j.Stages); n <= len(j.Plan.Stages); n++ {
-		s, g := j.StagePlan(n), &Stage{Width: 1, HandedOut: 1}
+	for n := len(job.Stages); n <= len(job.Plan.Stages); n++ {
+		s, stage := job.StagePlan(n), &Stage{Width: 1, HandedOut: 1}
 		switch {
 		case plan.Scans(s):
 			if sums == nil {
-				sums = fragmentSums(j.Plan)
+				sums = fragmentSums(job.Plan)
 			}
 			first, end := plan.ScanOf(s, len(sums)-1)
-			g = newScan(sums[first], sums[end])
-		case j.IsFed(n):
-			g = &Stage{Weight: j.Stages[n-1].Weight}
+			stage = newScan(sums[first], sums[end])
+		case job.IsFed(n):
+			stage = &Stage{Weight: job.Stages[n-1].Weight}
 		case plan.OverRecords(s): // the width is not known yet; countRecords sets it later
-			g.Weight = min(callsWeight*j.exchangeWeight(n), maxWeight)
+			stage.Weight = min(callsWeight*job.exchangeWeight(n), maxWeight)
 		case plan.Partitioned(s):
 			width := plan.Position(s.Partitions)
-			g = &Stage{Width: width, HandedOut: width, Weight: j.exchangeWeight(n)}
+			stage = &Stage{Width: width, HandedOut: width, Weight: job.exchangeWeight(n)}
 		}
-		j.Stages, g.Apart = append(j.Stages, g), s.Feeds
+		job.Stages, stage.Apart = append(job.Stages, stage), s.Feeds
 		if limit := s.PrefixLimit; limit != nil && *limit == 0 {
-			g.Weight = 0
-			j.cutOff(n)
+			stage.Weight = 0
+			job.cutOff(n)
 		}
 	}
-	j.markGrowing()
-	if g := j.Result(); g != nil {
-		g.Apart = j.Settings.Once
+	job.markGrowing()
+	if stage := job.Result(); stage != nil {
+		stage.Apart = job.Settings.Once
 	}
 }
 
@@ -59,24 +59,24 @@ const callsWeight = 40
 
 // countRecords sets the width of the current stage to the number of its input records. It does so only if the
 // stage's positions are the records of earlier stages, and no batch of the stage is done yet.
-func (j *Job) countRecords() {
-	n, g := j.Current()
-	if g == nil || g.Batches > 0 || !j.numbersStored(n) {
+func (job *Job) countRecords() {
+	n, stage := job.Current()
+	if stage == nil || stage.Batches > 0 || !job.numbersStored(n) {
 		return
 	}
 	var records plan.Position
-	for _, from := range j.StagePlan(n).Reads[0].Stages {
-		for _, x := range j.Stages[from].Done.List {
+	for _, from := range job.StagePlan(n).Reads[0].Stages {
+		for _, x := range job.Stages[from].Done.List {
 			records += RecordsOf(x.Value)
 		}
 	}
-	g.Width, g.HandedOut = max(records, 1), max(records, 1)
+	stage.Width, stage.HandedOut = max(records, 1), max(records, 1)
 }
 
 // numbersStored reports whether a stage's positions are the records that earlier, complete stages have stored. It
 // is false for a consumer in a pipeline, whose input is still being produced.
-func (j *Job) numbersStored(stage int) bool {
-	return plan.OverRecords(j.StagePlan(stage)) && !j.IsFed(stage)
+func (job *Job) numbersStored(index int) bool {
+	return plan.OverRecords(job.StagePlan(index)) && !job.IsFed(index)
 }
 
 // RecordsOf returns the number of records in an output. It caps the count that the worker has reported, so that
@@ -102,22 +102,22 @@ func fragmentSums(p *workpb.Plan) []fragmentSum {
 
 func newScan(from, to fragmentSum) *Stage {
 	width, bytes := to.positions-from.positions, to.bytes-from.bytes
-	g := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
+	stage := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
 	if bytes > smallSource {
-		g.HandedOut = g.Step()
+		stage.HandedOut = stage.Step()
 	}
-	return g
+	return stage
 }
 
 // exchangeWeight estimates the weight of a partitioned stage, which is its share of the job's work. The estimate
 // is half the total weight of the stages that produce its partitioned input. The real size of that input is
 // unknown until these stages are done.
-func (j *Job) exchangeWeight(stage int) int64 {
+func (job *Job) exchangeWeight(index int) int64 {
 	sum := int64(0)
-	for _, r := range plan.Reads(j.Plan, stage) {
+	for _, r := range plan.Reads(job.Plan, index) {
 		for _, n := range r.Stages {
 			if plan.Divided(r) {
-				sum += j.Stages[n].Weight
+				sum += job.Stages[n].Weight
 			}
 		}
 	}
@@ -125,10 +125,10 @@ func (j *Job) exchangeWeight(stage int) int64 {
 }
 
 // Scans yields the stages that read fragments, with their numbers.
-func (j *Job) Scans() iter.Seq2[int, *Stage] {
+func (job *Job) Scans() iter.Seq2[int, *Stage] {
 	return func(yield func(int, *Stage) bool) {
-		for n, g := range j.Stages {
-			if plan.Scans(j.StagePlan(n)) && !yield(n, g) {
+		for n, stage := range job.Stages {
+			if plan.Scans(job.StagePlan(n)) && !yield(n, stage) {
 				return
 			}
 		}
@@ -137,13 +137,13 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 
 // Combines reports whether a row of the job's result can depend on several batches in a retry of dead letters.
 // This is the case if the retry runs more than one stage before its commit. A pipeline counts as one stage.
-func (j *Job) Combines() bool {
-	stages := j.Stages
-	if j.Before != nil {
-		stages = j.Before.Stages
+func (job *Job) Combines() bool {
+	stages := job.Stages
+	if job.Before != nil {
+		stages = job.Before.Stages
 	}
-	for n := j.retryFrom(stages) + 1; n <= len(j.Plan.Stages); n++ {
-		if !j.StagePlan(n).Commits && !j.IsFed(n) {
+	for n := job.retryFrom(stages) + 1; n <= len(job.Plan.Stages); n++ {
+		if !job.StagePlan(n).Commits && !job.IsFed(n) {
 			return true
 		}
 	}
@@ -152,29 +152,29 @@ func (j *Job) Combines() bool {
 
 // Progress returns how much of a planned job is done. It counts positions of the first stage. If later stages have
 // a Weight too, it counts units of Weight instead.
-func (j *Job) Progress() (done, total plan.Position) {
-	for i, g := range j.Stages[1:] {
-		if total += plan.Position(g.Weight); g.Complete() {
-			done += plan.Position(g.Weight)
+func (job *Job) Progress() (done, total plan.Position) {
+	for i, stage := range job.Stages[1:] {
+		if total += plan.Position(stage.Weight); stage.Complete() {
+			done += plan.Position(stage.Weight)
 		} else {
-			done += plan.Position(float64(g.Weight) * float64(g.Done.Size) / max(j.ExpectedWidth(i+1), 1))
+			done += plan.Position(float64(stage.Weight) * float64(stage.Done.Size) / max(job.ExpectedWidth(i+1), 1))
 		}
 	}
-	if first := j.Stages[1]; total == plan.Position(first.Weight) {
+	if first := job.Stages[1]; total == plan.Position(first.Weight) {
 		return first.Done.Size, first.Width
 	}
 	return done, total
 }
 
 // MayReplan reports whether the job has an unfinished stage that may replace the stages after it.
-func (j *Job) MayReplan() bool {
-	return j.anyUnfinished(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
+func (job *Job) MayReplan() bool {
+	return job.anyUnfinished(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
 }
 
 // anyUnfinished reports whether match returns true for any incomplete stage.
-func (j *Job) anyUnfinished(match func(stage int, s *workpb.StagePlan) bool) bool {
-	for n := len(j.Stages) - 1; n > 0; n-- {
-		if !j.Stages[n].Complete() && match(n, j.StagePlan(n)) {
+func (job *Job) anyUnfinished(match func(index int, s *workpb.StagePlan) bool) bool {
+	for n := len(job.Stages) - 1; n > 0; n-- {
+		if !job.Stages[n].Complete() && match(n, job.StagePlan(n)) {
 			return true
 		}
 	}
@@ -183,18 +183,18 @@ func (j *Job) anyUnfinished(match func(stage int, s *workpb.StagePlan) bool) boo
 
 // CheckTail validates the new stages that a replanning stage has returned. It returns an error if the stages in
 // tail can't follow the given stage.
-func (j *Job) CheckTail(stage int, tail *workpb.Plan) error {
+func (job *Job) CheckTail(index int, tail *workpb.Plan) error {
 	if plan.Count(tail) > 0 || len(tail.Stages) == 0 {
 		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", plan.Count(tail), len(tail.Stages))
 	}
-	p := plan.WithTail(j.Plan, stage, tail.Stages)
+	p := plan.WithTail(job.Plan, index, tail.Stages)
 	if err := plan.CheckStages(p); err != nil {
 		return err
 	}
-	for n := stage + 1; n <= len(p.Stages); n++ {
+	for n := index + 1; n <= len(p.Stages); n++ {
 		for _, r := range plan.Reads(p, n) {
 			for _, from := range r.Stages {
-				if int(from) < stage && j.Stages[from].Dropped {
+				if int(from) < index && job.Stages[from].Dropped {
 					return fmt.Errorf("stage %d (%s) reads stage %d, whose outputs were deleted after their last reader", n, p.Stages[n-1].Name, from)
 				}
 			}
@@ -204,10 +204,10 @@ func (j *Job) CheckTail(stage int, tail *workpb.Plan) error {
 }
 
 // replan replaces the stages after the given stage with the stages of tail.
-func (j *Job) replan(stage int, tail *workpb.Plan) {
-	j.setPlan(plan.WithTail(j.Plan, stage, tail.Stages))
-	j.Stages = slices.Clone(j.Stages[:stage+1])
-	j.addStages()
+func (job *Job) replan(index int, tail *workpb.Plan) {
+	job.setPlan(plan.WithTail(job.Plan, index, tail.Stages))
+	job.Stages = slices.Clone(job.Stages[:index+1])
+	job.addStages()
 }
 
 // Release holds the outputs of one stage that the job no longer needs.
@@ -217,17 +217,17 @@ type Release struct {
 }
 
 // Released returns the outputs that were dropped by the job's latest RangeDone fact, grouped by stage.
-func (j *Job) Released() []Release { return j.released }
+func (job *Job) Released() []Release { return job.released }
 
 // release drops the outputs that no remaining stage will read. It looks only at the stages before the index
 // current. It keeps the outputs of the last stage, and the outputs that a retry of dead letters may reuse.
-func (j *Job) release(current int) {
-	read, again := make([]bool, len(j.Stages)), current
-	if from := j.retryFrom(j.Stages); from > 1 && j.Retriable() {
+func (job *Job) release(current int) {
+	read, again := make([]bool, len(job.Stages)), current
+	if from := job.retryFrom(job.Stages); from > 1 && job.Retriable() {
 		again, read[from] = min(from, current), true
 	}
-	for n := again; n < len(j.Stages); n++ {
-		for _, r := range plan.Reads(j.Plan, n) {
+	for n := again; n < len(job.Stages); n++ {
+		for _, r := range plan.Reads(job.Plan, n) {
 			for _, from := range r.Stages {
 				// A retry of dead letters recomputes all stages starting at the index `again`. So it needs only
 				// the outputs of the stages before that index.
@@ -235,37 +235,39 @@ func (j *Job) release(current int) {
 			}
 		}
 	}
-	j.markNextRounds(read)
-	retry := j.Retriable() || j.maySetAside()
-	for n := 1; n < min(current, len(j.Stages)-1); n++ {
-		g := j.Stages[n]
-		keptForRetry := retry && j.continues(n) && !g.Held
+	job.markNextRounds(read)
+	retry := job.Retriable() || job.maySetAside()
+	for n := 1; n < min(current, len(job.Stages)-1); n++ {
+		stage := job.Stages[n]
+		keptForRetry := retry && job.continues(n) && !stage.Held
 		needed := read[n] || keptForRetry
-		if !g.Dropped && !needed && !j.AwaitsClient(n) {
-			j.released = append(j.released, Release{n, g.Done.List})
-			g.dropOutputs()
-			g.Dropped = true
+		if !stage.Dropped && !needed && !job.AwaitsClient(n) {
+			job.released = append(job.released, Release{n, stage.Done.List})
+			stage.dropOutputs()
+			stage.Dropped = true
 		}
 	}
 }
 
 // maySetAside reports whether an unfinished stage may still set records aside, which would make the job Retriable.
-func (j *Job) maySetAside() bool {
+func (job *Job) maySetAside() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
-	allowsBad := !j.MaxBad().None() || j.ExcusesRuns()
-	return allowsBad && !j.Consumed() && j.anyUnfinished(scansLater)
+	allowsBad := !job.MaxBad().None() || job.ExcusesRuns()
+	return allowsBad && !job.Consumed() && job.anyUnfinished(scansLater)
 }
 
 // ExcusesRuns reports whether the job may set aside any number of failed program runs, although it allows no other
 // bad records. This is the case if a stage runs a program (see workpb.Runs), and the user has set no limit on bad
 // records.
-func (j *Job) ExcusesRuns() bool {
+func (job *Job) ExcusesRuns() bool {
 	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
-	return j.MaxBad().None() && j.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(j.Plan.GetStages(), hasRuns)
+	return job.MaxBad().None() && job.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(job.Plan.GetStages(), hasRuns)
 }
 
 // continues reports whether a retry of dead letters may keep a stage's finished batches.
-func (j *Job) continues(stage int) bool { return reusable(j.StagePlan(stage)) || j.InPipeline(stage) }
+func (job *Job) continues(index int) bool {
+	return reusable(job.StagePlan(index)) || job.InPipeline(index)
+}
 
 // reusable reports whether a stage's outputs depend only on its fragments.
 func reusable(s *workpb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }

@@ -13,41 +13,41 @@ import (
 
 // MayHold reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a
 // commit will read must go to the store.
-func (j *Job) MayHold(stage int) bool {
-	if stage == 0 || !plan.Keyed(j.StagePlan(stage)) || j.AwaitsClient(stage) {
+func (job *Job) MayHold(index int) bool {
+	if index == 0 || !plan.Keyed(job.StagePlan(index)) || job.AwaitsClient(index) {
 		return false
 	}
-	for n := stage + 1; n < len(j.Stages); n++ {
-		if j.StagePlan(n).Commits && j.reads(n, stage) {
+	for n := index + 1; n < len(job.Stages); n++ {
+		if job.StagePlan(n).Commits && job.reads(n, index) {
 			return false
 		}
 	}
-	return stage < len(j.Stages)-1 && j.usesHolders()
+	return index < len(job.Stages)-1 && job.usesHolders()
 }
 
 // usesHolders reports whether the job's keyed outputs may stay on the workers that produce them. Losing such a
 // worker restarts the job, and this may happen only once. Jobs with an iteration don't use holders, because a
 // restart would lose all of their rounds.
-func (j *Job) usesHolders() bool {
-	firstRun := j.LostHolder == "" && j.Before == nil
-	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
+func (job *Job) usesHolders() bool {
+	firstRun := job.LostHolder == "" && job.Before == nil
+	if !job.Settings.Restartable || !firstRun || job.Phase != PhaseRunning {
 		return false
 	}
 	repeats := func(s *workpb.StagePlan) bool { return plan.RepeatOf(s) != nil }
 	mayExchange := func(s *workpb.StagePlan) bool { return plan.Keyed(s) || s.Replans }
-	return slices.ContainsFunc(j.Plan.Stages, mayExchange) && !slices.ContainsFunc(j.Plan.Stages, repeats)
+	return slices.ContainsFunc(job.Plan.Stages, mayExchange) && !slices.ContainsFunc(job.Plan.Stages, repeats)
 }
 
 // HasHolders reports whether the job still needs outputs that were written to the disks of workers.
-func (j *Job) HasHolders() bool {
-	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Held })
+func (job *Job) HasHolders() bool {
+	return slices.ContainsFunc(job.Stages, func(stage *Stage) bool { return stage.Held })
 }
 
 // Holders returns the workers that hold outputs which the job still needs.
-func (j *Job) Holders() map[plan.WorkerID]bool {
+func (job *Job) Holders() map[plan.WorkerID]bool {
 	holders := map[plan.WorkerID]bool{}
-	for _, g := range j.Stages {
-		for _, x := range g.Done.List {
+	for _, stage := range job.Stages {
+		for _, x := range stage.Done.List {
 			if h := x.Value.GetHolder(); h != nil {
 				holders[plan.WorkerID(h.Worker)] = true
 			}
@@ -59,6 +59,6 @@ func (j *Job) Holders() map[plan.WorkerID]bool {
 // MayLoseResult reports whether the job could still lose a holder, which would restart the job and discard its
 // result so far. No client may read the result while this is true. Once the first batch of the result is done, no
 // new keyed outputs appear, not even from merges.
-func (j *Job) MayLoseResult() bool {
-	return j.HasHolders() || j.usesHolders() && j.Result().Done.Size == 0
+func (job *Job) MayLoseResult() bool {
+	return job.HasHolders() || job.usesHolders() && job.Result().Done.Size == 0
 }

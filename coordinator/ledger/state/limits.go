@@ -7,16 +7,16 @@ import (
 
 // StepLimits returns the limits of the whole job, followed by the limits of its steps. The entry for the whole job
 // doesn't include the number of retries; use MaxAttempts for that.
-func (j *Job) StepLimits() jobspec.StepLimits {
-	return append(jobspec.AllLimits(&pb.JobSpec{Limits: j.Settings.Limits}), j.Settings.StepLimits...)
+func (job *Job) StepLimits() jobspec.StepLimits {
+	return append(jobspec.AllLimits(&pb.JobSpec{Limits: job.Settings.Limits}), job.Settings.StepLimits...)
 }
 
 // MaxAttempts returns the maximum number of attempts for a batch with the given limits. The result has the same
 // meaning as Settings.max_attempts, including for 0. A stream ignores the given limits, and always uses the job's
 // setting.
-func (j *Job) MaxAttempts(limits *pb.StepLimits) uint32 {
-	if limits.Retries == nil || j.Settings.Stream {
-		return j.Settings.MaxAttempts
+func (job *Job) MaxAttempts(limits *pb.StepLimits) uint32 {
+	if limits.Retries == nil || job.Settings.Stream {
+		return job.Settings.MaxAttempts
 	}
 	return limits.GetRetries() + 1
 }

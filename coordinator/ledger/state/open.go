@@ -16,14 +16,14 @@ const lookAhead = 32
 
 // Open returns the indexes of the stages whose batches may run now, in ascending order. The first incomplete stage
 // is always open.
-func (j *Job) Open() []int {
-	first, g := j.Current()
-	if g == nil {
+func (job *Job) Open() []int {
+	first, stage := job.Current()
+	if stage == nil {
 		return nil
 	}
 	open := []int{first}
-	for n := first + 1; n < min(first+lookAhead, len(j.Stages)); n++ {
-		if j.opensBeside(first, n) {
+	for n := first + 1; n < min(first+lookAhead, len(job.Stages)); n++ {
+		if job.opensBeside(first, n) {
 			open = append(open, n)
 		}
 	}
@@ -31,24 +31,24 @@ func (j *Job) Open() []int {
 }
 
 // IsOpen reports whether a stage's batches may run now.
-func (j *Job) IsOpen(stage int) bool {
-	first, _ := j.Current()
-	return stage == first || stage > first && j.opensBeside(first, stage)
+func (job *Job) IsOpen(index int) bool {
+	first, _ := job.Current()
+	return index == first || index > first && job.opensBeside(first, index)
 }
 
 // opensBeside reports whether a later stage may run at the same time as the first incomplete stage. The argument
 // first is the index of that incomplete stage.
-func (j *Job) opensBeside(first, stage int) bool {
+func (job *Job) opensBeside(first, index int) bool {
 	switch {
-	case stage >= first+lookAhead, j.Stages[stage].Complete():
+	case index >= first+lookAhead, job.Stages[index].Complete():
 		return false
-	case j.Stages[stage].Growing:
-		return stage-1 == first || j.opensBeside(first, stage-1)
-	case j.runsAlone(stage):
+	case job.Stages[index].Growing:
+		return index-1 == first || job.opensBeside(first, index-1)
+	case job.runsAlone(index):
 		return false
 	}
-	for n := first; n < stage; n++ {
-		if !j.Stages[n].Complete() && j.waitsFor(stage, n) {
+	for n := first; n < index; n++ {
+		if !job.Stages[n].Complete() && job.waitsFor(index, n) {
 			return false
 		}
 	}
@@ -56,11 +56,11 @@ func (j *Job) opensBeside(first, stage int) bool {
 }
 
 // runsAlone reports whether a stage runs after all earlier stages, and before all later ones.
-func (j *Job) runsAlone(stage int) bool {
-	switch s := j.StagePlan(stage); {
+func (job *Job) runsAlone(index int) bool {
+	switch s := job.StagePlan(index); {
 	case s == nil || s.Replans: // this stage determines the later stages, so they must wait for it
 		return true
-	case s.Commits || stage == len(j.Stages)-1: // the user sees this stage's results, so all earlier stages must be done
+	case s.Commits || index == len(job.Stages)-1: // the user sees this stage's results, so all earlier stages must be done
 		return true
 	case s.Feeds: // only the other stages of the same pipeline may run at the same time
 		return true
@@ -72,12 +72,12 @@ func (j *Job) runsAlone(stage int) bool {
 // waitsFor reports whether a stage must wait for an earlier stage. If two stages read the same outputs, and these
 // outputs may be merged, the two stages run one after the other. Otherwise a merge for one reader would replace
 // the inputs of the other reader.
-func (j *Job) waitsFor(stage, earlier int) bool {
-	if j.runsAlone(earlier) {
+func (job *Job) waitsFor(index, earlier int) bool {
+	if job.runsAlone(earlier) {
 		return true
 	}
-	return j.readsAny(stage, func(from int) bool {
-		return from == earlier || mergeable(j.StagePlan(from)) && j.reads(earlier, from)
+	return job.readsAny(index, func(from int) bool {
+		return from == earlier || mergeable(job.StagePlan(from)) && job.reads(earlier, from)
 	})
 }
 
@@ -88,10 +88,10 @@ func mergeable(s *workpb.StagePlan) bool {
 
 // openReader returns the open stage that reads the outputs of the given stage, or nil. The given stage must be
 // mergeable, so it has at most one open reader.
-func (j *Job) openReader(from int) *Stage {
-	for _, n := range j.Open() {
-		if n > from && j.reads(n, from) {
-			return j.Stages[n]
+func (job *Job) openReader(from int) *Stage {
+	for _, n := range job.Open() {
+		if n > from && job.reads(n, from) {
+			return job.Stages[n]
 		}
 	}
 	return nil
@@ -99,19 +99,19 @@ func (j *Job) openReader(from int) *Stage {
 
 // mayMerge reports whether a stage's outputs may be merged now. This is the case if the stage that reads them is
 // open, and has not finished a batch yet.
-func (j *Job) mayMerge(stage int) bool {
-	reader := j.openReader(stage)
+func (job *Job) mayMerge(index int) bool {
+	reader := job.openReader(index)
 	return reader != nil && reader.Done.Size == 0
 }
 
 // reads reports whether the first given stage reads the outputs of the second.
-func (j *Job) reads(stage, from int) bool {
-	return j.readsAny(stage, func(n int) bool { return n == from })
+func (job *Job) reads(index, from int) bool {
+	return job.readsAny(index, func(n int) bool { return n == from })
 }
 
 // readsAny reports whether match returns true for any of the stages whose outputs the given stage reads.
-func (j *Job) readsAny(stage int, match func(from int) bool) bool {
-	return slices.ContainsFunc(plan.Reads(j.Plan, stage), func(r *workpb.Read) bool {
+func (job *Job) readsAny(index int, match func(from int) bool) bool {
+	return slices.ContainsFunc(plan.Reads(job.Plan, index), func(r *workpb.Read) bool {
 		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })
 	})
 }

@@ -26,12 +26,12 @@ func (p *Pauses) worked(at plan.Time) {
 	}
 }
 
-func (j *Job) setPaused(paused bool, at plan.Time) {
+func (job *Job) setPaused(paused bool, at plan.Time) {
 	switch {
 	case !paused:
-		j.Pauses = Pauses{Past: j.Pauses.Until(at)}
-	case !j.Paused:
-		j.Pauses.Since = at
+		job.Pauses = Pauses{Past: job.Pauses.Until(at)}
+	case !job.Paused:
+		job.Pauses.Since = at
 	}
-	j.Paused = paused
+	job.Paused = paused
 }

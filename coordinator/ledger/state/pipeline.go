@@ -12,39 +12,39 @@ import (
 // positions at the end, and the calls for the other records are not repeated.
 
 // Feeds reports whether a stage is a producer in a pipeline, which feeds the next stage.
-func (j *Job) Feeds(stage int) bool { return stage > 0 && j.StagePlan(stage).Feeds }
+func (job *Job) Feeds(index int) bool { return index > 0 && job.StagePlan(index).Feeds }
 
 // IsFed reports whether a stage is a consumer in a pipeline, which is fed by the previous stage.
-func (j *Job) IsFed(stage int) bool { return j.Feeds(stage - 1) }
+func (job *Job) IsFed(index int) bool { return job.Feeds(index - 1) }
 
 // InPipeline reports whether a stage is a producer or a consumer.
-func (j *Job) InPipeline(stage int) bool { return j.Feeds(stage) || j.IsFed(stage) }
+func (job *Job) InPipeline(index int) bool { return job.Feeds(index) || job.IsFed(index) }
 
 // PipelineEnd returns the last stage of the pipeline that contains the given stage. If the stage is not in a
 // pipeline, PipelineEnd returns the stage itself.
-func (j *Job) PipelineEnd(stage int) int {
-	for j.Feeds(stage) {
-		stage++
+func (job *Job) PipelineEnd(index int) int {
+	for job.Feeds(index) {
+		index++
 	}
-	return stage
+	return index
 }
 
 // flow updates the queues of a pipeline after one of its stages has finished a range. The argument front is the
 // stage's Front before that range was finished.
-func (j *Job) flow(r plan.Range, front plan.Position) {
-	g := j.Stages[r.Stage]
-	j.dequeue(g, front, g.Front)
-	if j.Feeds(r.Stage) {
-		j.enqueue(g, j.Stages[r.Stage+1], front, g.Front)
-		if j.Unordered(j.PipelineEnd(r.Stage)) {
-			j.enqueue(g, j.Stages[r.Stage+1], r.From, r.To)
+func (job *Job) flow(r plan.Range, front plan.Position) {
+	stage := job.Stages[r.Stage]
+	job.dequeue(stage, front, stage.Front)
+	if job.Feeds(r.Stage) {
+		job.enqueue(stage, job.Stages[r.Stage+1], front, stage.Front)
+		if job.Unordered(job.PipelineEnd(r.Stage)) {
+			job.enqueue(stage, job.Stages[r.Stage+1], r.From, r.To)
 		}
 	}
-	j.markGrowing()
+	job.markGrowing()
 }
 
 // enqueue moves the producer's outputs for the positions [from, to) into the consumer's queue.
-func (j *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
+func (job *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 	first, end := producer.Done.After(from), producer.Done.After(to)
 	for i := first; i < end; i++ {
 		x := &producer.Done.List[i]
@@ -52,7 +52,7 @@ func (j *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 			consumer.Queue.Put(consumer.Width, consumer.Width+n, x.Value)
 			consumer.Width += n
 		} else {
-			j.spent = append(j.spent, *x)
+			job.spent = append(job.spent, *x)
 		}
 		producer.Bytes -= x.Value.GetBytes()
 		x.Value = nil
@@ -65,60 +65,60 @@ func (j *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
 
 // dequeue removes the processed inputs from a stage's queue. These are the inputs that end in the range (from,
 // to]. It keeps any input with records that were set aside, because a retry of dead letters needs it.
-func (j *Job) dequeue(g *Stage, from, to plan.Position) {
-	for i := g.Queue.After(from); i < len(g.Queue.List) && g.Queue.List[i].To <= to; {
-		if x := g.Queue.List[i]; g.Aside.Overlaps(x.From, x.To) {
+func (job *Job) dequeue(stage *Stage, from, to plan.Position) {
+	for i := stage.Queue.After(from); i < len(stage.Queue.List) && stage.Queue.List[i].To <= to; {
+		if x := stage.Queue.List[i]; stage.Aside.Overlaps(x.From, x.To) {
 			i++
 		} else {
-			j.spent = append(j.spent, x)
-			g.Queue.Remove(i, i+1)
+			job.spent = append(job.spent, x)
+			stage.Queue.Remove(i, i+1)
 		}
 	}
 }
 
 // Queued estimates how many records in a stage's queue lie beyond its Front.
-func (g *Stage) Queued() plan.Position { return min(g.Width-g.Front, g.Queue.Size) }
+func (stage *Stage) Queued() plan.Position { return min(stage.Width-stage.Front, stage.Queue.Size) }
 
 // Spent returns the outputs that the job's latest RangeDone fact has dropped from a pipeline. During a retry of
 // dead letters, it leaves out the outputs that the job would need again if the retry failed.
-func (j *Job) Spent() []Span {
-	return slices.DeleteFunc(slices.Clone(j.spent), func(x Span) bool { return queues(j.Before.stages(), x.Value.GetObject()) })
+func (job *Job) Spent() []Span {
+	return slices.DeleteFunc(slices.Clone(job.spent), func(x Span) bool { return queues(job.Before.stages(), x.Value.GetObject()) })
 }
 
 // markGrowing updates the Growing field of every stage.
-func (j *Job) markGrowing() {
-	for n, g := range j.Stages {
-		g.Growing = j.IsFed(n) && !j.Stages[n-1].Complete()
+func (job *Job) markGrowing() {
+	for n, stage := range job.Stages {
+		stage.Growing = job.IsFed(n) && !job.Stages[n-1].Complete()
 	}
 }
 
 // cutOff ends a stage early, at the end of its finished prefix (Stage.Front). It also ends the stages that feed
 // this stage.
-func (j *Job) cutOff(stage int) {
-	g := j.Stages[stage]
-	g.cutOff()
-	if j.IsFed(stage) {
-		j.dequeue(g, g.Front, 1<<62)
-		j.cutOff(stage - 1)
+func (job *Job) cutOff(index int) {
+	stage := job.Stages[index]
+	stage.cutOff()
+	if job.IsFed(index) {
+		job.dequeue(stage, stage.Front, 1<<62)
+		job.cutOff(index - 1)
 	}
 }
 
 // ExpectedWidth estimates the final width of a stage.
-func (j *Job) ExpectedWidth(stage int) float64 {
-	g := j.Stages[stage]
-	if !g.Growing || g.Width == 0 {
-		return float64(g.Width)
+func (job *Job) ExpectedWidth(index int) float64 {
+	stage := job.Stages[index]
+	if !stage.Growing || stage.Width == 0 {
+		return float64(stage.Width)
 	}
-	producer := j.Stages[stage-1]
-	made := float64(max(producer.Sum.GetRecordsOut(), int64(g.Width)))
-	return made * j.ExpectedWidth(stage-1) / float64(max(producer.Done.Size, 1))
+	producer := job.Stages[index-1]
+	made := float64(max(producer.Sum.GetRecordsOut(), int64(stage.Width)))
+	return made * job.ExpectedWidth(index-1) / float64(max(producer.Done.Size, 1))
 }
 
 // RetryAppends reports whether a retry of dead letters would append records to the end of a pipeline's queue. The
 // consumer would then get these records out of their original order.
-func (j *Job) RetryAppends() bool {
-	for n, g := range j.Stages {
-		if j.Feeds(n) && g.hasAside() {
+func (job *Job) RetryAppends() bool {
+	for n, stage := range job.Stages {
+		if job.Feeds(n) && stage.hasAside() {
 			return true
 		}
 	}
@@ -128,5 +128,5 @@ func (j *Job) RetryAppends() bool {
 // queues reports whether an object is in the queue of any of the given stages.
 func queues(stages []*Stage, object string) bool {
 	isObject := func(x Span) bool { return x.Value.GetObject() == object }
-	return object != "" && slices.ContainsFunc(stages, func(g *Stage) bool { return slices.ContainsFunc(g.Queue.List, isObject) })
+	return object != "" && slices.ContainsFunc(stages, func(stage *Stage) bool { return slices.ContainsFunc(stage.Queue.List, isObject) })
 }

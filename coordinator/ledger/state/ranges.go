@@ -13,38 +13,38 @@ import (
 )
 
 // stage returns a range's stage, or an error if the range is out of bounds.
-func (j *Job) stage(r plan.Range) (*Stage, error) {
-	if r.Stage < 0 || r.Stage >= len(j.Stages) {
-		return nil, fmt.Errorf("job %d has no stage %d", j.ID, r.Stage)
+func (job *Job) stage(r plan.Range) (*Stage, error) {
+	if r.Stage < 0 || r.Stage >= len(job.Stages) {
+		return nil, fmt.Errorf("job %d has no stage %d", job.ID, r.Stage)
 	}
-	g := j.Stages[r.Stage]
-	if r.From < 0 || r.From >= r.To || r.To > g.Width {
-		return nil, fmt.Errorf("stage %d of job %d has %d positions, and not %d to %d", r.Stage, j.ID, g.Width, r.From, r.To)
+	stage := job.Stages[r.Stage]
+	if r.From < 0 || r.From >= r.To || r.To > stage.Width {
+		return nil, fmt.Errorf("stage %d of job %d has %d positions, and not %d to %d", r.Stage, job.ID, stage.Width, r.From, r.To)
 	}
-	return g, nil
+	return stage, nil
 }
 
 // WhyObsolete returns why the ledger can no longer accept a result for a range, or "" if it still can. The answer
 // is the same for all leases of the given kind.
 func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
-	j := s.jobs[r.Job]
-	if j == nil || j.Phase.Over() {
+	job := s.jobs[r.Job]
+	if job == nil || job.Phase.Over() {
 		return "the job has ended"
 	}
-	g, err := j.stage(r)
+	stage, err := job.stage(r)
 	if err != nil {
 		return "it is no longer needed"
 	}
 	switch {
-	case !j.hasKind(r.Stage, kind):
+	case !job.hasKind(r.Stage, kind):
 		return "it is none of that kind"
-	case kind == plan.KindMerge && !j.mayMerge(r.Stage):
+	case kind == plan.KindMerge && !job.mayMerge(r.Stage):
 		return "it is no longer needed"
-	case kind == plan.KindMerge && (!g.tiles(r.From, r.To) || g.isMerged(r.From, r.To)):
+	case kind == plan.KindMerge && (!stage.tiles(r.From, r.To) || stage.isMerged(r.From, r.To)):
 		return "its inputs were merged already"
-	case kind != plan.KindMerge && !g.Complete() && !j.IsOpen(r.Stage):
+	case kind != plan.KindMerge && !stage.Complete() && !job.IsOpen(r.Stage):
 		return "what it has read is not complete"
-	case kind != plan.KindMerge && g.Done.Overlaps(r.From, r.To):
+	case kind != plan.KindMerge && stage.Done.Overlaps(r.From, r.To):
 		return "the batch is done"
 	}
 	return ""
@@ -52,12 +52,12 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 
 // hasKind reports whether the log may have facts about leases of the given kind in a stage. The leases of a
 // stream's executors never lead to facts.
-func (j *Job) hasKind(stage int, kind plan.Kind) bool {
+func (job *Job) hasKind(index int, kind plan.Kind) bool {
 	switch {
-	case stage == 0 || kind == plan.KindPlan:
-		return stage == 0 && kind == plan.KindPlan
+	case index == 0 || kind == plan.KindPlan:
+		return index == 0 && kind == plan.KindPlan
 	case plan.SearchesBadRecord(kind):
-		return plan.HasRecords(j.StagePlan(stage))
+		return plan.HasRecords(job.StagePlan(index))
 	}
 	return kind == plan.KindProcess || kind == plan.KindMerge
 }
@@ -65,54 +65,54 @@ func (j *Job) hasKind(stage int, kind plan.Kind) bool {
 // HasFailed reports whether an attempt's failure is already logged. The same failure can arrive twice, because a
 // worker repeats an outcome until a leader acknowledges it.
 func (s *State) HasFailed(f plan.Fence, r plan.Range) bool {
-	g := s.stageOf(r)
-	if g == nil {
+	stage := s.stageOf(r)
+	if stage == nil {
 		return false
 	}
-	x := g.Failed.Get(r.From, r.To)
+	x := stage.Failed.Get(r.From, r.To)
 	return x != nil && slices.Contains(x.Value.Reported, f)
 }
 
 // stageOf returns a range's stage, or nil.
 func (s *State) stageOf(r plan.Range) *Stage {
-	j := s.jobs[r.Job]
-	if j == nil {
+	job := s.jobs[r.Job]
+	if job == nil {
 		return nil
 	}
-	g, _ := j.stage(r)
-	return g
+	stage, _ := job.stage(r)
+	return stage
 }
 
 // Holds reports whether the job still refers to an object as the output of a done range. Outputs from before a
 // running retry are included, because the job needs them again if the retry fails. So are the outputs of a failed
 // retry that may be continued (Job.Suspended).
 func (s *State) Holds(r plan.Range, object string) bool {
-	if g := s.stageOf(r); g != nil && g.holds(r.From, object) {
+	if stage := s.stageOf(r); stage != nil && stage.holds(r.From, object) {
 		return true
 	}
-	j := s.Job(r.Job)
-	if j == nil {
+	job := s.Job(r.Job)
+	if job == nil {
 		return false
 	}
-	if step := plan.IterationOf(j.Plan, r.Stage); step != nil && j.Stages[step.Before].holds(r.From, object) {
+	if step := plan.IterationOf(job.Plan, r.Stage); step != nil && job.Stages[step.Before].holds(r.From, object) {
 		return true // the output has become the input of the iteration's next round
 	}
-	others := cmp.Or(j.Before, j.Suspended).stages()
-	if queues(j.Stages, object) || queues(others, object) {
+	others := cmp.Or(job.Before, job.Suspended).stages()
+	if queues(job.Stages, object) || queues(others, object) {
 		return true
 	}
 	return r.Stage < len(others) && others[r.Stage].holds(r.From, object)
 }
 
-func (g *Stage) holds(at plan.Position, object string) bool {
-	i := g.Done.After(at)
-	return object != "" && i < len(g.Done.List) && g.Done.List[i].Value.GetObject() == object
+func (stage *Stage) holds(at plan.Position, object string) bool {
+	i := stage.Done.After(at)
+	return object != "" && i < len(stage.Done.List) && stage.Done.List[i].Value.GetObject() == object
 }
 
 // HoldsLetters reports whether the job still keeps dead letters in the given object.
 func (s *State) HoldsLetters(id plan.JobID, object string) bool {
-	if j := s.jobs[id]; j != nil && object != "" {
-		for _, x := range j.Letters.Done.List {
+	if job := s.jobs[id]; job != nil && object != "" {
+		for _, x := range job.Letters.Done.List {
 			if x.Value.GetObject() == object {
 				return true
 			}
@@ -122,85 +122,85 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 }
 
 // tiles reports whether [from, to) starts at the start of a done range, and ends at the end of a done range.
-func (g *Stage) tiles(from, to plan.Position) bool {
-	i, j := g.Done.After(from), g.Done.After(to-1)
-	return j < len(g.Done.List) && g.Done.List[i].From == from && g.Done.List[j].To == to
+func (stage *Stage) tiles(from, to plan.Position) bool {
+	i, j := stage.Done.After(from), stage.Done.After(to-1)
+	return j < len(stage.Done.List) && stage.Done.List[i].From == from && stage.Done.List[j].To == to
 }
 
 // isMerged reports whether [from, to) is already a single done range, so that there is nothing to merge. Keyed
 // outputs that were only concatenated still need a merge, because each of them is sorted separately.
-func (g *Stage) isMerged(from, to plan.Position) bool {
-	x := g.Done.Get(from, to)
+func (stage *Stage) isMerged(from, to plan.Position) bool {
+	x := stage.Done.Get(from, to)
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
 // rangeDone applies a RangeDone fact. The argument basis is the number of facts up to and including this one.
-func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
+func (job *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	r := plan.RangeOf(f.Range)
-	g, err := j.stage(r)
+	stage, err := job.stage(r)
 	if err != nil {
 		return err
 	}
-	j.released, j.spent = nil, nil
+	job.released, job.spent = nil, nil
 	if f.Kind == plan.KindMerge {
-		return g.merged(r, f.Output)
+		return stage.merged(r, f.Output)
 	}
-	if g.Done.Overlaps(r.From, r.To) {
-		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, j.ID)
+	if stage.Done.Overlaps(r.From, r.To) {
+		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, job.ID)
 	}
-	if j.Repeats += int64(f.CallRetries); f.Kind == plan.KindSetAside {
-		j.notRepeated(r)
+	if job.Repeats += int64(f.CallRetries); f.Kind == plan.KindSetAside {
+		job.notRepeated(r)
 	}
-	g.Failed.RemoveOverlapping(r.From, r.To)
-	g.Started.RemoveOverlapping(r.From, r.To)
-	j.Time.Add(plan.SlotTimeOf(f.Time))
-	letters := j.Letters.add(f.Letters)
-	g.Letters.Add(letters, j.Letters.Width)
+	stage.Failed.RemoveOverlapping(r.From, r.To)
+	stage.Started.RemoveOverlapping(r.From, r.To)
+	job.Time.Add(plan.SlotTimeOf(f.Time))
+	letters := job.Letters.add(f.Letters)
+	stage.Letters.Add(letters, job.Letters.Width)
 	switch f.Kind {
 	case plan.KindProcess:
-		g.Largest = max(g.Largest, r.To-r.From)
+		stage.Largest = max(stage.Largest, r.To-r.From)
 	case plan.KindSetAside:
-		j.Broken.Add(letters, j.Letters.Width)
-		g.Aside.Add(r.From, r.To)
-		g.AsideSum = plan.Add(g.AsideSum, f.Counters)
+		job.Broken.Add(letters, job.Letters.Width)
+		stage.Aside.Add(r.From, r.To)
+		stage.AsideSum = plan.Add(stage.AsideSum, f.Counters)
 	}
-	g.Sum = plan.Add(g.Sum, f.Counters)
-	j.Pauses.worked(plan.Time(f.At))
-	g.Batches++
-	g.Elapsed += f.Elapsed.AsDuration()
-	reports := &j.Skips
+	stage.Sum = plan.Add(stage.Sum, f.Counters)
+	job.Pauses.worked(plan.Time(f.At))
+	stage.Batches++
+	stage.Elapsed += f.Elapsed.AsDuration()
+	reports := &job.Skips
 	if f.Kind == plan.KindSetAside {
-		reports = &j.Breaks
+		reports = &job.Breaks
 	}
 	if f.Skips != nil && len(*reports) < maxSkips {
 		*reports = append(*reports, f.Skips)
 	}
-	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.GetSerial() {
-		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
-		j.Crashes = 0
+	if r.Stage > 0 && job.StagePlan(r.Stage).Cut.GetSerial() {
+		stage.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
+		job.Crashes = 0
 	}
-	front := g.Front
-	if g.insert(r.From, r.To, f.Output); j.InPipeline(r.Stage) {
-		j.flow(r, front)
+	front := stage.Front
+	if stage.insert(r.From, r.To, f.Output); job.InPipeline(r.Stage) {
+		job.flow(r, front)
 	}
 	if r.Stage == 0 {
-		if err := j.planned(f.Plan); err != nil {
+		if err := job.planned(f.Plan); err != nil {
 			return err
 		}
-	} else if step := plan.RepeatOf(j.StagePlan(r.Stage)); step != nil {
-		if !f.Last && j.Round(step) < step.MaxRounds {
-			j.nextRound(step, basis)
+	} else if step := plan.RepeatOf(job.StagePlan(r.Stage)); step != nil {
+		if !f.Last && job.Round(step) < step.MaxRounds {
+			job.nextRound(step, basis)
 		}
-	} else if f.Plan != nil && j.StagePlan(r.Stage).Replans {
-		j.replan(r.Stage, f.Plan)
-	} else if limit := j.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && g.Records >= *limit {
-		j.cutOff(r.Stage)
+	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
+		job.replan(r.Stage, f.Plan)
+	} else if limit := job.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && stage.Records >= *limit {
+		job.cutOff(r.Stage)
 	}
-	if g.Complete() && f.EndsJob != nil {
-		return j.ended(f.EndsJob)
+	if stage.Complete() && f.EndsJob != nil {
+		return job.ended(f.EndsJob)
 	}
-	if g.Complete() {
-		j.advance(plan.Time(f.At))
+	if stage.Complete() {
+		job.advance(plan.Time(f.At))
 	}
 	return nil
 }
@@ -209,46 +209,46 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 const maxSkips = 20
 
 // add appends an output to the stage, and returns the first position of that output.
-func (g *Stage) add(out *workpb.Output) (from plan.Position) {
-	from = g.Width
+func (stage *Stage) add(out *workpb.Output) (from plan.Position) {
+	from = stage.Width
 	if out != nil {
-		g.Width += plan.Position(max(out.Records, 1))
-		g.insert(from, g.Width, out)
+		stage.Width += plan.Position(max(out.Records, 1))
+		stage.insert(from, stage.Width, out)
 	}
 	return from
 }
 
 // advance is called when a stage has ended. It drops unneeded outputs, and updates the job's phase.
-func (j *Job) advance(at plan.Time) {
-	j.countRecords()
-	current, g := j.Current()
-	j.release(current)
+func (job *Job) advance(at plan.Time) {
+	job.countRecords()
+	current, stage := job.Current()
+	job.release(current)
 	switch {
-	case g == nil || current > 0 && j.PlanOnly:
-		j.end(PhaseDone, at, nil)
-	case current > 0 && j.Plan.Stages[current-1].Commits:
-		j.Phase = PhaseCommitting
+	case stage == nil || current > 0 && job.PlanOnly:
+		job.end(PhaseDone, at, nil)
+	case current > 0 && job.Plan.Stages[current-1].Commits:
+		job.Phase = PhaseCommitting
 	case current > 0:
-		j.Phase = PhaseRunning
+		job.Phase = PhaseRunning
 	}
 }
 
 // insert adds a done range, and joins it with its neighbours if possible.
-func (g *Stage) insert(from, to plan.Position, out *workpb.Output) {
-	i := g.Done.Put(from, to, out)
-	g.count(out)
-	for n := i; n < len(g.Done.List) && g.Done.List[n].From == g.Front; n++ {
-		g.Records += g.Done.List[n].Value.GetRecords()
-		g.Front = g.Done.List[n].To
+func (stage *Stage) insert(from, to plan.Position, out *workpb.Output) {
+	i := stage.Done.Put(from, to, out)
+	stage.count(out)
+	for n := i; n < len(stage.Done.List) && stage.Done.List[n].From == stage.Front; n++ {
+		stage.Records += stage.Done.List[n].Value.GetRecords()
+		stage.Front = stage.Done.List[n].To
 	}
-	g.join(i)
-	g.join(i - 1)
+	stage.join(i)
+	stage.join(i - 1)
 }
 
 // count adds a new output to the stage's totals.
-func (g *Stage) count(out *workpb.Output) {
-	g.Bytes += out.GetBytes()
-	g.Held = g.Held || out.GetHolder() != nil
+func (stage *Stage) count(out *workpb.Output) {
+	stage.Bytes += out.GetBytes()
+	stage.Held = stage.Held || out.GetHolder() != nil
 }
 
 // FullPile is the maximum size of a pile, in bytes. A pile is a series of small outputs that are concatenated in
@@ -261,17 +261,17 @@ func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < Ful
 
 // join joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition, one of
 // them must have no output, or both outputs must be small.
-func (g *Stage) join(i int) {
-	list := g.Done.List
+func (stage *Stage) join(i int) {
+	list := stage.Done.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
 		return
 	}
 	a, b := list[i].Value, list[i+1].Value
 	switch {
-	case g.Aside.Overlaps(list[i].From, list[i+1].To): // keep set-aside ranges separate, because a retry may undo them
+	case stage.Aside.Overlaps(list[i].From, list[i+1].To): // keep set-aside ranges separate, because a retry may undo them
 		return
 	case a == nil && b == nil:
-	case g.Apart:
+	case stage.Apart:
 		return
 	case b == nil:
 	case a == nil:
@@ -281,38 +281,38 @@ func (g *Stage) join(i int) {
 	default:
 		list[i].Value = &workpb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
 	}
-	g.extend(i)
+	stage.extend(i)
 }
 
 // extend widens done range i to cover range i+1, and removes range i+1. Range i keeps its output.
-func (g *Stage) extend(i int) {
-	list := g.Done.List
+func (stage *Stage) extend(i int) {
+	list := stage.Done.List
 	to := list[i+1].To
-	g.Done.Size += to - list[i].To // cancels out the subtraction in Remove below
+	stage.Done.Size += to - list[i].To // cancels out the subtraction in Remove below
 	list[i].To = to
-	g.Done.Remove(i+1, i+2)
+	stage.Done.Remove(i+1, i+2)
 }
 
 // cutOff ends a stage early, at the end of its finished prefix (Front). It discards all work after that position.
-func (g *Stage) cutOff() {
-	i := g.Done.After(g.Front)
-	for _, x := range g.Done.List[i:] {
-		g.Bytes -= x.Value.GetBytes()
+func (stage *Stage) cutOff() {
+	i := stage.Done.After(stage.Front)
+	for _, x := range stage.Done.List[i:] {
+		stage.Bytes -= x.Value.GetBytes()
 	}
-	g.Done.Remove(i, len(g.Done.List))
-	g.Failed.RemoveOverlapping(g.Front, g.Width)
-	g.Aside.Cut(g.Front, g.Width)
-	g.Width, g.Growing = g.Front, false
+	stage.Done.Remove(i, len(stage.Done.List))
+	stage.Failed.RemoveOverlapping(stage.Front, stage.Width)
+	stage.Aside.Cut(stage.Front, stage.Width)
+	stage.Width, stage.Growing = stage.Front, false
 }
 
 // dropOutputs forgets a stage's outputs and its queue. Its ranges stay done.
-func (g *Stage) dropOutputs() {
-	g.Queue, g.Held = cut.Spans[*workpb.Output]{}, false
-	if g.Bytes == 0 && len(g.Done.List) <= 1 {
+func (stage *Stage) dropOutputs() {
+	stage.Queue, stage.Held = cut.Spans[*workpb.Output]{}, false
+	if stage.Bytes == 0 && len(stage.Done.List) <= 1 {
 		return
 	}
 	done := cut.Spans[*workpb.Output]{}
-	for _, x := range g.Done.List {
+	for _, x := range stage.Done.List {
 		if n := len(done.List); n > 0 && done.List[n-1].To == x.From {
 			done.List[n-1].To = x.To
 			done.Size += x.To - x.From
@@ -320,52 +320,52 @@ func (g *Stage) dropOutputs() {
 		}
 		done.Put(x.From, x.To, nil)
 	}
-	g.Done, g.Bytes = done, 0
+	stage.Done, stage.Bytes = done, 0
 }
 
 // merged replaces the outputs of the neighbouring ranges in r with a single output.
-func (g *Stage) merged(r plan.Range, out *workpb.Output) error {
-	if !g.tiles(r.From, r.To) {
+func (stage *Stage) merged(r plan.Range, out *workpb.Output) error {
+	if !stage.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}
-	i, j := g.Done.After(r.From), g.Done.After(r.To-1)
-	for _, x := range g.Done.List[i : j+1] {
-		g.Bytes -= x.Value.GetBytes()
+	i, j := stage.Done.After(r.From), stage.Done.After(r.To-1)
+	for _, x := range stage.Done.List[i : j+1] {
+		stage.Bytes -= x.Value.GetBytes()
 	}
-	g.Done.Remove(i, j+1)
-	g.Done.Put(r.From, r.To, out)
-	g.count(out)
-	g.Merges++
+	stage.Done.Remove(i, j+1)
+	stage.Done.Put(r.From, r.To, out)
+	stage.count(out)
+	stage.Merges++
 	return nil
 }
 
 // takeFailure removes and returns a range's failure record, so that the caller can replace it.
-func (j *Job) takeFailure(r plan.Range) (g *Stage, known Failure, err error) {
-	if g, err = j.stage(r); err != nil {
+func (job *Job) takeFailure(r plan.Range) (stage *Stage, known Failure, err error) {
+	if stage, err = job.stage(r); err != nil {
 		return nil, known, err
 	}
-	if g.Done.Overlaps(r.From, r.To) {
-		return nil, known, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done", r.From, r.To, r.Stage, j.ID)
+	if stage.Done.Overlaps(r.From, r.To) {
+		return nil, known, fmt.Errorf("positions %d to %d of stage %d of job %d fail, and some are done", r.From, r.To, r.Stage, job.ID)
 	}
-	if x := g.Failed.Get(r.From, r.To); x != nil {
+	if x := stage.Failed.Get(r.From, r.To); x != nil {
 		known = x.Value
 	}
-	g.Failed.RemoveOverlapping(r.From, r.To)
-	g.Started.RemoveOverlapping(r.From, r.To)
-	return g, known, nil
+	stage.Failed.RemoveOverlapping(r.From, r.To)
+	stage.Started.RemoveOverlapping(r.From, r.To)
+	return stage, known, nil
 }
 
-func (j *Job) rangeFailed(f *facts.RangeFailed) error {
+func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	r := plan.RangeOf(f.Range)
-	g, known, err := j.takeFailure(r)
+	stage, known, err := job.takeFailure(r)
 	if err != nil {
 		return err
 	}
 	from, to := r.From, r.To
 	if f.Spends {
 		known.Spent++
-		if !f.Call || j.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
-			j.Retries++
+		if !f.Call || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
+			job.Retries++
 		}
 		if f.Fence.GetLease() > 0 {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
@@ -374,10 +374,10 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 	if f.Postponed != nil {
 		known.Postponed, known.Reported = f.Postponed, append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
-	if j.Repeats += int64(f.CallRetries); f.Call {
+	if job.Repeats += int64(f.CallRetries); f.Call {
 		known.Calls++
 	} else if f.Spends {
-		j.Repeats++
+		job.Repeats++
 	}
 	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
@@ -385,23 +385,23 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
 	// didn't crash.
 	known.Isolated = known.Isolated && f.Class == plan.ClassExpired
-	g.Failed.Put(from, to, known)
+	stage.Failed.Put(from, to, known)
 	if f.Class == plan.ClassKilledMemory {
-		if most := max((to-from)/2, 1); g.Most == 0 || most < g.Most {
-			g.Most = most
+		if most := max((to-from)/2, 1); stage.Most == 0 || most < stage.Most {
+			stage.Most = most
 		}
 	}
 	return nil
 }
 
-func (j *Job) rangeStarted(f *facts.RangeStarted) error {
+func (job *Job) rangeStarted(f *facts.RangeStarted) error {
 	r := plan.RangeOf(f.Range)
-	g, err := j.stage(r)
+	stage, err := job.stage(r)
 	if err != nil {
 		return err
 	}
-	if g.Started.RemoveOverlapping(r.From, r.To); f.Worker != "" {
-		g.Started.Put(r.From, r.To, f)
+	if stage.Started.RemoveOverlapping(r.From, r.To); f.Worker != "" {
+		stage.Started.Put(r.From, r.To, f)
 	}
 	return nil
 }
@@ -409,46 +409,46 @@ func (j *Job) rangeStarted(f *facts.RangeStarted) error {
 // notRepeated corrects Job.Repeats when the ledger gives up on a batch. The batch's last failure was counted as a
 // retry, but won't be retried. Failed calls need no correction, because they are counted only when they are
 // retried.
-func (j *Job) notRepeated(r plan.Range) {
-	g, err := j.stage(r)
+func (job *Job) notRepeated(r plan.Range) {
+	stage, err := job.stage(r)
 	if err != nil {
 		return
 	}
-	if x := g.Failed.Get(r.From, r.To); x != nil && x.Value.Spent > 0 && x.Value.Calls == 0 {
-		j.Repeats = max(j.Repeats-1, 0)
+	if x := stage.Failed.Get(r.From, r.To); x != nil && x.Value.Spent > 0 && x.Value.Calls == 0 {
+		job.Repeats = max(job.Repeats-1, 0)
 	}
 }
 
 // rangeCrashed marks a range as isolated after its worker crashed, so that its next attempt runs alone. It doesn't
 // mark the range of a merge: that range is already done, and so can't have a failure record.
-func (j *Job) rangeCrashed(f *facts.RangeCrashed) error {
+func (job *Job) rangeCrashed(f *facts.RangeCrashed) error {
 	if r := plan.RangeOf(f.Range); f.Kind != plan.KindMerge {
-		g, known, err := j.takeFailure(r)
+		stage, known, err := job.takeFailure(r)
 		if err != nil {
 			return err
 		}
 		known.Isolated = true
-		g.Failed.Put(r.From, r.To, known)
+		stage.Failed.Put(r.From, r.To, known)
 	}
 	if f.Alone {
-		j.Crashes++
+		job.Crashes++
 	}
 	return nil
 }
 
 // split splits a failed range. Each part inherits its failure record.
-func (j *Job) split(f *facts.RangeSplit) error {
+func (job *Job) split(f *facts.RangeSplit) error {
 	r := plan.RangeOf(f.Range)
-	g, known, err := j.takeFailure(r)
+	stage, known, err := job.takeFailure(r)
 	if err != nil {
 		return err
 	}
 	from, to := f.Range.From, f.Range.To
 	for _, at := range append(slices.Clone(f.Cuts), to) {
 		if at <= from || at > to {
-			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, j.ID, f.Cuts)
+			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.Cuts)
 		}
-		g.Failed.Put(plan.Position(from), plan.Position(at), known)
+		stage.Failed.Put(plan.Position(from), plan.Position(at), known)
 		from = at
 	}
 	return nil
@@ -457,8 +457,8 @@ func (j *Job) split(f *facts.RangeSplit) error {
 // LetterStage is the stage number under which dead letters are stored.
 const LetterStage = output.LetterStage
 
-func (j *Job) packed(f *facts.RangePacked) error {
-	x, err := j.pile(plan.RangeOf(f.Range))
+func (job *Job) packed(f *facts.RangePacked) error {
+	x, err := job.pile(plan.RangeOf(f.Range))
 	if x != nil {
 		o := plan.Copy(x.Value)
 		o.Object, o.ObjectBytes, o.Data = f.Object, int64(len(o.Data)), nil
@@ -468,8 +468,8 @@ func (j *Job) packed(f *facts.RangePacked) error {
 }
 
 // Inline returns a range's inline data, or nil.
-func (j *Job) Inline(r plan.Range) []byte {
-	if x, _ := j.pile(r); x != nil {
+func (job *Job) Inline(r plan.Range) []byte {
+	if x, _ := job.pile(r); x != nil {
 		return x.Value.Data
 	}
 	return nil
@@ -477,65 +477,65 @@ func (j *Job) Inline(r plan.Range) []byte {
 
 // pile returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
 // because neighbouring ranges without output may have been joined to it.
-func (j *Job) pile(r plan.Range) (*Span, error) {
-	g, err := &j.Letters, error(nil)
+func (job *Job) pile(r plan.Range) (*Span, error) {
+	stage, err := &job.Letters, error(nil)
 	if r.Stage != LetterStage {
-		g, err = j.stage(r)
+		stage, err = job.stage(r)
 	}
 	if err != nil {
 		return nil, err
 	}
-	i := g.Done.After(r.From)
-	if i == len(g.Done.List) {
+	i := stage.Done.After(r.From)
+	if i == len(stage.Done.List) {
 		return nil, nil
 	}
-	if x := &g.Done.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetData()) > 0 {
+	if x := &stage.Done.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetData()) > 0 {
 		return x, nil
 	}
 	return nil, nil
 }
 
 // resultRead forgets the outputs that the client has read, unless the fact says to retain them.
-func (j *Job) resultRead(f *facts.ResultRead) error {
-	g, err := j.stage(plan.RangeOf(f.Range))
+func (job *Job) resultRead(f *facts.ResultRead) error {
+	stage, err := job.stage(plan.RangeOf(f.Range))
 	if err != nil {
 		return err
 	}
 	if f.Retained {
-		g.pileUp(plan.Position(f.Range.From), plan.Position(f.Range.To))
+		stage.pileUp(plan.Position(f.Range.From), plan.Position(f.Range.To))
 		return nil
 	}
-	j.Read = max(j.Read, plan.Position(f.Range.To))
-	j.ReadOutputs += g.dropOutputsTo(j.Read)
+	job.Read = max(job.Read, plan.Position(f.Range.To))
+	job.ReadOutputs += stage.dropOutputsTo(job.Read)
 	return nil
 }
 
 // pileUp concatenates the small outputs in [from, to), which the client has already read. It also includes the
 // output just before that range.
-func (g *Stage) pileUp(from, to plan.Position) {
-	g.Apart = false
-	for i := g.Done.After(from - 1); i+1 < len(g.Done.List) && g.Done.List[i+1].To <= to; {
-		before := len(g.Done.List)
-		if g.join(i); len(g.Done.List) == before {
+func (stage *Stage) pileUp(from, to plan.Position) {
+	stage.Apart = false
+	for i := stage.Done.After(from - 1); i+1 < len(stage.Done.List) && stage.Done.List[i+1].To <= to; {
+		before := len(stage.Done.List)
+		if stage.join(i); len(stage.Done.List) == before {
 			i++
 		}
 	}
-	g.Apart = true
+	stage.Apart = true
 }
 
 // dropOutputsTo forgets the outputs up to a position, and returns how many it has dropped.
-func (g *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
-	for i := range g.Done.List {
-		x := &g.Done.List[i]
+func (stage *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
+	for i := range stage.Done.List {
+		x := &stage.Done.List[i]
 		if x.To > to {
 			break
 		}
-		g.Bytes -= x.Value.GetBytes()
+		stage.Bytes -= x.Value.GetBytes()
 		outputs += x.Value.GetCount()
 		x.Value = nil
 	}
-	for len(g.Done.List) > 1 && g.Done.List[1].To <= to && g.Done.List[1].From == g.Done.List[0].To {
-		g.extend(0)
+	for len(stage.Done.List) > 1 && stage.Done.List[1].To <= to && stage.Done.List[1].From == stage.Done.List[0].To {
+		stage.extend(0)
 	}
 	return outputs
 }

@@ -8,26 +8,26 @@ import (
 
 // Release ends a job for good, and forgets its finished batches. The job's dead letters stay. Release is not a
 // logged fact, so a released job may appear only in the last snapshot of a stopped coordinator.
-func (j *Job) Release(keepsResult bool) {
-	j.Resumable = false
-	if !j.Phase.Over() {
-		j.end(PhaseCancelled, j.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
+func (job *Job) Release(keepsResult bool) {
+	job.Resumable = false
+	if !job.Phase.Over() {
+		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
-	j.Before, j.Suspended = nil, nil
+	job.Before, job.Suspended = nil, nil
 	// All dead letters have been retried. Drop them, because their error messages may contain the values of
 	// variables.
-	if j.Gone.Size == j.Letters.Width {
-		j.Letters, j.Broken, j.Gone = Stage{}, cut.Set{}, cut.Set{}
+	if job.Gone.Size == job.Letters.Width {
+		job.Letters, job.Broken, job.Gone = Stage{}, cut.Set{}, cut.Set{}
 	}
-	for i, g := range j.Stages {
-		g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
-		if !j.AwaitsClient(i) || !keepsResult {
-			g.dropOutputs()
+	for i, stage := range job.Stages {
+		stage.Aside, stage.PastRounds.AsideSum = cut.Set{}, nil
+		if !job.AwaitsClient(i) || !keepsResult {
+			stage.dropOutputs()
 		}
 	}
-	if g := j.Result(); g != nil && !keepsResult {
+	if stage := job.Result(); stage != nil && !keepsResult {
 		// Mark the result as already read, so that a reader gets an error instead of an empty result.
-		j.Read, j.ReadOutputs = g.Front, max(j.ReadOutputs, 1)
+		job.Read, job.ReadOutputs = stage.Front, max(job.ReadOutputs, 1)
 	}
-	j.setPlan(j.Plan)
+	job.setPlan(job.Plan)
 }

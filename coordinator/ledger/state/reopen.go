@@ -32,10 +32,10 @@ type Before struct {
 }
 
 // progress returns a copy of the job fields that a retry of dead letters will overwrite.
-func (j *Job) progress() *Before {
+func (job *Job) progress() *Before {
 	return &Before{
-		Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
-		Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested, Pauses: j.Pauses,
+		Plan: job.Plan, Stages: slices.Clone(job.Stages), Gone: job.Gone, Width: job.Letters.Width,
+		Breaks: job.Breaks, Ended: job.Ended, Rested: job.Rested, Pauses: job.Pauses,
 	}
 }
 
@@ -48,141 +48,143 @@ func (b *Before) stages() []*Stage {
 
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
 // outputs of its scanning stages.
-func (j *Job) Retriable() bool {
-	return !j.Consumed() && !j.PlanOnly && slices.ContainsFunc(j.Stages, (*Stage).hasAside)
+func (job *Job) Retriable() bool {
+	return !job.Consumed() && !job.PlanOnly && slices.ContainsFunc(job.Stages, (*Stage).hasAside)
 }
 
 // Consumed reports whether the job's result is deleted as the client reads it. Such a job can't be retried.
-func (j *Job) Consumed() bool {
-	return j.Settings.Once && (j.Settings.RetainBytes == 0 || j.Read > 0)
+func (job *Job) Consumed() bool {
+	return job.Settings.Once && (job.Settings.RetainBytes == 0 || job.Read > 0)
 }
 
 // CanReopen reports whether the job has ended and can be retried.
-func (j *Job) CanReopen() bool {
-	if j.Phase != PhaseDone || !j.Retriable() {
-		return j.Resumable
+func (job *Job) CanReopen() bool {
+	if job.Phase != PhaseDone || !job.Retriable() {
+		return job.Resumable
 	}
-	return !j.Incremental() || j.canAdd()
+	return !job.Incremental() || job.canAdd()
 }
 
 // AwaitsRetry reports whether the job is a failed stream that a retry can continue. Such a job doesn't expire.
-func (j *Job) AwaitsRetry() bool { return j.Settings.Stream && j.Phase == PhaseFailed && j.Resumable }
+func (job *Job) AwaitsRetry() bool {
+	return job.Settings.Stream && job.Phase == PhaseFailed && job.Resumable
+}
 
 // RetryNumber returns a counter that increases whenever a retry plans the job again.
-func (j *Job) RetryNumber() uint32 { return uint32(j.Again + j.Replanned) }
+func (job *Job) RetryNumber() uint32 { return uint32(job.Again + job.Replanned) }
 
 // Repair returns how a retry completes the output that the job has already committed: by adding to that output, or
 // by replacing it. The answer applies to the running retry, or else to the next one.
-func (j *Job) Repair() workpb.Repair {
+func (job *Job) Repair() workpb.Repair {
 	switch {
-	case len(j.Commits) == 0:
+	case len(job.Commits) == 0:
 		return workpb.Repair_REPAIR_UNSPECIFIED
-	case j.Combines() && !j.Incremental():
+	case job.Combines() && !job.Incremental():
 		return workpb.Repair_REPAIR_REPLACE
 	}
 	return workpb.Repair_REPAIR_ADD
 }
 
 // recordCommit updates Commits when the job becomes done.
-func (j *Job) recordCommit() {
-	commits := j.Incremental() || slices.ContainsFunc(j.Plan.Stages, (*workpb.StagePlan).GetCommits)
-	if !j.Retriable() || !commits {
-		j.Commits = nil
+func (job *Job) recordCommit() {
+	commits := job.Incremental() || slices.ContainsFunc(job.Plan.Stages, (*workpb.StagePlan).GetCommits)
+	if !job.Retriable() || !commits {
+		job.Commits = nil
 		return
 	}
-	commit := &workpb.Commit{Retry: j.RetryNumber()}
-	for _, g := range j.Stages {
-		commit.Files += g.Sum.GetFilesOut()
+	commit := &workpb.Commit{Retry: job.RetryNumber()}
+	for _, stage := range job.Stages {
+		commit.Files += stage.Sum.GetFilesOut()
 	}
-	if j.Repair() != workpb.Repair_REPAIR_ADD {
-		j.Commits = []*workpb.Commit{commit}
+	if job.Repair() != workpb.Repair_REPAIR_ADD {
+		job.Commits = []*workpb.Commit{commit}
 	} else if commit.Files > 0 {
-		j.Commits = append(slices.Clip(j.Commits), commit)
+		job.Commits = append(slices.Clip(job.Commits), commit)
 	}
 }
 
 // SourceBatches is the number of finished batches of all scanning stages.
-func (j *Job) SourceBatches() (n int64) {
-	for _, g := range j.Scans() {
-		n += g.Total().Batches
+func (job *Job) SourceBatches() (n int64) {
+	for _, stage := range job.Scans() {
+		n += stage.Total().Batches
 	}
 	return n
 }
 
 // HasProgress reports whether an ended job has finished batches that a retry can keep. If not, a retry plans the
 // job again. Outputs on the disks of workers can't be kept, because workers delete them when the job ends.
-func (j *Job) HasProgress() bool {
+func (job *Job) HasProgress() bool {
 	// Any planned stream counts, because it may have written results even before its first checkpoint.
-	if j.Settings.Stream {
-		return j.Plan != nil
+	if job.Settings.Stream {
+		return job.Plan != nil
 	}
-	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].Done.Size == j.Stages[1].Aside.Size
-	return j.SourceBatches() > 0 && !noRunSucceeded && !j.HasHolders()
+	noRunSucceeded := job.failedBy(note.NoRunSucceeded) && job.Stages[1].Done.Size == job.Stages[1].Aside.Size
+	return job.SourceBatches() > 0 && !noRunSucceeded && !job.HasHolders()
 }
 
 // Sending reports whether the job has computed its whole result, but has not finished sending that result to the
 // sink.
-func (j *Job) Sending() bool {
-	n, unfinished := j.Current()
-	lacksRuns := j.failedBy(note.RunsMissing) || j.failedBy(note.NoRunSucceeded)
-	return unfinished != nil && plan.Sends(j.StagePlan(n)) && !lacksRuns
+func (job *Job) Sending() bool {
+	n, unfinished := job.Current()
+	lacksRuns := job.failedBy(note.RunsMissing) || job.failedBy(note.NoRunSucceeded)
+	return unfinished != nil && plan.Sends(job.StagePlan(n)) && !lacksRuns
 }
 
-func (j *Job) failedBy(cause *note.Kind) bool {
-	return cause.In(j.Fault.GetCauses()) != nil
+func (job *Job) failedBy(cause *note.Kind) bool {
+	return cause.In(job.Fault.GetCauses()) != nil
 }
 
 // reopen makes an ended job run again. If the job has no finished batch, it starts over with planning.
-func (j *Job) reopen(f *facts.JobReopened) error {
-	if !j.CanReopen() {
-		return fmt.Errorf("job %d is reopened, and has nothing to try again", j.ID)
+func (job *Job) reopen(f *facts.JobReopened) error {
+	if !job.CanReopen() {
+		return fmt.Errorf("job %d is reopened, and has nothing to try again", job.ID)
 	}
 	if f.Revision != nil && f.Revision.Settings == nil {
-		return fmt.Errorf("job %d is revised without settings", j.ID)
+		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
-	j.revise(f.Revision)
-	committed, interrupted := false, j.Fault.GetInterrupted()
-	// Evaluate both now, because they depend on j.Fault, which is cleared below.
-	hasProgress, sending := j.HasProgress(), j.Sending()
-	switch retry := j.Suspended; {
+	job.revise(f.Revision)
+	committed, interrupted := false, job.Fault.GetInterrupted()
+	// Evaluate both now, because they depend on job.Fault, which is cleared below.
+	hasProgress, sending := job.HasProgress(), job.Sending()
+	switch retry := job.Suspended; {
 	case retry != nil && !f.DiscardFailedRetry: // resume the failed retry, with the same staging area and RetryNumber
-		j.Before = j.progress()
-		j.Plan, j.Stages, j.Gone, j.Breaks = retry.Plan, retry.Stages, retry.Gone, retry.Breaks
-	case j.Phase == PhaseDone:
-		j.Again++
-		j.Before, committed = j.progress(), len(j.Commits) > 0
+		job.Before = job.progress()
+		job.Plan, job.Stages, job.Gone, job.Breaks = retry.Plan, retry.Stages, retry.Gone, retry.Breaks
+	case job.Phase == PhaseDone:
+		job.Again++
+		job.Before, committed = job.progress(), len(job.Commits) > 0
 	}
-	j.Suspended = nil
+	job.Suspended = nil
 	at := plan.Time(f.At)
-	j.Rested += at.Sub(j.Ended)
-	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
-	j.EarlierRetries, j.Crashes = j.Retries, 0
+	job.Rested += at.Sub(job.Ended)
+	job.Phase, job.Reopened, job.Ended, job.Fault, job.Resumable = PhaseRunning, at, 0, nil, false
+	job.EarlierRetries, job.Crashes = job.Retries, 0
 	// Only finish sending the result. The result must not change now, so the dead letters wait for the next retry.
 	if sending {
-		j.Phase = PhaseCommitting
+		job.Phase = PhaseCommitting
 		return nil
 	}
-	if !hasProgress && j.Before == nil {
-		j.Skips, j.Breaks, j.Gone = nil, nil, cut.Set{}
+	if !hasProgress && job.Before == nil {
+		job.Skips, job.Breaks, job.Gone = nil, nil, cut.Set{}
 		// Mark the old dead letters as gone, because the new run reports its bad records again.
-		j.Gone.Add(0, j.Letters.Width)
+		job.Gone.Add(0, job.Letters.Width)
 		// Raising Replanned gives the new run a new staging area. An interrupted job reuses its old area, which
 		// was not cleaned up.
 		if !interrupted {
-			j.Replanned++
+			job.Replanned++
 		}
-		j.setPlan(nil)
-		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
+		job.setPlan(nil)
+		job.Phase, job.Fragments, job.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
 	// Skip this for an unfinished retry of an incremental job. That retry only adds rows, so it must not rerun a
 	// whole stage.
-	if j.Retriable() && (committed || !j.RetryAdds()) {
-		j.undoSetAside(committed)
+	if job.Retriable() && (committed || !job.RetryAdds()) {
+		job.undoSetAside(committed)
 	}
-	for n, g := range j.Stages {
-		if plan.HasRecords(j.StagePlan(n)) {
-			g.EarlierBatches = g.Batches
+	for n, stage := range job.Stages {
+		if plan.HasRecords(job.StagePlan(n)) {
+			stage.EarlierBatches = stage.Batches
 		}
 	}
 	return nil
@@ -191,22 +193,22 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 // revise applies the changes that the user has made to the job for a retry. The only change that must be copied
 // into the plan is the number of retries for calls. Changed variables and modules need no copy, because workers
 // read them from the spec.
-func (j *Job) revise(r *facts.Revision) {
+func (job *Job) revise(r *facts.Revision) {
 	if r == nil {
 		return
 	}
-	j.Settings, j.Spec, j.Uploads, j.Uploading = r.Settings, r.Spec, r.Uploads, r.Uploading
-	j.setPlan(j.withCallRetries(j.Plan, r.Retries))
-	if j.Suspended != nil {
-		j.Suspended.Plan = j.withCallRetries(j.Suspended.Plan, r.Retries)
+	job.Settings, job.Spec, job.Uploads, job.Uploading = r.Settings, r.Spec, r.Uploads, r.Uploading
+	job.setPlan(job.withCallRetries(job.Plan, r.Retries))
+	if job.Suspended != nil {
+		job.Suspended.Plan = job.withCallRetries(job.Suspended.Plan, r.Retries)
 	}
 }
 
-func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
+func (job *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 	if p == nil {
 		return nil
 	}
-	limits := j.StepLimits()
+	limits := job.StepLimits()
 	revised := func(s *workpb.StagePlan) *workpb.StagePlan {
 		if s.Calls != nil {
 			s = plan.Copy(s)
@@ -227,14 +229,14 @@ func (s *State) supersede(by *Job, repairs bool) {
 	if by.Settings.Identity.GetOutput() == 0 && !by.Incremental() {
 		return
 	}
-	for _, j := range s.Jobs {
+	for _, job := range s.Jobs {
 		// Each user has separate bookmarks, so a commit can't supersede another user's job that has a bookmark.
-		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 {
+		if job.Settings.User != by.Settings.User && job.Settings.Identity.GetBookmark() != 0 {
 			continue
 		}
-		later := by.ID > j.ID && !repairs
-		if j.SupersededBy == 0 && j.mayRun() && jobspec.Supersedes(by.Settings.Identity, j.Settings.Identity, later, len(j.Commits) > 0) {
-			j.SupersededBy = by.ID
+		later := by.ID > job.ID && !repairs
+		if job.SupersededBy == 0 && job.mayRun() && jobspec.Supersedes(by.Settings.Identity, job.Settings.Identity, later, len(job.Commits) > 0) {
+			job.SupersededBy = by.ID
 		}
 	}
 	by.SupersededBy = 0
@@ -242,21 +244,21 @@ func (s *State) supersede(by *Job, repairs bool) {
 
 // LostOnlyAttempt reports whether the job has failed because a batch was interrupted, and that batch allowed no
 // retries.
-func (j *Job) LostOnlyAttempt() bool {
-	return j.Fault.GetClass() == plan.ClassExpired && slices.ContainsFunc(j.Plan.GetStages(), func(s *workpb.StagePlan) bool {
-		return plan.RunsUsersCode(s) && j.MaxAttempts(j.StepLimits().OfBatches(s)) == 1
+func (job *Job) LostOnlyAttempt() bool {
+	return job.Fault.GetClass() == plan.ClassExpired && slices.ContainsFunc(job.Plan.GetStages(), func(s *workpb.StagePlan) bool {
+		return plan.RunsUsersCode(s) && job.MaxAttempts(job.StepLimits().OfBatches(s)) == 1
 	})
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. This is normally stage 1. But if the first
 // stage with set-aside records reads the records of earlier stages (plan.OverRecords), the retry starts at that
 // stage. This avoids repeating the stage's successful calls.
-func (j *Job) retryFrom(stages []*Stage) int {
-	for n, end := 1, min(len(stages), j.firstVarying()); n < end; n++ {
+func (job *Job) retryFrom(stages []*Stage) int {
+	for n, end := 1, min(len(stages), job.firstVarying()); n < end; n++ {
 		if stages[n].Aside.Size == 0 {
 			continue
 		}
-		if plan.OverRecords(j.StagePlan(n)) {
+		if plan.OverRecords(job.StagePlan(n)) {
 			return n
 		}
 		break
@@ -266,35 +268,35 @@ func (j *Job) retryFrom(stages []*Stage) int {
 
 // RedoesStage reports whether the running retry of a done job recomputes a whole stage, because that stage's input
 // has changed.
-func (j *Job) RedoesStage(stage int) bool {
-	if j.Before == nil || j.RetryAdds() {
+func (job *Job) RedoesStage(index int) bool {
+	if job.Before == nil || job.RetryAdds() {
 		return false
 	}
-	return redoes(j.Plan, stage, j.retryFrom(j.Before.Stages))
+	return redoes(job.Plan, index, job.retryFrom(job.Before.Stages))
 }
 
 // redoes reports whether a retry of dead letters reruns all of a stage. The argument from is the first stage that
 // the retry runs.
-func redoes(p *workpb.Plan, stage, from int) bool {
-	for stage > from && p.Stages[stage-2].Feeds {
-		stage--
+func redoes(p *workpb.Plan, index, from int) bool {
+	for index > from && p.Stages[index-2].Feeds {
+		index--
 	}
-	return stage > from && !reusable(p.Stages[stage-1])
+	return index > from && !reusable(p.Stages[index-1])
 }
 
 // RedoneCalls finds out whether a retry of dead letters repeats calls that have already succeeded. It returns the
 // last stage whose calls are repeated, or 0 if there is none. The answer applies to the running retry, or else to
 // the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records that
 // the retry recovers.
-func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
-	p, stages := j.Plan, j.Stages
-	if j.Before != nil {
-		p, stages = j.Before.Plan, j.Before.Stages
+func (job *Job) RedoneCalls() (index int, onlyGrows bool) {
+	p, stages := job.Plan, job.Stages
+	if job.Before != nil {
+		p, stages = job.Before.Plan, job.Before.Stages
 	}
-	if j.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasAside) {
+	if job.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasAside) {
 		return 0, false
 	}
-	for n, from := len(stages)-1, j.retryFrom(stages); n > from; n-- {
+	for n, from := len(stages)-1, job.retryFrom(stages); n > from; n-- {
 		if plan.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].Aside.Size {
 			return n, n == from+1 && p.Stages[from-1].PrefixLimit == nil
 		}
@@ -305,54 +307,54 @@ func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
 // undoSetAside prepares a retry of dead letters. In each scanning stage, it marks the set-aside ranges as not
 // done. Stages that depend on other stages are reset, and run again in full. If the job has committed, it is also
 // planned again, so that it gets a new staging area.
-func (j *Job) undoSetAside(committed bool) {
-	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
-	from := j.retryFrom(old)
-	j.setPlan(plan.AsPlanned(j.Plan))
-	j.Stages = []*Stage{old[0]}
-	j.addStages()
+func (job *Job) undoSetAside(committed bool) {
+	old, whole, gone := slices.Clone(job.Stages), job.Combines(), slices.Clone(job.Broken.List)
+	from := job.retryFrom(old)
+	job.setPlan(plan.AsPlanned(job.Plan))
+	job.Stages = []*Stage{old[0]}
+	job.addStages()
 	continued := 0 // the latest stage that keeps its finished batches
-	for n, end := 1, j.firstVarying(); n < min(len(old), len(j.Stages)); n++ {
-		switch s := j.StagePlan(n); {
-		case j.RetryAdds() && j.runsOnlyAside(n, from):
-			j.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
+	for n, end := 1, job.firstVarying(); n < min(len(old), len(job.Stages)); n++ {
+		switch s := job.StagePlan(n); {
+		case job.RetryAdds() && job.runsOnlyAside(n, from):
+			job.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
 		case n < from:
-			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
+			job.Stages[n], old[n] = old[n].undo(false), &Stage{}
 		// The retry doesn't read this stage's bad records again, so keep their count and their dead letters.
-		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n):
-			g := j.Stages[n]
-			g.Sum, g.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
-			g.Letters.List, old[n] = slices.Clone(g.Letters.List), &Stage{}
+		case job.RetryAdds() && plan.OverRecords(s) && !job.readsTotals(n):
+			stage := job.Stages[n]
+			stage.Sum, stage.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
+			stage.Letters.List, old[n] = slices.Clone(stage.Letters.List), &Stage{}
 		case n >= end, old[n].Dropped:
-		case reusable(s), n == from, j.IsFed(n) && continued == n-1:
+		case reusable(s), n == from, job.IsFed(n) && continued == n-1:
 			continued = n
-			j.Stages[n] = old[n].undo(committed && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
+			job.Stages[n] = old[n].undo(committed && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}
-	j.markGrowing()
+	job.markGrowing()
 	// The stages that remain in old run again in full. Drop their dead letters, because they will report their bad
 	// records again.
-	for _, g := range old {
-		gone = append(gone, g.Letters.List...)
+	for _, stage := range old {
+		gone = append(gone, stage.Letters.List...)
 	}
 	if committed {
-		j.Stages[0] = &Stage{Width: 1, HandedOut: 1}
+		job.Stages[0] = &Stage{Width: 1, HandedOut: 1}
 	}
-	j.Breaks, j.Gone.List = nil, slices.Clone(j.Gone.List)
+	job.Breaks, job.Gone.List = nil, slices.Clone(job.Gone.List)
 	for _, x := range gone {
-		j.Gone.Add(x.From, x.To)
+		job.Gone.Add(x.From, x.To)
 	}
 }
 
 // undo returns a copy of the stage in which the set-aside ranges are not done. If the argument committed is true,
 // the copy also omits the outputs of the other ranges.
-func (g *Stage) undo(committed bool) *Stage {
-	again := *g
+func (stage *Stage) undo(committed bool) *Stage {
+	again := *stage
 	again.Done, again.Aside, again.AsideSum = cut.Spans[*workpb.Output]{}, cut.Set{}, nil
-	again.Letters.List, again.Queue.List = slices.Clone(g.Letters.List), slices.Clone(g.Queue.List)
+	again.Letters.List, again.Queue.List = slices.Clone(stage.Letters.List), slices.Clone(stage.Queue.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
-	again.Sum = plan.Minus(g.Sum, g.AsideSum)
+	again.Sum = plan.Minus(stage.Sum, stage.AsideSum)
 	if again.Sum != nil {
 		// Remove the hints about the failed program runs, because these runs are now retried.
 		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
@@ -362,9 +364,9 @@ func (g *Stage) undo(committed bool) *Stage {
 	if committed && again.Sum.GetFilesOut() > 0 {
 		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0
 	}
-	for _, x := range g.Done.List {
+	for _, x := range stage.Done.List {
 		switch {
-		case g.Aside.Overlaps(x.From, x.To):
+		case stage.Aside.Overlaps(x.From, x.To):
 		case committed:
 			again.insert(x.From, x.To, nil)
 		default:
@@ -376,93 +378,95 @@ func (g *Stage) undo(committed bool) *Stage {
 
 // restore undoes a failed retry of dead letters, and returns the job to its earlier result. The job keeps only the
 // error and the end time of the retry.
-func (j *Job) restore() {
-	b := j.Before
-	j.Phase, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Plan, b.Gone, b.Breaks
-	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
-	j.Stages = b.Stages
-	j.Gone.List = slices.Clone(j.Gone.List)
-	j.Gone.Add(b.Width, j.Letters.Width) // discard the dead letters that the failed retry has added
+func (job *Job) restore() {
+	b := job.Before
+	job.Phase, job.Plan, job.Gone, job.Breaks = PhaseDone, b.Plan, b.Gone, b.Breaks
+	job.Rested, job.Pauses = b.Rested+job.Ended.Sub(b.Ended), b.Pauses
+	job.Stages = b.Stages
+	job.Gone.List = slices.Clone(job.Gone.List)
+	job.Gone.Add(b.Width, job.Letters.Width) // discard the dead letters that the failed retry has added
 }
 
 // HasEarlierResult reports whether the job's latest retry has failed or was cancelled, so that the job has
 // returned to its earlier result.
-func (j *Job) HasEarlierResult() bool { return j.Phase == PhaseDone && j.Fault != nil }
+func (job *Job) HasEarlierResult() bool { return job.Phase == PhaseDone && job.Fault != nil }
 
 // HasBadRecords reports whether any stage has set records aside.
-func (j *Job) HasBadRecords() bool {
-	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
+func (job *Job) HasBadRecords() bool {
+	return slices.ContainsFunc(job.Stages, func(stage *Stage) bool { return stage != nil && stage.Total().Sum.GetRecordsSkipped() > 0 })
 }
 
 // LeavesInput reports whether the job has skipped input that needs a decision from the user, such as files that
 // have changed since the bookmark's last run.
-func (j *Job) LeavesInput() bool { return j.Plan.GetLeavesInput() && !j.PlanOnly }
+func (job *Job) LeavesInput() bool { return job.Plan.GetLeavesInput() && !job.PlanOnly }
 
 // PublicState returns the job's state as clients see it. It can differ from the phase: a job in PhaseDone has a
 // result, but may be shown as partial, failed or cancelled.
-func (j *Job) PublicState() pb.JobState {
+func (job *Job) PublicState() pb.JobState {
 	switch {
-	case j.HasEarlierResult() && j.Fault.Class == plan.ClassCancelled:
+	case job.HasEarlierResult() && job.Fault.Class == plan.ClassCancelled:
 		return pb.JobState_JOB_STATE_CANCELLED
-	case j.HasEarlierResult():
+	case job.HasEarlierResult():
 		return pb.JobState_JOB_STATE_FAILED
-	case j.Phase == PhaseDone && (j.HasBadRecords() || j.LeavesInput()):
+	case job.Phase == PhaseDone && (job.HasBadRecords() || job.LeavesInput()):
 		return pb.JobState_JOB_STATE_PARTIAL
 	}
-	return pb.JobState(j.Phase)
+	return pb.JobState(job.Phase)
 }
 
 // Began is when a job was submitted, or last reopened.
-func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
+func (job *Job) Began() plan.Time { return max(job.Submitted, job.Reopened) }
 
 // SamePlan reports whether a new plan p has the same source and stages as the job's plan. As a side effect, it
 // removes any files from p that have appeared since the job was first planned. If p uses a file list, the planner
 // has already removed such files.
-func (j *Job) SamePlan(p *workpb.Plan) bool {
-	if list := j.Plan.FileList; list != nil {
-		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(j.Plan, p)
+func (job *Job) SamePlan(p *workpb.Plan) bool {
+	if list := job.Plan.FileList; list != nil {
+		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(job.Plan, p)
 	}
-	had := j.Plan.Fragments
+	had := job.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *workpb.Fragment) bool {
-		if len(had) == 0 || !j.sameFile(f, had[0]) {
+		if len(had) == 0 || !job.sameFile(f, had[0]) {
 			return true
 		}
 		had = had[1:]
 		return false
 	})
-	return len(had) == 0 && plan.SameGraph(j.Plan, p)
+	return len(had) == 0 && plan.SameGraph(job.Plan, p)
 }
 
 // sameFile reports whether a fragment in a new plan is the same file as a fragment in the earlier plan. For an
 // incremental job it ignores the path: the planner identifies files by their content, so a file may have been
 // renamed. For a stage that runs a program it compares only the path: the user may have corrected a file after a
 // failed run, and the worker checks that case.
-func (j *Job) sameFile(now, before *workpb.Fragment) bool {
-	if j.Incremental() {
+func (job *Job) sameFile(now, before *workpb.Fragment) bool {
+	if job.Incremental() {
 		now = plan.Copy(now)
 		now.Path = before.Path
-	} else if j.StagePlan(1).Runs != nil {
+	} else if job.StagePlan(1).Runs != nil {
 		return now.Path == before.Path
 	}
 	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))
 }
 
 // LettersDropped reports whether the job had dead letters, and all of them were dropped.
-func (j *Job) LettersDropped() bool { return j.Letters.Width > 0 && len(j.Letters.Done.List) == 0 }
+func (job *Job) LettersDropped() bool {
+	return job.Letters.Width > 0 && len(job.Letters.Done.List) == 0
+}
 
 // dropLetters forgets all dead letters. Their positions are not reused, because some of the letters may still be
 // on their way to the store.
-func (j *Job) dropLetters() error {
-	n := j.Letters.Width
-	j.Letters, j.Broken, j.Gone, j.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil
-	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
-		for i, g := range j.Stages {
-			g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
-			if !j.AwaitsClient(i) || j.Phase != PhaseDone {
-				g.dropOutputs()
+func (job *Job) dropLetters() error {
+	n := job.Letters.Width
+	job.Letters, job.Broken, job.Gone, job.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil
+	if job.Phase.Over() && !job.Resumable && job.Plan != nil {
+		for i, stage := range job.Stages {
+			stage.Aside, stage.PastRounds.AsideSum = cut.Set{}, nil
+			if !job.AwaitsClient(i) || job.Phase != PhaseDone {
+				stage.dropOutputs()
 			}
 		}
-		j.setPlan(j.Plan) // trims the plan, because the job can't run again
+		job.setPlan(job.Plan) // trims the plan, because the job can't run again
 	}
 	return nil
 }

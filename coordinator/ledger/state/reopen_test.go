@@ -14,9 +14,9 @@ import (
 func TestRetryKeepsEarlierResults(t *testing.T) {
 	const object = "result"
 	stageWith := func(object string) *Stage {
-		g := &Stage{Width: 1}
-		g.Done.Put(0, 1, &workpb.Output{Object: object})
-		return g
+		stage := &Stage{Width: 1}
+		stage.Done.Put(0, 1, &workpb.Output{Object: object})
+		return stage
 	}
 	s := New()
 	s.jobs[1] = &Job{ID: 1, Stages: []*Stage{{Width: 1}}}
@@ -36,7 +36,7 @@ func TestObjectsOfADoneJob(t *testing.T) {
 	scan, result := &Stage{Width: 2}, &Stage{Width: 1}
 	scan.Done.Put(0, 1, &workpb.Output{Object: "scan"})
 	result.Done.Put(0, 1, &workpb.Output{Object: "result"})
-	j := &Job{
+	job := &Job{
 		ID: 1, Phase: PhaseDone, Settings: &facts.Settings{Overflow: &facts.StoredSpec{Sha256: make([]byte, 32)}},
 		Plan: &workpb.Plan{
 			FileList: &workpb.FileList{Object: "list"},
@@ -47,14 +47,14 @@ func TestObjectsOfADoneJob(t *testing.T) {
 	check := func(want ...string) {
 		t.Helper()
 		var got []string
-		for o := range j.Objects() {
+		for o := range job.Objects() {
 			got = append(got, o.Object)
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("got the objects %v, want %v", got, want)
 		}
 	}
-	check(j.StoredSpec().Object, "list", "result")
+	check(job.StoredSpec().Object, "list", "result")
 	scan.Aside.Add(1, 2)
-	check(j.StoredSpec().Object, "list", "scan", "result")
+	check(job.StoredSpec().Object, "list", "scan", "result")
 }

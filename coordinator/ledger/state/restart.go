@@ -12,16 +12,16 @@ import (
 // MayRestart reports whether the job can start again with wider column types, now or in a later stage. A job can
 // restart only once, and only a scanning stage can cause the restart. A restart is also impossible if a client has
 // already received rows, and can't discard them.
-func (j *Job) MayRestart() bool {
+func (job *Job) MayRestart() bool {
 	// A retry of dead letters can't restart the job, because the column types of the existing result must not
 	// change.
-	firstRun := j.RestartedBy == nil && j.Before == nil
-	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
+	firstRun := job.RestartedBy == nil && job.Before == nil
+	if !job.Settings.Restartable || !firstRun || job.Phase != PhaseRunning {
 		return false
 	}
-	return j.anyUnfinished(func(stage int, s *workpb.StagePlan) bool {
-		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
-		clientKeepsRows := streamed && !j.Settings.Rereads
+	return job.anyUnfinished(func(index int, s *workpb.StagePlan) bool {
+		streamed := job.Settings.Once && job.ResultStage() == index && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
+		clientKeepsRows := streamed && !job.Settings.Rereads
 		return s.Replans || plan.Scans(s) && !clientKeepsRows
 	})
 }
@@ -29,20 +29,20 @@ func (j *Job) MayRestart() bool {
 // restart replaces the job by a new job that has no plan and no outputs. The new job has the same ID, so it keeps
 // the submission key, the uploads, and the clients that watch or read it. The argument basis becomes Job.Basis,
 // which voids all earlier leases.
-func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
-	widens, hasLost := f.Cause != nil && j.MayRestart(), f.LostHolder != "" && j.HasHolders()
+func (job *Job) restart(f *facts.JobRestarted, basis uint64) error {
+	widens, hasLost := f.Cause != nil && job.MayRestart(), f.LostHolder != "" && job.HasHolders()
 	if widens == hasLost {
-		return fmt.Errorf("job %d starts again, and may not", j.ID)
+		return fmt.Errorf("job %d starts again, and may not", job.ID)
 	}
-	spent := j.Time
+	spent := job.Time
 	spent.Add(plan.SlotTimeOf(f.Time))
 	spent.Useful, spent.Link, spent.Refused = 0, 0, spent.Refused+spent.Useful+spent.Link
-	*j = Job{
-		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
-		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
-		Retries: j.Retries, EarlierRetries: j.Retries, Repeats: j.Repeats, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
-		RestartedBy: cmp.Or(f.Cause, j.RestartedBy), LostHolder: cmp.Or(f.LostHolder, j.LostHolder), RestartedAt: j.Plan.GetSnapshots(),
-		Numbered: f.Numbered, Basis: basis, SupersededBy: j.SupersededBy,
+	*job = Job{
+		ID: job.ID, Key: job.Key, Settings: job.Settings, Spec: job.Spec, Uploads: job.Uploads, Paused: job.Paused,
+		Submitted: job.Submitted, Reopened: job.Reopened, Rested: job.Rested, Pauses: job.Pauses, Replanned: job.Replanned,
+		Retries: job.Retries, EarlierRetries: job.Retries, Repeats: job.Repeats, Time: spent, Reading: job.Reading, LastRead: job.LastRead,
+		RestartedBy: cmp.Or(f.Cause, job.RestartedBy), LostHolder: cmp.Or(f.LostHolder, job.LostHolder), RestartedAt: job.Plan.GetSnapshots(),
+		Numbered: f.Numbered, Basis: basis, SupersededBy: job.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil

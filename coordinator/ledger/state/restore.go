@@ -26,8 +26,8 @@ func Restore(snapshot []byte) (*State, error) {
 	if r.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", r.err)
 	}
-	for _, j := range s.Jobs {
-		s.jobs[j.ID] = j
+	for _, job := range s.Jobs {
+		s.jobs[job.ID] = job
 	}
 	for _, k := range s.Keys {
 		s.keys[keyOf{k.User, k.Name}] = k
@@ -58,7 +58,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		r.err = fmt.Errorf("job %d is incomplete", m.Id)
 		return nil
 	}
-	j := &Job{
+	job := &Job{
 		ID:        plan.JobID(m.Id),
 		Key:       m.Key,
 		Settings:  m.Settings,
@@ -107,8 +107,8 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Reading:  m.Reading,
 		LastRead: plan.Time(m.LastRead),
 	}
-	j.setPlan(m.Plan)
-	return j
+	job.setPlan(m.Plan)
+	return job
 }
 
 func (r *restorer) before(m *facts.Before) *Before {

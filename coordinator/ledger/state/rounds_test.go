@@ -25,21 +25,21 @@ func TestRoundsTakeNoRoom(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	at := func(stage int) plan.Range { return plan.Range{Job: 1, Stage: stage, To: 1} }
-	done := func(stage int, object string) {
-		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(stage).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
+	at := func(index int) plan.Range { return plan.Range{Job: 1, Stage: index, To: 1} }
+	done := func(index int, object string) {
+		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(index).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
 	}
 	apply(&facts.JobAdded{Settings: &facts.Settings{}})
 	apply(&facts.RangeDone{Kind: plan.KindPlan, Range: at(0).Proto(), Plan: p})
 	done(1, "links")
 	done(2, "ranks")
-	j, first := s.Job(1), len(s.Snapshot())
+	job, first := s.Job(1), len(s.Snapshot())
 	for round := 1; round < rounds; round++ {
 		ranks := fmt.Sprint("ranks", round)
 		done(3, ranks)
 		done(4, "")
 		var kept []string
-		for o := range j.Objects() {
+		for o := range job.Objects() {
 			kept = append(kept, o.Object)
 		}
 		if !slices.Equal(kept, []string{"links", ranks}) {
@@ -54,7 +54,7 @@ func TestRoundsTakeNoRoom(t *testing.T) {
 	}
 	done(3, "result")
 	done(4, "")
-	if current, _ := j.Current(); current != 5 || j.Stages[3].Total().Batches != rounds {
-		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, j.Stages[3].Total().Batches, rounds)
+	if current, _ := job.Current(); current != 5 || job.Stages[3].Total().Batches != rounds {
+		t.Errorf("the job is in stage %d after %d rounds, want 5 after %d", current, job.Stages[3].Total().Batches, rounds)
 	}
 }

@@ -169,9 +169,9 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 			b.Fatal(err)
 		}
 	}
-	g := s.Jobs[0].Stages[1]
+	stage := s.Jobs[0].Stages[1]
 	for i := range objects {
-		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &workpb.Output{
+		stage.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &workpb.Output{
 			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
 			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
 		})

@@ -249,7 +249,7 @@ type Failure struct {
 }
 
 // Complete reports whether every position is done.
-func (g *Stage) Complete() bool { return g.Done.Size == g.Width && !g.Growing }
+func (stage *Stage) Complete() bool { return stage.Done.Size == stage.Width && !stage.Growing }
 
 // Term returns the latest term that has begun, or 0 if no term has begun.
 func (s *State) Term() plan.Term {
@@ -283,68 +283,68 @@ func (s *State) HasCordoned(w plan.WorkerID) bool {
 
 // StoredSpec returns a reference to the object that holds the large fields of the job's submission. It returns nil
 // if there is no such object, because Spec and Uploads hold everything.
-func (j *Job) StoredSpec() *workpb.Overflow {
-	o := j.Settings.Overflow
+func (job *Job) StoredSpec() *workpb.Overflow {
+	o := job.Settings.Overflow
 	if o == nil {
 		return nil
 	}
-	return &workpb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
+	return &workpb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(job.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
 }
 
 // MaxBad returns how many bad records the job may set aside.
-func (j *Job) MaxBad() jobspec.MaxBad {
-	return jobspec.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
+func (job *Job) MaxBad() jobspec.MaxBad {
+	return jobspec.MaxBad{Records: job.Settings.MaxBad.GetRecords(), Share: job.Settings.MaxBad.GetShare()}
 }
 
 // mayRun reports whether a batch of the job can still run, because the job is live or a retry can continue it.
 // Once this is false, the job no longer needs its uploads or its full plan.
-func (j *Job) mayRun() bool { return !j.Phase.Over() || j.Resumable || j.Retriable() }
+func (job *Job) mayRun() bool { return !job.Phase.Over() || job.Resumable || job.Retriable() }
 
 // Planned estimates how much memory the job's plan takes, in bytes.
-func (j *Job) Planned() int64 { return j.planBytes }
+func (job *Job) Planned() int64 { return job.planBytes }
 
 // setPlan replaces the job's plan. The plan may be nil. A job that can't run again keeps only the part of the plan
 // that is needed for display.
-func (j *Job) setPlan(p *workpb.Plan) {
-	if p != nil && !j.mayRun() {
+func (job *Job) setPlan(p *workpb.Plan) {
+	if p != nil && !job.mayRun() {
 		p = forDisplay(p)
 	}
 	encoded := plan.Marshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
 	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor())
-	j.Plan, j.planBytes = p, int64(len(encoded))+lists
+	job.Plan, job.planBytes = p, int64(len(encoded))+lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
-		j.planBytes += list.Files * cut.BytesPerFragment
+		job.planBytes += list.Files * cut.BytesPerFragment
 	}
 }
 
 // Current returns the index of the first incomplete stage, and that stage. The stage is nil if all stages are
 // complete.
-func (j *Job) Current() (int, *Stage) {
-	for i, g := range j.Stages {
-		if !g.Complete() {
-			return i, g
+func (job *Job) Current() (int, *Stage) {
+	for i, stage := range job.Stages {
+		if !stage.Complete() {
+			return i, stage
 		}
 	}
-	return len(j.Stages), nil
+	return len(job.Stages), nil
 }
 
 // StagePlan returns a stage's plan, or nil for the planning stage.
-func (j *Job) StagePlan(stage int) *workpb.StagePlan {
-	if stage == 0 {
+func (job *Job) StagePlan(index int) *workpb.StagePlan {
+	if index == 0 {
 		return nil
 	}
-	return j.Plan.Stages[stage-1]
+	return job.Plan.Stages[index-1]
 }
 
 // ResultStage returns the index of the stage whose outputs a client can read. It returns 0 if the job has no plan,
 // or writes its results elsewhere. The index can change as long as MayReplan returns true.
-func (j *Job) ResultStage() int {
-	if j.Plan == nil || j.PlanOnly {
+func (job *Job) ResultStage() int {
+	if job.Plan == nil || job.PlanOnly {
 		return 0
 	}
-	last := len(j.Plan.Stages)
-	if s := j.Plan.Stages[last-1]; s.Commits || s.Cut.GetSerial() {
+	last := len(job.Plan.Stages)
+	if s := job.Plan.Stages[last-1]; s.Commits || s.Cut.GetSerial() {
 		return 0
 	}
 	return last
@@ -353,29 +353,29 @@ func (j *Job) ResultStage() int {
 // Unordered reports whether a client gets a stage's outputs in the order in which they finish. This is never the
 // case with a LIMIT, which may discard outputs. Nor is it the case for a query, whose order may be part of its
 // answer.
-func (j *Job) Unordered(stage int) bool {
-	if !j.Settings.Unordered || stage == 0 || stage != j.ResultStage() {
+func (job *Job) Unordered(index int) bool {
+	if !job.Settings.Unordered || index == 0 || index != job.ResultStage() {
 		return false
 	}
-	s := j.StagePlan(stage)
+	s := job.StagePlan(index)
 	return plan.RunsUsersCode(s) && s.PrefixLimit == nil
 }
 
 // Result returns the stage whose outputs are the result, nil when there is none.
-func (j *Job) Result() *Stage {
-	if i := j.ResultStage(); i > 0 {
-		return j.Stages[i]
+func (job *Job) Result() *Stage {
+	if i := job.ResultStage(); i > 0 {
+		return job.Stages[i]
 	}
 	return nil
 }
 
 // Checkpoint returns a stream's latest checkpoint, which is the last output of its stage. It returns nil if there
 // is none. A job that replaces this job starts from the checkpoint.
-func (j *Job) Checkpoint() *workpb.Output {
-	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.GetSerial() {
+func (job *Job) Checkpoint() *workpb.Output {
+	if job.Plan == nil || job.PlanOnly || !job.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
-	done := j.Stages[1].Done.List
+	done := job.Stages[1].Done.List
 	if len(done) == 0 {
 		return nil
 	}
@@ -384,64 +384,64 @@ func (j *Job) Checkpoint() *workpb.Output {
 
 // Keeps reports which objects an ended job still needs in the store. The first value is true if the job needs its
 // result or its progress. The second value is true if it has dead letters.
-func (j *Job) Keeps() (result, letters bool) {
-	done := j.Phase == PhaseDone && j.ResultStage() > 0 || j.keepsScans()
-	return j.Resumable || j.Suspended != nil || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
+func (job *Job) Keeps() (result, letters bool) {
+	done := job.Phase == PhaseDone && job.ResultStage() > 0 || job.keepsScans()
+	return job.Resumable || job.Suspended != nil || done || job.Checkpoint() != nil, len(job.Letters.Done.List) > 0
 }
 
 // keepsScans reports whether a done job keeps the outputs of its scans. A retry of its dead letters may need to
 // read these outputs, or to combine them with new outputs.
-func (j *Job) keepsScans() bool {
-	if j.Phase != PhaseDone || !j.Retriable() {
+func (job *Job) keepsScans() bool {
+	if job.Phase != PhaseDone || !job.Retriable() {
 		return false
 	}
-	return j.Combines() || j.retryFrom(j.Stages) > 1 || j.Feeds(1)
+	return job.Combines() || job.retryFrom(job.Stages) > 1 || job.Feeds(1)
 }
 
 // keepsOutputs reports whether the store must still have a stage's outputs.
-func (j *Job) keepsOutputs(stage int) bool {
+func (job *Job) keepsOutputs(index int) bool {
 	switch {
-	case j.Stages[stage].Dropped:
+	case job.Stages[index].Dropped:
 		return false
-	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // this job, a retry or a successor may still read the outputs
+	case !job.Phase.Over() || job.Resumable || job.Checkpoint() != nil: // this job, a retry or a successor may still read the outputs
 		return true
-	case j.Phase == PhaseDone && j.AwaitsClient(stage):
+	case job.Phase == PhaseDone && job.AwaitsClient(index):
 		return true
 	}
-	return j.keepsScans() && (j.continues(stage) || stage <= j.retryFrom(j.Stages))
+	return job.keepsScans() && (job.continues(index) || index <= job.retryFrom(job.Stages))
 }
 
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
-func (j *Job) NeedsUploads() bool { return !j.Uploading && j.mayRun() }
+func (job *Job) NeedsUploads() bool { return !job.Uploading && job.mayRun() }
 
 // Objects yields the objects in the store that a job still needs: its spec, its file list, its result, its dead
 // letters, and the inputs of the stages that may still run. It doesn't yield the job's uploads.
-func (j *Job) Objects() iter.Seq[*workpb.Output] {
+func (job *Job) Objects() iter.Seq[*workpb.Output] {
 	return func(yield func(*workpb.Output) bool) {
 		// Any job with a plan keeps its spec, because the job can still be shown and replayed.
-		needsSpec := j.NeedsUploads() || j.Plan != nil
-		if o := j.StoredSpec(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		needsSpec := job.NeedsUploads() || job.Plan != nil
+		if o := job.StoredSpec(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
-		if list := j.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
+		if list := job.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
-		for _, x := range j.Letters.Done.List {
+		for _, x := range job.Letters.Done.List {
 			if x.Value.GetObject() != "" && !yield(x.Value) {
 				return
 			}
 		}
-		for i, g := range slices.Concat(j.Stages, j.Suspended.stages()) {
-			if i < len(j.Stages) && !j.keepsOutputs(i) {
+		for i, stage := range slices.Concat(job.Stages, job.Suspended.stages()) {
+			if i < len(job.Stages) && !job.keepsOutputs(i) {
 				continue
 			}
-			for _, x := range g.Queue.List {
+			for _, x := range stage.Queue.List {
 				if x.Value.GetObject() != "" && !yield(x.Value) {
 					return
 				}
 			}
-			for _, x := range g.Done.List {
-				consumed := i == j.ResultStage() && x.To <= j.Read
+			for _, x := range stage.Done.List {
+				consumed := i == job.ResultStage() && x.To <= job.Read
 				isStored := x.Value.GetObject() != "" && x.Value.Holder == nil
 				if isStored && !consumed && !yield(x.Value) {
 					return

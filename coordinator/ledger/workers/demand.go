@@ -19,14 +19,14 @@ const (
 )
 
 // Demand returns how urgently the worker needs a lease.
-func (w *Worker) Demand() Demand {
-	able := w.Ready() || w.awaitsTrial()
+func (worker *Worker) Demand() Demand {
+	able := worker.Ready() || worker.awaitsTrial()
 	switch {
-	case !able || w.Credit <= 0:
+	case !able || worker.Credit <= 0:
 		return NoDemand
-	case w.Leases == 0:
+	case worker.Leases == 0:
 		return Idle
-	case w.Taken < w.Slots:
+	case worker.Taken < worker.Slots:
 		return Spare
 	}
 	return Ahead
@@ -34,47 +34,47 @@ func (w *Worker) Demand() Demand {
 
 // awaitsTrial reports whether a quarantined worker may have a trial lease now. It gets only one trial lease at a
 // time.
-func (w *Worker) awaitsTrial() bool {
-	return w.health.trial && w.Leases == 0 && w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
+func (worker *Worker) awaitsTrial() bool {
+	return worker.health.trial && worker.Leases == 0 && worker.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
 }
 
 // Ready reports whether the worker's state allows new leases.
-func (w *Worker) Ready() bool { return w.State() == pb.WorkerState_WORKER_STATE_READY }
+func (worker *Worker) Ready() bool { return worker.State() == pb.WorkerState_WORKER_STATE_READY }
 
 // reindex updates the fleet's counts after a change to a worker. If the worker's demand has changed, reindex moves
 // it to the back of the list for the new demand. An idle worker goes to the front instead if its last batch
 // succeeded, because it is awake and its caches are warm.
-func (f *Fleet) reindex(w *Worker) {
-	able, free := w.Ready(), 0
+func (f *Fleet) reindex(worker *Worker) {
+	able, free := worker.Ready(), 0
 	if able {
-		free = w.Free()
+		free = worker.Free()
 	}
-	if able != w.ready {
-		w.ready = able
+	if able != worker.ready {
+		worker.ready = able
 		f.Version++
 	}
-	f.Free, w.free = f.Free+free-w.free, free
-	h := w.Demand()
-	if w.place != nil {
-		if w.listed == h {
+	f.Free, worker.free = f.Free+free-worker.free, free
+	h := worker.Demand()
+	if worker.place != nil {
+		if worker.listed == h {
 			return
 		}
-		f.byDemand[w.listed].Remove(w.place)
+		f.byDemand[worker.listed].Remove(worker.place)
 	}
-	switch w.listed = h; {
+	switch worker.listed = h; {
 	case h == NoDemand:
-		w.place = nil
-	case h == Idle && w.Done > 0 && w.health.streak == 0:
-		w.place = f.byDemand[h].PushFront(w)
+		worker.place = nil
+	case h == Idle && worker.Done > 0 && worker.health.streak == 0:
+		worker.place = f.byDemand[h].PushFront(worker)
 	default:
-		w.place = f.byDemand[h].PushBack(w)
+		worker.place = f.byDemand[h].PushBack(worker)
 	}
 }
 
 // MoveToBack puts a worker behind the others with the same demand.
-func (f *Fleet) MoveToBack(w *Worker) {
-	if w.place != nil {
-		f.byDemand[w.listed].MoveToBack(w.place)
+func (f *Fleet) MoveToBack(worker *Worker) {
+	if worker.place != nil {
+		f.byDemand[worker.listed].MoveToBack(worker.place)
 	}
 }
 

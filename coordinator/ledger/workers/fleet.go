@@ -97,10 +97,10 @@ type Crash struct {
 	Deliberate bool
 }
 
-// ReplacedBy reports whether the process that sent h was started to replace w's process after a crash. It tells
+// ReplacedBy reports whether the process that sent h was started to replace the worker's process after a crash. It tells
 // which process is newer by comparing their crash counts, because clocks can be set back.
-func (w *Worker) ReplacedBy(h Hello) bool {
-	return h.Supervisor != 0 && h.Supervisor == w.Supervisor && h.Crash.Count > w.Crash.Count
+func (worker *Worker) ReplacedBy(h Hello) bool {
+	return h.Supervisor != 0 && h.Supervisor == worker.Supervisor && h.Crash.Count > worker.Crash.Count
 }
 
 // Refusal is why a session is refused.
@@ -121,8 +121,8 @@ func (f *Fleet) Get(id plan.WorkerID) *Worker { return f.workers[id] }
 // Of returns the worker with the given ID, if the given session is that worker's current session. Otherwise it
 // returns nil.
 func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
-	if w := f.workers[id]; w != nil && w.Attached && w.Session == session {
-		return w
+	if worker := f.workers[id]; worker != nil && worker.Attached && worker.Session == session {
+		return worker
 	}
 	return nil
 }
@@ -134,8 +134,8 @@ func (f *Fleet) All() []*Worker {
 
 // Some reports whether any worker satisfies a condition.
 func (f *Fleet) Some(is func(*Worker) bool) bool {
-	for _, w := range f.workers { // map order doesn't affect the answer
-		if is(w) {
+	for _, worker := range f.workers { // map order doesn't affect the answer
+		if is(worker) {
 			return true
 		}
 	}
@@ -147,71 +147,71 @@ func (f *Fleet) Attached() int { return f.attached }
 
 // add returns a worker, and creates it if it is unknown.
 func (f *Fleet) add(id plan.WorkerID) *Worker {
-	w := f.workers[id]
-	if w == nil {
-		w = &Worker{Hello: Hello{Worker: id}, Speed: 1}
-		f.workers[id] = w
+	worker := f.workers[id]
+	if worker == nil {
+		worker = &Worker{Hello: Hello{Worker: id}, Speed: 1}
+		f.workers[id] = worker
 	}
-	return w
+	return worker
 }
 
 // Expect adds a worker that was attached to the previous leader, and that may reconnect.
 func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
-	w := f.add(id)
-	w.Expected, w.AwaySince = true, at
+	worker := f.add(id)
+	worker.Expected, worker.AwaySince = true, at
 }
 
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
 func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, string) {
-	w := f.workers[h.Worker]
-	restarted := w != nil && w.ReplacedBy(h)
-	contested := w != nil && !restarted
+	worker := f.workers[h.Worker]
+	restarted := worker != nil && worker.ReplacedBy(h)
+	contested := worker != nil && !restarted
 	switch {
-	case contested && f.nameTaken(w, h.Incarnation, at):
+	case contested && f.nameTaken(worker, h.Incarnation, at):
 		return nil, RefusedTaken, "another process of that name is alive"
-	case contested && w.supersedes(h, at):
+	case contested && worker.supersedes(h, at):
 		return nil, RefusedStale, "the worker has a later session"
-	case (w == nil || !w.Attached) && f.attached >= f.cfg.MaxWorkers:
+	case (worker == nil || !worker.Attached) && f.attached >= f.cfg.MaxWorkers:
 		return nil, RefusedFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attached)
 	}
-	w = f.add(h.Worker)
-	if !w.Attached {
+	worker = f.add(h.Worker)
+	if !worker.Attached {
 		f.attached++
 	}
-	if w.Incarnation != h.Incarnation {
-		w.opinion, w.doubt = w.rumour.of(h.Incarnation), doubt{}
+	if worker.Incarnation != h.Incarnation {
+		worker.opinion, worker.doubt = worker.rumour.of(h.Incarnation), doubt{}
 	}
-	w.doubt.since = 0
+	worker.doubt.since = 0
 	// A new process starts with a clean record. But a restart after a crash doesn't end a quarantine or an
 	// operator's drain.
-	if w.Incarnation != h.Incarnation && !restarted {
-		w.health, w.DrainBy = health{}, 0
+	if worker.Incarnation != h.Incarnation && !restarted {
+		worker.health, worker.DrainBy = health{}, 0
 	}
-	if w.rumour.incarnation <= h.Incarnation {
-		w.rumour = rumour{}
+	if worker.rumour.incarnation <= h.Incarnation {
+		worker.rumour = rumour{}
 	}
-	w.setEnd(h, at)
-	w.Hello, w.Cordoned = h, cordoned
-	w.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
-	w.Attached, w.Expected, w.Draining, w.silent, w.portClosed = true, true, w.DrainBy > 0, false, false
-	w.AttachedAt, w.Heard, w.Renewed = at, at, at
-	w.Credit, w.Heartbeat = 0, f.heartbeat()
+	worker.setEnd(h, at)
+	worker.Hello, worker.Cordoned = h, cordoned
+	worker.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
+	worker.Attached, worker.Expected, worker.Draining, worker.silent, worker.portClosed = true, true, worker.DrainBy > 0, false, false
+	worker.AttachedAt, worker.Heard, worker.Renewed = at, at, at
+	worker.Credit, worker.Heartbeat = 0, f.heartbeat()
 	f.Version++
-	f.reindex(w)
-	return w, Accepted, ""
+	f.reindex(worker)
+	return worker, Accepted, ""
 }
 
 // setEnd records when the worker's allocation ends. It is called at the start of a session, and sets Until and
 // Life.
-func (w *Worker) setEnd(h Hello, at plan.Time) {
+func (worker *Worker) setEnd(h Hello, at plan.Time) {
 	if h.TimeLeft == 0 {
-		w.Until, w.Life = 0, 0
+		worker.Until, worker.Life = 0, 0
 		return
 	}
-	w.Until = at.Add(h.TimeLeft)
-	replaces := w.Session != 0 && w.Incarnation != h.Incarnation && !w.ReplacedBy(h)
-	if replaces || !w.Expected {
-		w.Life = h.TimeLeft
+	worker.Until = at.Add(h.TimeLeft)
+	replaces := worker.Session != 0 && worker.Incarnation != h.Incarnation && !worker.ReplacedBy(h)
+	if replaces || !worker.Expected {
+		worker.Life = h.TimeLeft
 	}
 }
 
@@ -219,22 +219,22 @@ func (w *Worker) setEnd(h Hello, at plan.Time) {
 // different processes are not reliably ordered: each process derives them from the clock when it starts, and
 // clocks can be set back. So a higher number from another process wins only while that process is still attached
 // and sending messages.
-func (w *Worker) supersedes(h Hello, at plan.Time) bool {
-	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.silentAt()) {
-		return h.Session == w.Session
+func (worker *Worker) supersedes(h Hello, at plan.Time) bool {
+	if h.Incarnation != worker.Incarnation && (!worker.Attached || at >= worker.silentAt()) {
+		return h.Session == worker.Session
 	}
-	return h.Session <= w.Session
+	return h.Session <= worker.Session
 }
 
 // nameTaken reports whether another live process is using the worker's name. The name becomes free when that
 // process leaves, or shows a sign of death.
-func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
-	other := w.Session != 0 && w.Incarnation != incarnation
-	shutDown := w.Draining && !w.Attached
-	if !other || shutDown || w.reportedDead() {
+func (f *Fleet) nameTaken(worker *Worker, incarnation uint64, at plan.Time) bool {
+	other := worker.Session != 0 && worker.Incarnation != incarnation
+	shutDown := worker.Draining && !worker.Attached
+	if !other || shutDown || worker.reportedDead() {
 		return false
 	}
-	return at < w.silentAt()
+	return at < worker.silentAt()
 }
 
 // heartbeat returns the heartbeat interval for a worker that attaches now. The interval grows with the fleet, so
@@ -246,19 +246,19 @@ func (f *Fleet) heartbeat() time.Duration {
 }
 
 // Detach ends a worker's session.
-func (f *Fleet) Detach(w *Worker, at plan.Time) {
-	w.Attached, w.AwaySince, w.Credit = false, at, 0
+func (f *Fleet) Detach(worker *Worker, at plan.Time) {
+	worker.Attached, worker.AwaySince, worker.Credit = false, at, 0
 	f.attached--
-	f.reindex(w)
+	f.reindex(worker)
 }
 
 // Forget removes a worker that is not expected back. If gossip has reported another live process with the same
 // name, Forget keeps that report.
-func (f *Fleet) Forget(w *Worker) {
-	delete(f.workers, w.Worker)
-	delete(f.failing, w)
-	if w.rumour.alive() {
-		f.add(w.Worker).rumour = w.rumour
+func (f *Fleet) Forget(worker *Worker) {
+	delete(f.workers, worker.Worker)
+	delete(f.failing, worker)
+	if worker.rumour.alive() {
+		f.add(worker.Worker).rumour = worker.rumour
 	}
 	f.Version++
 }
@@ -266,24 +266,24 @@ func (f *Fleet) Forget(w *Worker) {
 // Gossiped records what gossip reports about a worker's process. If that process is the one that attached most
 // recently under the worker's name, Gossiped returns the worker. Otherwise it returns nil.
 func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinion) *Worker {
-	w := f.workers[id]
-	if w == nil {
+	worker := f.workers[id]
+	if worker == nil {
 		if meansDead(o) || len(f.workers) >= 2*f.cfg.MaxWorkers {
 			return nil
 		}
-		w = f.add(id)
+		worker = f.add(id)
 	}
-	if w.Session != 0 && incarnation == w.Incarnation {
-		if !w.doubt.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
-			w.opinion = o
+	if worker.Session != 0 && incarnation == worker.Incarnation {
+		if !worker.doubt.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+			worker.opinion = o
 		}
-		f.reindex(w)
-		return w
+		f.reindex(worker)
+		return worker
 	}
-	if incarnation >= w.rumour.incarnation {
-		w.rumour = rumour{incarnation, o}
+	if incarnation >= worker.rumour.incarnation {
+		worker.rumour = rumour{incarnation, o}
 	}
-	if w.Session == 0 && !w.Expected && !w.rumour.alive() {
+	if worker.Session == 0 && !worker.Expected && !worker.rumour.alive() {
 		delete(f.workers, id)
 	}
 	return nil

@@ -83,69 +83,69 @@ func (r rumour) of(incarnation uint64) pb.GossipOpinion {
 }
 
 // State returns the worker's availability. If several states apply, it returns the first one in the switch below.
-func (w *Worker) State() pb.WorkerState {
+func (worker *Worker) State() pb.WorkerState {
 	switch {
-	case w.Session == 0 && !w.Expected && w.rumour.alive():
+	case worker.Session == 0 && !worker.Expected && worker.rumour.alive():
 		return pb.WorkerState_WORKER_STATE_UNATTACHED
-	case !w.Attached:
+	case !worker.Attached:
 		return pb.WorkerState_WORKER_STATE_AWAY
-	case w.Draining:
+	case worker.Draining:
 		return pb.WorkerState_WORKER_STATE_DRAINING
-	case w.Cordoned:
+	case worker.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case w.silent || w.doubted():
+	case worker.silent || worker.doubted():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
-	case w.health.quarantined:
+	case worker.health.quarantined:
 		return pb.WorkerState_WORKER_STATE_QUARANTINED
 	}
 	return pb.WorkerState_WORKER_STATE_READY
 }
 
 // silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
-func (w *Worker) silentAt() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
+func (worker *Worker) silentAt() plan.Time { return worker.Heard.Add(3 * worker.Heartbeat) }
 
 // Dead reports whether the worker shows both signs of death.
-func (w *Worker) Dead(at plan.Time) bool {
-	return w.reportedDead() && (!w.Attached || at >= w.silentAt()) && !w.mayRestart()
+func (worker *Worker) Dead(at plan.Time) bool {
+	return worker.reportedDead() && (!worker.Attached || at >= worker.silentAt()) && !worker.mayRestart()
 }
 
 // mayRestart reports whether the worker's supervisor may be replacing a crashed process. In that case, gossip's
 // verdict is about the old process only. The new process may still attach and report the crash.
-func (w *Worker) mayRestart() bool {
-	gone := w.portClosed || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT
-	return w.Supervisor != 0 && !w.Attached && !gone
+func (worker *Worker) mayRestart() bool {
+	gone := worker.portClosed || worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+	return worker.Supervisor != 0 && !worker.Attached && !gone
 }
 
 // reportedDead reports whether gossip calls the worker dead, or its port is closed. This is the sign of death that
 // doesn't depend on its session.
-func (w *Worker) reportedDead() bool { return meansDead(w.Opinion()) || w.portClosed }
+func (worker *Worker) reportedDead() bool { return meansDead(worker.Opinion()) || worker.portClosed }
 
 // Left reports whether the worker announced its shutdown and is gone.
-func (w *Worker) Left() bool {
+func (worker *Worker) Left() bool {
 	// Without gossip, there is no port to probe, so nothing confirms that a draining worker has exited. Assume
 	// that it has, because forgetting a live worker is usually harmless. The exceptions are a worker with leases,
 	// and a worker that may have missed an operator's order to drain.
-	unwatched := w.opinion == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.Leases == 0 && w.DrainBy == 0
-	exited := w.Draining && (w.portClosed || unwatched)
-	return !w.Attached && (exited || w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+	unwatched := worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && worker.Leases == 0 && worker.DrainBy == 0
+	exited := worker.Draining && (worker.portClosed || unwatched)
+	return !worker.Attached && (exited || worker.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 }
 
 // RecheckAt returns when to check again whether the worker is dead. If gossip reports an attached worker as dead,
 // that is the time at which its session would count as silent. For all other workers, RecheckAt returns Never.
-func (w *Worker) RecheckAt() plan.Time {
-	if w.Attached && meansDead(w.opinion) {
-		return w.silentAt()
+func (worker *Worker) RecheckAt() plan.Time {
+	if worker.Attached && meansDead(worker.opinion) {
+		return worker.silentAt()
 	}
 	return plan.Never
 }
 
 // Hear records a message from a worker.
-func (f *Fleet) Hear(w *Worker, at plan.Time) {
-	w.Heard = at
-	f.weighDoubt(w)
-	if w.silent {
-		w.silent = false
-		f.reindex(w)
+func (f *Fleet) Hear(worker *Worker, at plan.Time) {
+	worker.Heard = at
+	f.weighDoubt(worker)
+	if worker.silent {
+		worker.silent = false
+		f.reindex(worker)
 	}
 }
 
@@ -159,102 +159,102 @@ type doubt struct {
 // weighDoubt overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
 // lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
 // get no leases.
-func (f *Fleet) weighDoubt(w *Worker) {
+func (f *Fleet) weighDoubt(worker *Worker) {
 	switch {
-	case w.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
-		w.doubt.since = 0
-	case w.doubt.since == 0:
-		w.doubt.since = w.Heard
-	case w.Heard >= w.doubt.since.Add(f.cfg.Lease):
-		w.opinion, w.doubt.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
-		f.reindex(w)
+	case worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
+		worker.doubt.since = 0
+	case worker.doubt.since == 0:
+		worker.doubt.since = worker.Heard
+	case worker.Heard >= worker.doubt.since.Add(f.cfg.Lease):
+		worker.opinion, worker.doubt.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
+		f.reindex(worker)
 	}
 }
 
 // Silence records that a lease expired. The worker gets no leases until its next message.
-func (f *Fleet) Silence(w *Worker) {
-	w.silent = true
-	f.reindex(w)
+func (f *Fleet) Silence(worker *Worker) {
+	worker.silent = true
+	f.reindex(worker)
 }
 
 // MarkPortClosed records that a worker's address refused a connection after its session broke.
-func (f *Fleet) MarkPortClosed(w *Worker) { w.portClosed = true }
+func (f *Fleet) MarkPortClosed(worker *Worker) { worker.portClosed = true }
 
 // Cordon stops or resumes new leases for a worker.
-func (f *Fleet) Cordon(w *Worker, cordoned bool) {
-	w.Cordoned = cordoned
-	f.reindex(w)
+func (f *Fleet) Cordon(worker *Worker, cordoned bool) {
+	worker.Cordoned = cordoned
+	f.reindex(worker)
 }
 
 // Drain stops new leases for a worker that is shutting down.
-func (f *Fleet) Drain(w *Worker) {
-	w.Draining = true
-	f.reindex(w)
+func (f *Fleet) Drain(worker *Worker) {
+	worker.Draining = true
+	f.reindex(worker)
 }
 
 // AddCredit lets a worker take more leases. It also sets Worker.Ahead, which limits the duration of the leases
 // that may be queued at the worker.
-func (f *Fleet) AddCredit(w *Worker, more int, ahead time.Duration) {
-	w.Credit, w.Ahead = min(w.Credit+more, f.cfg.MaxCredit), ahead
-	f.reindex(w)
+func (f *Fleet) AddCredit(worker *Worker, more int, ahead time.Duration) {
+	worker.Credit, worker.Ahead = min(worker.Credit+more, f.cfg.MaxCredit), ahead
+	f.reindex(worker)
 }
 
 // Take records that a worker has a new lease, which needs the given number of slots.
-func (f *Fleet) Take(w *Worker, slots int) {
-	w.Leases, w.Taken = w.Leases+1, w.Taken+slots
-	f.reindex(w)
+func (f *Fleet) Take(worker *Worker, slots int) {
+	worker.Leases, worker.Taken = worker.Leases+1, worker.Taken+slots
+	f.reindex(worker)
 }
 
 // Return undoes Take.
-func (f *Fleet) Return(w *Worker, slots int) {
-	w.Leases, w.Taken = w.Leases-1, w.Taken-slots
-	if w.Leases < 0 || w.Taken < 0 {
+func (f *Fleet) Return(worker *Worker, slots int) {
+	worker.Leases, worker.Taken = worker.Leases-1, worker.Taken-slots
+	if worker.Leases < 0 || worker.Taken < 0 {
 		panic("workers: a lease ended twice")
 	}
-	f.reindex(w)
+	f.reindex(worker)
 }
 
 // Free returns the worker's number of free slots.
-func (w *Worker) Free() int { return max(w.Slots-w.Taken, 0) }
+func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 
 // LivenessReason explains why a worker is suspected or away.
-func (w *Worker) LivenessReason(at plan.Time) string {
-	doubts := w.doubted()
+func (worker *Worker) LivenessReason(at plan.Time) string {
+	doubts := worker.doubted()
 	switch {
-	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
-		return "it is silent, and " + opinions[w.opinion]
-	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
+	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
+		return "it is silent, and " + opinions[worker.opinion]
+	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
 		return "it is silent: its heartbeats have stopped"
-	case w.Attached:
-		return opinions[w.opinion] + ", but it is connected"
-	case w.Session == 0:
+	case worker.Attached:
+		return opinions[worker.opinion] + ", but it is connected"
+	case worker.Session == 0:
 		return "it has not attached since this coordinator became leader"
-	case w.Draining && w.portClosed:
+	case worker.Draining && worker.portClosed:
 		return "it shut down cleanly"
-	case w.portClosed:
+	case worker.portClosed:
 		return "its connection broke, and its address refuses connections"
 	case doubts:
-		return "its connection broke, and " + opinions[w.opinion]
+		return "its connection broke, and " + opinions[worker.opinion]
 	}
 	return "its connection broke"
 }
 
 // Opinion returns gossip's opinion of a worker.
-func (w *Worker) Opinion() pb.GossipOpinion {
-	if w.Session == 0 {
-		return w.rumour.opinion
+func (worker *Worker) Opinion() pb.GossipOpinion {
+	if worker.Session == 0 {
+		return worker.rumour.opinion
 	}
-	return w.opinion
+	return worker.opinion
 }
 
 // SessionOpinion returns whether the worker seems alive, judging only by its session.
-func (w *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
+func (worker *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 	switch {
-	case w.Session == 0:
+	case worker.Session == 0:
 		return pb.SessionOpinion_SESSION_OPINION_UNSPECIFIED
-	case !w.Attached:
+	case !worker.Attached:
 		return pb.SessionOpinion_SESSION_OPINION_BROKEN
-	case w.silent || at >= w.silentAt():
+	case worker.silent || at >= worker.silentAt():
 		return pb.SessionOpinion_SESSION_OPINION_SILENT
 	}
 	return pb.SessionOpinion_SESSION_OPINION_ALIVE
@@ -272,14 +272,14 @@ type health struct {
 }
 
 // FailingSince returns the time of the worker's first failure since its last success.
-func (w *Worker) FailingSince() plan.Time { return w.health.since }
+func (worker *Worker) FailingSince() plan.Time { return worker.health.since }
 
 // Fail records that a worker has failed a batch. If the worker has failed several batches in a row while other
 // workers succeed, Fail quarantines it and returns true.
-func (f *Fleet) Fail(w *Worker, batch any, othersSucceed bool, at plan.Time) bool {
-	t := &w.health
-	w.Failed++
-	f.failing[w] = true
+func (f *Fleet) Fail(worker *Worker, batch any, othersSucceed bool, at plan.Time) bool {
+	t := &worker.health
+	worker.Failed++
+	f.failing[worker] = true
 	if t.streak++; t.streak == 1 {
 		t.since = at
 	}
@@ -295,52 +295,52 @@ func (f *Fleet) Fail(w *Worker, batch any, othersSucceed bool, at plan.Time) boo
 		t.wait = f.cfg.PauseMin
 	}
 	t.quarantined, t.trial, t.until = true, false, at.Add(t.wait)
-	f.reindex(w)
+	f.reindex(worker)
 	return true
 }
 
 // Excuse records that a worker has failed a batch that had already failed on another worker. The batch is probably
 // at fault, so it no longer counts toward the quarantine of either worker.
-func (f *Fleet) Excuse(w *Worker, batch any) {
-	w.Failed++
+func (f *Fleet) Excuse(worker *Worker, batch any) {
+	worker.Failed++
 	for o := range f.failing {
 		o.health.failed = slices.DeleteFunc(o.health.failed, func(b any) bool { return b == batch })
 	}
 }
 
 // Succeed records a finished batch, and ends any quarantine.
-func (f *Fleet) Succeed(w *Worker) {
-	w.Done++
-	if w.health.streak > 0 || w.health.quarantined {
-		w.health = health{}
-		delete(f.failing, w)
-		f.reindex(w)
+func (f *Fleet) Succeed(worker *Worker) {
+	worker.Done++
+	if worker.health.streak > 0 || worker.health.quarantined {
+		worker.health = health{}
+		delete(f.failing, worker)
+		f.reindex(worker)
 	}
 }
 
 // TrialAt returns when a quarantined worker's next trial starts, or Never.
-func (w *Worker) TrialAt() plan.Time {
-	if !w.health.quarantined || w.health.trial {
+func (worker *Worker) TrialAt() plan.Time {
+	if !worker.health.quarantined || worker.health.trial {
 		return plan.Never
 	}
-	return w.health.until
+	return worker.health.until
 }
 
 // StartTrial lets a quarantined worker take one lease at a time.
-func (f *Fleet) StartTrial(w *Worker) {
-	w.health.trial = true
-	f.reindex(w)
+func (f *Fleet) StartTrial(worker *Worker) {
+	worker.health.trial = true
+	f.reindex(worker)
 }
 
 // QuarantineReason explains why a worker is quarantined.
-func (w *Worker) QuarantineReason(at plan.Time) string {
-	if at < w.health.until {
-		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", w.health.streak, w.health.until.Sub(at).Round(time.Millisecond))
+func (worker *Worker) QuarantineReason(at plan.Time) string {
+	if at < worker.health.until {
+		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", worker.health.streak, worker.health.until.Sub(at).Round(time.Millisecond))
 	}
-	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.health.streak)
+	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", worker.health.streak)
 }
 
 // doubted reports whether gossip says that the worker is suspect, is dead, or has left.
-func (w *Worker) doubted() bool {
-	return w.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
+func (worker *Worker) doubted() bool {
+	return worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
 }

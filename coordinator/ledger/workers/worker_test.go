@@ -13,13 +13,13 @@ import (
 func TestAnActiveSessionOverrulesGossip(t *testing.T) {
 	const alive, dead = pb.GossipOpinion_GOSSIP_OPINION_ALIVE, pb.GossipOpinion_GOSSIP_OPINION_DEAD
 	f := New(Config{Lease: 10 * time.Second, Heartbeat: time.Second, MaxWorkers: 1, MaxSlots: 1})
-	w, _, _ := f.Attach(Hello{Worker: "w", Session: 1, Incarnation: 1}, false, 0)
+	worker, _, _ := f.Attach(Hello{Worker: "w", Session: 1, Incarnation: 1}, false, 0)
 	step := func(second plan.Time, o pb.GossipOpinion, ready bool) {
 		t.Helper()
-		f.Gossiped("w", w.Incarnation, o)
-		f.Hear(w, second*plan.Time(time.Second))
-		if w.ready != ready {
-			t.Errorf("at %d s the worker is %v", second, w.State())
+		f.Gossiped("w", worker.Incarnation, o)
+		f.Hear(worker, second*plan.Time(time.Second))
+		if worker.ready != ready {
+			t.Errorf("at %d s the worker is %v", second, worker.State())
 		}
 	}
 	step(1, dead, false)
@@ -29,7 +29,7 @@ func TestAnActiveSessionOverrulesGossip(t *testing.T) {
 	step(22, dead, true)
 	step(23, alive, true)
 	step(24, dead, true)
-	if w.Dead(plan.Time(time.Minute)) {
+	if worker.Dead(plan.Time(time.Minute)) {
 		t.Error("gossip's verdict still counts")
 	}
 	f.Attach(Hello{Worker: "w", Session: 2, Incarnation: 2}, false, plan.Time(time.Minute))

@@ -14,11 +14,11 @@ import (
 // The life of an object in the store. Objects are created once and never changed.
 //
 //	object                        created by              deleted
-//	jobs/N/stage-S/… output       a worker, or pack       when its last reader is done, or the job ends
-//	  of the last stage           a worker, or pack       when the job is forgotten; with --keep 0, once read
+//	jobs/N/stage-S/… output       a worker, or spill      when its last reader is done, or the job ends
+//	  of the last stage           a worker, or spill      when the job is forgotten; with --keep 0, once read
 //	  that a worker holds         that worker, if asked   with its stage's other outputs
-//	  of a stream                 a worker, or pack       when the next checkpoint is durable
-//	jobs/N/stage-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
+//	  of a stream                 a worker, or spill      when the next checkpoint is durable
+//	jobs/N/stage-1000/… letters   a worker, or spill      when they are dropped, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten
 //	jobs/N/overflow-…             writeOverflow           when the job is forgotten
 //	jobs/N/stage-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten

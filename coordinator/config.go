@@ -35,9 +35,9 @@ type Config struct {
 	// PrivateStore makes workers reach the store through the coordinator. A worker is rejected if it can read the
 	// store directly at StoreURL.
 	PrivateStore bool
-	// LeaseKeys returns the keys for sealing (signing) leases. New leases are sealed with the first key, and seals
+	// LeaseKeys returns the keys for signing leases. New leases are signed with the first key, and signatures
 	// made with any of the keys are accepted. LeaseKeys must be set if TLS is used. If it is nil, leases are not
-	// sealed.
+	// signed.
 	LeaseKeys func() [][]byte
 	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators that share the
 	// store elect a leader. If Lasting is false, there is no log, and answers are sent without waiting for a
@@ -91,8 +91,8 @@ type Config struct {
 	// h.
 	KeepFor time.Duration
 
-	// LoneWorker means that there is exactly one worker. Failure messages then omit the worker's name.
-	LoneWorker bool
+	// InProcessWorker means that there is exactly one worker. Failure messages then omit the worker's name.
+	InProcessWorker bool
 	// Planner and Cores are passed on to the ledger. See ledger.Config.
 	Planner string
 	Cores   int
@@ -266,8 +266,8 @@ func (c Config) ledger() ledger.Config {
 	l.Sizes.Target = c.TargetLease
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
 	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
-	l.LoneWorker, l.MaxBatchTime = c.LoneWorker, c.MaxBatchTime
-	l.Planner, l.Cores, l.OneWorker = c.Planner, c.Cores, c.LoneWorker && c.Planner == ""
+	l.InProcessWorker, l.MaxBatchTime = c.InProcessWorker, c.MaxBatchTime
+	l.Planner, l.Cores, l.OneWorker = c.Planner, c.Cores, c.InProcessWorker && c.Planner == ""
 	return l
 }
 

@@ -94,7 +94,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	watching, stopWatching := context.WithCancel(ctx)
 	c.createProbe(watching)
 	// Watch for hangs only if a standby could take over, which requires a log and a real cluster.
-	if c.config.Lasting && !c.config.LoneWorker {
+	if c.config.Lasting && !c.config.InProcessWorker {
 		c.work.run(func() { c.watchOwner(watching) })
 	}
 	err := c.owner.run(ctx)

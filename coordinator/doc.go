@@ -22,7 +22,7 @@
 //   - How much memory may one caller use? Budget in admission/budget.go.
 //   - May this caller read or change this job? allows in access.go.
 //   - How is a name banned? Ban in bans.go.
-//   - Was this lease sealed for this worker? valid in seal.go.
+//   - Was this lease signed for this worker? valid in signature.go.
 //   - What does `millrace retry` rerun? reopen in retry.go.
 //   - What may a retry change, and who may change it? checkChange in revise.go.
 //   - What happens if a submission reuses a job's key? repeat in retry.go.

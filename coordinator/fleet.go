@@ -37,7 +37,7 @@ func (o *owner) observe(m gossip.Member) {
 	}
 	if m.Role == gossip.Coordinator {
 		o.checkLeaderGossip(m)
-		o.checkSuccessor()
+		o.checkNewerLeader()
 	}
 	if o.leader != nil {
 		o.leader.gossiped(m)

@@ -80,7 +80,7 @@ func (c *Coordinator) expireHealth(l *leader) {
 	c.setHealth(leadership, false)
 	c.setHealth("", false)
 	redirect := *errHung
-	redirect.Leader = successor(slices.Values(c.config.Members()), l.logName, uint64(l.fence.Term))
+	redirect.Leader = newerLeader(slices.Values(c.config.Members()), l.logName, uint64(l.fence.Term))
 	l.resetHealthyPeriod(&redirect)
 	c.watchdog.expired.Store(true)
 }

@@ -79,12 +79,12 @@ func (c *Coordinator) storeProbe() string {
 type housekeeping struct {
 	l        *leader
 	store    store.Store
-	packed   int // the number of pack operations so far; used only by the owner
+	spilled  int // the number of spill operations so far; used only by the owner
 	warnings connlimit.LogLimit
 
-	mu    sync.Mutex
-	packs lane
-	// Deletions have their own lane. Otherwise, on a full store, failing pack operations would block the deletions
+	mu     sync.Mutex
+	spills lane
+	// Deletions have their own lane. Otherwise, on a full store, failing spill operations would block the deletions
 	// that free space.
 	deletions lane
 	cleanups  map[plan.JobID]*jobCleanup
@@ -166,15 +166,15 @@ func (c *housekeeping) countPausing(in *lane, n int) {
 	in.pausing += n
 }
 
-// pack moves small outputs from the ledger into an object with a unique name.
-func (c *housekeeping) pack(e ledger.Pack) {
-	c.packed++
-	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.packed)
-	c.add(&c.packs, storeOp{do: func(ctx context.Context) error {
+// spill moves small outputs from the ledger into an object with a unique name.
+func (c *housekeeping) spill(e ledger.Spill) {
+	c.spilled++
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.spilled)
+	c.add(&c.spills, storeOp{do: func(ctx context.Context) error {
 		err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return err
 		}
-		return c.l.post(ctx, func() { c.l.step(ledger.OutputPacked{Range: e.Range, Object: object, Data: e.Data}) })
+		return c.l.post(ctx, func() { c.l.step(ledger.OutputSpilled{Range: e.Range, Object: object, Data: e.Data}) })
 	}})
 }

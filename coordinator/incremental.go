@@ -60,7 +60,7 @@ func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.
 // isCurrent reports whether the job has stayed unchanged since the retry c was prepared.
 func (l *leader) isCurrent(c *change) bool {
 	sj := l.ledger.State().Job(c.Job)
-	return sj != nil && !c.live && sj.Basis == c.basis
+	return sj != nil && !c.live && sj.RequiredFacts == c.requiredFacts
 }
 
 // describeEarlier checks whether a job continues an earlier job. If so, it describes the earlier job in the view.

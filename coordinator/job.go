@@ -44,10 +44,10 @@ type job struct {
 
 // decoded caches the messages that a job's leases need. It can be dropped at any time.
 type decoded struct {
-	basis   uint64 // the job's Basis when the other fields were decoded
-	spec    *pb.JobSpec
-	uploads []*pb.Upload
-	stage   int
+	requiredFacts uint64 // the job's RequiredFacts when the other fields were decoded
+	spec          *pb.JobSpec
+	uploads       []*pb.Upload
+	stage         int
 	// shared is the cached result of sharedContext for the stage in the field above.
 	shared *workpb.JobContext
 	warned map[warning]bool // the warnings that were logged
@@ -88,7 +88,7 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	}
 	view := wire.Job(v, l.names.name(id))
 	l.describeEarlier(view, v.Job)
-	if reasons := l.ledger.Hopeless(id); reasons != nil {
+	if reasons := l.ledger.WhyUnschedulable(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+why.Sentence(reasons)+"."))
 	}
 	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0
@@ -107,8 +107,8 @@ const maxEncodedContext = 4 << 10
 // pre-encoded, so only its fields Job, Digest and Trace can be read.
 func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 	// Drop the cache if the job was replanned or retried.
-	if j.basis != sj.Basis {
-		j.decoded = decoded{basis: sj.Basis}
+	if j.requiredFacts != sj.RequiredFacts {
+		j.decoded = decoded{requiredFacts: sj.RequiredFacts}
 	}
 	if j.shared != nil && j.stage == stage {
 		return j.shared
@@ -247,7 +247,7 @@ func (l *leader) stageEnded(e ledger.StageEnded) {
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.housekeeping.cleanUp(e)
 	l.c.overflows.Forget(uint64(e.Job))
-	l.releaseAll(e.Job)
+	l.tellAllJobEnded(e.Job)
 	view, err := l.view(e.Job)
 	if err != nil {
 		return // the job was forgotten as soon as it ended
@@ -268,7 +268,7 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.jobOwners.Delete(e.Job)
 	l.jobSecrets.Delete(e.Job)
-	l.releaseAll(e.Job)
+	l.tellAllJobEnded(e.Job)
 	if j := l.jobs[e.Job]; j != nil {
 		l.announceEnd(j)
 		delete(l.jobs, e.Job)
@@ -291,14 +291,14 @@ func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
 	return before
 }
 
-// releaseAll announces the end of a job to every worker that holds data for the job.
-func (l *leader) releaseAll(id plan.JobID) {
+// tellAllJobEnded announces the end of a job to every worker that holds data for the job.
+func (l *leader) tellAllJobEnded(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil {
 		return
 	}
 	for _, s := range j.sessions {
-		l.release(s, id)
+		l.tellJobEnded(s, id)
 	}
 	if !keepsFiles(l.ledger.State().Job(id)) {
 		j.sessions = nil
@@ -340,8 +340,8 @@ var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job
 // Without it the problem would go unnoticed, because the batch simply runs on another worker.
 func (l *leader) warn(worker plan.WorkerID, o *workpb.Outcome) {
 	what := warnings[o.Class]
-	// With a lone worker, no warning is needed: the job fails and reports the same reason.
-	if what == "" || l.c.config.LoneWorker {
+	// With an in-process worker, no warning is needed: the job fails and reports the same reason.
+	if what == "" || l.c.config.InProcessWorker {
 		return
 	}
 	j, w := l.jobs[plan.JobID(o.Range.GetJob())], warning{worker, o.Class}

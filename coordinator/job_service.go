@@ -58,7 +58,7 @@ func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*le
 
 // SubmitJob adds a job.
 func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
-	if err := checkSubmission(r, s.c.config.LoneWorker); err != nil {
+	if err := checkSubmission(r, s.c.config.InProcessWorker); err != nil {
 		return nil, err
 	}
 	if err := checkUploads(r.GetUploads(), s.c.config.MaxUpload); err != nil {
@@ -199,9 +199,9 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
 
-// checkSubmission validates a submission. The flag loneWorker means that the only worker runs in the client's
+// checkSubmission validates a submission. The flag inProcessWorker means that the only worker runs in the client's
 // process.
-func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
+func checkSubmission(r *pb.SubmitJobRequest, inProcessWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
@@ -223,11 +223,11 @@ func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
-	// Only a lone worker can follow stdin, because it runs in the client's process.
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) {
+	// Only an in-process worker can follow stdin, because it runs in the client's process.
+	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && inProcessWorker) {
 		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
-	if loneWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
+	if inProcessWorker || r.GetPlanOnly() { // no sink needed: the client prints the results, or there are none
 		return nil
 	}
 	return rpc.RequireSink(r.GetSpec())

@@ -310,19 +310,19 @@ func TestWatchCoalesces(t *testing.T) {
 
 func TestAStreamOnAClusterNeedsASink(t *testing.T) {
 	for name, c := range map[string]struct {
-		sink                          *pb.Sink
-		loneWorker, planOnly, refused bool
+		sink                               *pb.Sink
+		inProcessWorker, planOnly, refused bool
 	}{
 		"no sink":       {refused: true},
 		"only a format": {sink: &pb.Sink{Format: pb.Format_FORMAT_JSON}, refused: true},
 		"files":         {sink: &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}},
-		"millrace run":  {loneWorker: true},
+		"millrace run":  {inProcessWorker: true},
 		"only the plan": {planOnly: true},
 	} {
 		stream := spec(func(s *pb.JobSpec) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, c.sink
 		})
-		err := checkSubmission(&pb.SubmitJobRequest{Spec: stream, PlanOnly: c.planOnly}, c.loneWorker)
+		err := checkSubmission(&pb.SubmitJobRequest{Spec: stream, PlanOnly: c.planOnly}, c.inProcessWorker)
 		if (err != nil) != c.refused || err != nil && !strings.Contains(err.Error(), "needs a sink") {
 			t.Errorf("%s: got %v, want refused = %t", name, err, c.refused)
 		}

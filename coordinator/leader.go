@@ -110,7 +110,7 @@ func (l *leader) tick() {
 	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
 		l.step(ledger.ClockRead{Wall: wall})
 		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
-		if l.c.config.LoneWorker {
+		if l.c.config.InProcessWorker {
 			return
 		}
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
@@ -193,8 +193,8 @@ func (l *leader) Do(order ledger.Order) {
 		l.jobEnded(e)
 	case ledger.JobForgotten:
 		l.jobForgotten(e)
-	case ledger.Pack:
-		l.housekeeping.pack(e)
+	case ledger.Spill:
+		l.housekeeping.spill(e)
 	default:
 		l.housekeeping.cleanUp(order)
 	}
@@ -250,7 +250,7 @@ func (l *leader) grant(e ledger.Grant) {
 	if lease.SameInputs {
 		lease.Inputs, lease.Tables = nil, nil
 	}
-	out.Grants = append(out.Grants, s.sealer.seal(lease))
+	out.Grants = append(out.Grants, s.leaseSigner.sign(lease))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
 			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.Lease)

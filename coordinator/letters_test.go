@@ -124,7 +124,7 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 		f.report(broken)
 		f.ack()
-		// Answer the lease for halving without any cuts, so the batch can't be split.
+		// Answer the lease for bisection without any cuts, so the batch can't be split.
 		f.done(f.grant(), "")
 		f.setAside(f.grant(), 2, "breaks the stage")
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)

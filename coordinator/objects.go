@@ -16,7 +16,7 @@ import (
 )
 
 // permitObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark
-// that owns the object. A worker needs a sealed lease that covers the object.
+// that owns the object. A worker needs a signed lease that covers the object.
 func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, secured := identity.PeerOf(ctx)
 	if !secured || op == remote.Read && peer.Has(identity.Operator) {
@@ -26,7 +26,7 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	switch {
 	case err != nil:
 		return err
-	case peer.Has(identity.Worker) && c.sealer(ctx, lease.GetWorker()).valid(lease):
+	case peer.Has(identity.Worker) && c.leaseSigner(ctx, lease.GetWorker()).valid(lease):
 		return l.permitLease(ctx, lease, op, object)
 	case op == remote.Read && peer.Has(identity.Client):
 		if id := bookmark.IDOf(object); id != "" {
@@ -34,7 +34,7 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 		}
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 	}
-	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
+	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid signature to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
 // checkReader checks whether a worker may read an output that another worker holds. It applies the same rules as
@@ -44,8 +44,8 @@ func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequ
 	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificate(), Token: r.GetToken()}); err != nil {
 		return err
 	}
-	if !(sealer{c.config.LeaseKeys, r.GetCertificate(), lease.GetWorker()}).valid(lease) {
-		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid seal to read %s", r.GetName())
+	if !(leaseSigner{c.config.LeaseKeys, r.GetCertificate(), lease.GetWorker()}).valid(lease) {
+		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid signature to read %s", r.GetName())
 	}
 	l, err := c.leading(ctx)
 	if err != nil {
@@ -78,13 +78,13 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 	}
 }
 
-// leaseCovers returns an error unless a sealed lease allows an operation on an object.
+// leaseCovers returns an error unless a signed lease allows an operation on an object.
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
 	fence, batch := plan.FenceOf(lease.GetFence()), plan.RangeOf(lease.GetRange())
 	job := state.Job(batch.Job)
-	known := job != nil && fence.Log == l.fence.Log && state.BasisIntact(fence)
+	known := job != nil && fence.Log == l.fence.Log && state.HasRequiredFacts(fence)
 	running := known && !job.Phase.Over()
 	own := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())

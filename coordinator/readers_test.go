@@ -50,7 +50,7 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 	f.report(broken)
 	f.ack()
-	// Answer the lease for halving without any cuts, so the batch can't be split.
+	// Answer the lease for bisection without any cuts, so the batch can't be split.
 	f.done(f.grant(), "")
 	f.setAside(f.grant(), 2*largeBatches, "breaks the stage")
 	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)

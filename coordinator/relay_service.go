@@ -43,8 +43,8 @@ func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 		return err
 	}
 	lease := first.GetProof()
-	if !s.c.sealer(ctx, lease.GetWorker()).valid(lease) {
-		return rpc.Errorf(api.Forbidden, "the relay needs a lease with a valid seal; all coordinators must have the same --lease-key-file")
+	if !s.c.leaseSigner(ctx, lease.GetWorker()).valid(lease) {
+		return rpc.Errorf(api.Forbidden, "the relay needs a lease with a valid signature; all coordinators must have the same --lease-key-file")
 	}
 	if err := l.permitRelay(ctx, lease); err != nil {
 		return err

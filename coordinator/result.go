@@ -55,7 +55,7 @@ type resultWriter interface {
 // resultInfo describes a result.
 type resultInfo struct {
 	*pb.ResultHeader
-	version uint64 // the job's Basis
+	version uint64 // the job's RequiredFacts
 	records bool   // the frames are Arrow messages
 	empty   []byte // the file to send if no batch has an output (Plan.empty_result)
 }
@@ -67,7 +67,7 @@ type reading struct {
 	to resultWriter
 
 	peeks bool // this is a stale read, so it doesn't consume a read-once result
-	// version is the job's Basis at the time when the client got its first header. It is nil until then.
+	// version is the job's RequiredFacts at the time when the client got its first header. It is nil until then.
 	version *uint64
 	// opened is true once the fields at and skip are set. Only the owner goroutine uses it.
 	opened bool
@@ -166,7 +166,7 @@ func (r *reading) check() error {
 	switch sj := r.l.ledger.State().Job(r.id); {
 	case sj == nil:
 		return r.l.unknown(r.id)
-	case r.version == nil || *r.version == sj.Basis:
+	case r.version == nil || *r.version == sj.RequiredFacts:
 		return nil
 	// A job with a read-once result can't be retried, so it must have been restarted.
 	case sj.Settings.Once:
@@ -227,7 +227,7 @@ func (r *reading) find() (found, error) {
 	if !r.headed {
 		f.header = &resultInfo{
 			ResultHeader: &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
-			version:      sj.Basis,
+			version:      sj.RequiredFacts,
 			records:      sj.StagePlan(sj.ResultStage()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
 			empty:        sj.Plan.EmptyResult,
 		}
@@ -250,7 +250,7 @@ func (r *reading) find() (found, error) {
 // open sets the position at which the read starts, and checks that the result still exists from that position on.
 func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
-		r.opened, r.version = true, proto.Uint64(sj.Basis)
+		r.opened, r.version = true, proto.Uint64(sj.RequiredFacts)
 		r.skip -= sj.ReadOutputs
 		r.at = sj.Read
 		if sj.Unordered(sj.ResultStage()) {

@@ -71,8 +71,8 @@ func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, er
 // whenReady prepares a retry: it stores the large fields of the change, and waits until the ended job's cleanup is
 // complete. It then runs the given function in the owner goroutine.
 func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.Job) (*T, error)) (*T, error) {
-	fits, release := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
-	defer release()
+	fits, announceEnd := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
+	defer announceEnd()
 	var err error
 	if !fits || store.Spare(l.c.config.Store) <= 0 {
 		err = errStoreFull
@@ -118,7 +118,7 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 // reopen asks the ledger to reopen a job for a retry. If the retry is already running, a repeated request changes
 // nothing.
 func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
-	if hasRunSince := c.live || sj.Basis != c.basis; hasRunSince && c.Revision != nil && sj.Phase.Over() {
+	if hasRunSince := c.live || sj.RequiredFacts != c.requiredFacts; hasRunSince && c.Revision != nil && sj.Phase.Over() {
 		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
 	}
 	if err := checkRepair(sj); err != nil {
@@ -128,7 +128,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	case a.Code == ledger.AnswerOK:
 		l.job(sj.ID).decoded = decoded{}
 	// This is not an error: the job is already running to finish a commit that an earlier process began.
-	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker:
+	case a.Code == ledger.AnswerRunning && l.c.config.InProcessWorker:
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
@@ -219,8 +219,8 @@ func keepsFiles(sj *state.Job) bool {
 	return (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
 }
 
-// release tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
-func (l *leader) release(s *session, id plan.JobID) {
+// tellJobEnded tells a worker that a job has ended. It does nothing if the worker holds no data for the job.
+func (l *leader) tellJobEnded(s *session, id plan.JobID) {
 	if _, known := s.known[id]; !known {
 		return
 	}

@@ -31,12 +31,12 @@ type change struct {
 	code  []string // the names of the changed Python files and programs
 
 	// The state of the job when the change was prepared.
-	basis        uint64
-	settings     *facts.Settings
-	stages       []*workpb.StagePlan
-	live         bool
-	keepsPlan    bool // the job ended with finished batches
-	lacksUploads bool // the job ended during an upload
+	requiredFacts uint64
+	settings      *facts.Settings
+	stages        []*workpb.StagePlan
+	live          bool
+	keepsPlan     bool // the job ended with finished batches
+	lacksUploads  bool // the job ended during an upload
 }
 
 // revise applies a retry request's changes to a copy of the job's definition, and validates the changed copy.
@@ -44,7 +44,7 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
 	var suspended *workpb.BookmarkDraft
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		c.basis, c.settings, c.live = sj.Basis, sj.Settings, !sj.Phase.Over()
+		c.requiredFacts, c.settings, c.live = sj.RequiredFacts, sj.Settings, !sj.Phase.Over()
 		if !c.live && !sj.CanReopen() {
 			return nil, l.nothingToRetry(sj)
 		}
@@ -97,10 +97,10 @@ func definitionOf(sj *state.Job) *workpb.JobContext {
 // change is allowed in a retry.
 func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
 	caller, err := submitter(ctx, r)
-	if err = cmp.Or(err, checkSubmission(r, l.c.config.LoneWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
+	if err = cmp.Or(err, checkSubmission(r, l.c.config.InProcessWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
 		return err
 	}
-	name, isOwner := l.names.name(c.Job), caller.user == c.settings.User || l.c.config.LoneWorker
+	name, isOwner := l.names.name(c.Job), caller.user == c.settings.User || l.c.config.InProcessWorker
 	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
 	conflict := jobspec.AllLimits(r.Spec).Conflict(c.stages)
 	switch planned := jobspec.PlanChanges(old.Spec, r.Spec); {

@@ -47,8 +47,8 @@ type session struct {
 	box    *outbox
 	intro  workerIntro
 
-	sealer   sealer
-	unsealed sync.Once // ensures that only the first invalid seal is logged
+	leaseSigner leaseSigner
+	unsigned    sync.Once // ensures that only the first invalid signature is logged
 
 	out   *workpb.SessionResponse // collects orders until the next flush
 	known knownJobs
@@ -69,8 +69,8 @@ type lastGrant struct {
 // sharedInputs identifies the outputs that all batches of a stage read in common. It is zero for a lease that has
 // its own inputs.
 type sharedInputs struct {
-	basis uint64 // distinguishes the runs of a job
-	stage uint32
+	requiredFacts uint64 // distinguishes the runs of a job
+	stage         uint32
 }
 
 func sharedInputsOf(lease *workpb.Lease, sj *state.Job) sharedInputs {
@@ -81,7 +81,7 @@ func sharedInputsOf(lease *workpb.Lease, sj *state.Job) sharedInputs {
 	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.Read) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputs{}
 	}
-	return sharedInputs{sj.Basis, lease.Range.Stage}
+	return sharedInputs{sj.RequiredFacts, lease.Range.Stage}
 }
 
 // sessionStream is the stream of a session.
@@ -108,12 +108,12 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	s := &session{
-		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
+		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, leaseSigner: l.c.leaseSigner(ctx, a.GetWorker()),
 		box: newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
-	l.dropUnsealed(s, first)
+	l.dropUnsigned(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()
-	e.Certificate = s.sealer.certificate
+	e.Certificate = s.leaseSigner.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
 		return err
 	}
@@ -139,7 +139,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 		if request.GetAttach() != nil {
 			return rpc.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
 		}
-		l.dropUnsealed(s, request)
+		l.dropUnsigned(s, request)
 		if err := l.handleRequest(ctx, s, request); err != nil {
 			return err
 		}
@@ -177,8 +177,8 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 		if err != nil {
 			return err
 		}
-		// Shorten the message only for remote workers. A lone worker runs in this process.
-		if !l.c.config.LoneWorker {
+		// Shorten the message only for remote workers. An in-process worker runs in this process.
+		if !l.c.config.InProcessWorker {
 			l.shorten(ctx, message)
 		}
 		if err := stream.Send(message); err != nil {
@@ -253,7 +253,7 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 			l.hold(s, id, s.known[id])
 		}
 		if sj == nil || sj.Phase.Over() {
-			l.release(s, id)
+			l.tellJobEnded(s, id)
 		}
 	}
 }

@@ -48,7 +48,7 @@ func (l *leader) resetHealthyPeriod(why error) {
 func (o *owner) stall(why error) {
 	if why != nil {
 		redirect := *api.AsError(why)
-		redirect.Leader = o.successor()
+		redirect.Leader = o.newerLeader()
 		why = &redirect
 	}
 	o.stalled = why
@@ -60,16 +60,16 @@ func (o *owner) stall(why error) {
 	}
 }
 
-// successor returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
+// newerLeader returns the address of a newer leader that gossip knows, or "" if there is none. A leader is newer if
 // its term is higher than every term that this coordinator has seen in the log.
-func (o *owner) successor() string {
+func (o *owner) newerLeader() string {
 	log, _ := o.position()
-	return successor(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
+	return newerLeader(maps.Values(o.members), log, uint64(max(o.standby.term, o.standby.led)))
 }
 
-// successor finds the members that lead the given log in a term after the given term. It returns the address of
+// newerLeader finds the members that lead the given log in a term after the given term. It returns the address of
 // the member with the highest term, or "" if there is none. A zero log name matches every log.
-func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
+func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint64) (address string) {
 	for m := range members {
 		sameLog := m.Log == log || log == gossip.LogName{}
 		if isLiveCoordinator(m) && sameLog && m.Term > term {
@@ -79,14 +79,14 @@ func successor(members iter.Seq[gossip.Member], log gossip.LogName, term uint64)
 	return address
 }
 
-// checkSuccessor checks whether another coordinator has taken over. It runs when gossip has news about a
+// checkNewerLeader checks whether another coordinator has taken over. It runs when gossip has news about a
 // coordinator. An idle leader writes nothing, so it would not otherwise notice that it is deposed or has lost its
 // store.
-func (o *owner) checkSuccessor() {
+func (o *owner) checkNewerLeader() {
 	switch {
 	case o.stalled != nil:
 		o.stall(o.stalled)
-	case o.log != nil && o.successor() != "":
+	case o.log != nil && o.newerLeader() != "":
 		o.log.Wake()
 	}
 }

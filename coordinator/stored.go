@@ -87,10 +87,10 @@ func (s *Stored) Bytes() (n int64) {
 	return n
 }
 
-// Release drops the data that only a retry needs: the finished batches and the environment variables. The next
+// ForgetBatches drops the data that only a retry needs: the finished batches and the environment variables. The next
 // Write deletes that data from the store.
-func (s *Stored) Release(ctx context.Context, keepsResult bool) error {
-	s.job.Release(keepsResult)
+func (s *Stored) ForgetBatches(ctx context.Context, keepsResult bool) error {
+	s.job.ForgetBatches(keepsResult)
 	return forgetVariables(ctx, s.store, s.job)
 }
 

@@ -40,7 +40,7 @@ func TestAWorkerThatCanReadTheStore(t *testing.T) {
 }
 
 // With a private store, all data passes through the coordinator: uploads, large outputs, the inputs of a later
-// stage, and logs. Each such call needs a sealed lease.
+// stage, and logs. Each such call needs a signed lease.
 func TestAJobWithAPrivateStore(t *testing.T) {
 	c := secured(t)
 	c.startProgram(functions, "w2", append(certificate("worker"), "--allow-command", "*", "--sandbox", "off")...)

@@ -17,7 +17,7 @@ import (
 
 // When a batch of source records fails, it is retried as two halves. This finds one bad record among n records
 // after log2(n)+1 failures (F. K. Hwang, JASA 1972). Each half that succeeds is accepted immediately. To find a
-// record boundary for the cut, the ledger grants a worker a lease of KindHalve.
+// record boundary for the cut, the ledger grants a worker a lease of KindBisect.
 
 // ofRecords reports whether the batch processes records that can be told apart by their positions.
 func (batch *batch) ofRecords() bool {
@@ -29,17 +29,17 @@ func (batch *batch) wantsAll() bool {
 	return batch.isolated || batch.slots == allSlots && batch.kind == plan.KindProcess
 }
 
-// shouldHalve reports whether a failed batch should be halved now. If the user chose the batch's bounds or can see
+// shouldBisect reports whether a failed batch should be bisected now. If the user chose the batch's bounds or can see
 // them, the batch uses up its attempts first.
-func (l *Ledger) shouldHalve(batch *batch) bool {
+func (l *Ledger) shouldBisect(batch *batch) bool {
 	if !batch.divisible() {
 		return false
 	}
 	return batch.stage.cutsAnywhere() || batch.inherited > 0 || l.exhausted(batch)
 }
 
-// divisible reports whether the batch may be halved at all. If the user's code can see where batches begin and
-// end, halving is allowed only with --max-bad.
+// divisible reports whether the batch may be bisected at all. If the user's code can see where batches begin and
+// end, bisection is allowed only with --max-bad.
 func (batch *batch) divisible() bool {
 	if !batch.ofRecords() || batch.indivisible {
 		return false
@@ -75,8 +75,8 @@ func (l *Ledger) changeKind(batch *batch, kind plan.Kind) {
 	l.makeReady(batch)
 }
 
-// halved handles the cut positions that a worker has found for a failed batch.
-func (l *Ledger) halved(batch *batch, o *workpb.Outcome) {
+// bisected handles the cut positions that a worker has found for a failed batch.
+func (l *Ledger) bisected(batch *batch, o *workpb.Outcome) {
 	stage := batch.stage
 	batch.kind, batch.spent = plan.KindProcess, batch.processFailures
 	if o.Failure != nil {
@@ -97,7 +97,7 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	stage := whole.stage
 	l.record(&facts.RangeSplit{Range: whole.rangeOf().Proto(), Cuts: at})
 	// Leases for the parts depend on the split, so they must become void if a failover loses this fact.
-	stage.basis = l.state.Facts
+	stage.requiredFacts = l.state.Facts
 	whole.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
 	from, waits := whole.from, !failures[whole.lastErr.class].certain && whole.lastErr.class != plan.ClassKilledMemory
@@ -209,7 +209,7 @@ func (l *Ledger) setAside(batch *batch) {
 	switch job := batch.stage.job; {
 	case batch.unneeded():
 		l.park(batch, batchParked)
-	case batch.excusesRun(), uint64(job.badRecords())+1 <= min(batch.stage.maxBad(nil), batch.stage.hopeless()):
+	case batch.excusesRun(), uint64(job.badRecords())+1 <= min(batch.stage.maxBad(nil), batch.stage.badRecordCutoff()):
 		l.changeKind(batch, plan.KindSetAside)
 	case batch.indivisible:
 		l.failJobAs(batch, tooMany(job.badRecords()+1, job.MaxBad()))
@@ -280,11 +280,11 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 	return job.MaxBad().Of(float64(all)) + uint64(allowed)
 }
 
-// hopeless returns the number of bad records at which a job with a percentage limit stops searching for more bad
+// badRecordCutoff returns the number of bad records at which a job with a percentage limit stops searching for more bad
 // records. This cutoff is twice what the percentage allows for the estimated size of the input. Each search costs
 // several attempts, so without the cutoff, a stage that fails on most records would take days to reach the end of
 // its input.
-func (stage *stage) hopeless() uint64 {
+func (stage *stage) badRecordCutoff() uint64 {
 	job := stage.job
 	if job.MaxBad().Share == 0 || job.Plan == nil {
 		return anyBad

@@ -12,9 +12,9 @@ import (
 // before the new job starts. These rules only save work. Correctness comes from the bookmark's commit, which fails
 // if another job has committed in the meantime.
 
-// rivalOf takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
-// stream is not a rival of the streams that replace it, because they share its bookmark.
-func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
+// conflictingJob takes the settings of a job, and returns the live job that already uses the same bookmark, or 0. A
+// stream does not conflict with the streams that replace it, because they share its bookmark.
+func (l *Ledger) conflictingJob(s *facts.Settings) plan.JobID {
 	for job := range l.state.JobsOfBookmark(s) {
 		if !job.Phase.Over() && !isReplaced(job, s) {
 			return job.ID
@@ -37,7 +37,7 @@ func (l *Ledger) passOnEnd(job *job) {
 	if earlier := l.earlierOf(job); earlier != nil {
 		l.jobCancelled(JobCancelled{Job: earlier.ID, Reason: "the run that continued it has ended"})
 	}
-	switch next, why := l.jobs[l.rivalOf(job.Settings)], job.Fault; {
+	switch next, why := l.jobs[l.conflictingJob(job.Settings)], job.Fault; {
 	case next == nil || next.Settings.Earlier != uint64(job.ID):
 	case job.Phase == state.PhaseDone || jobspec.IsHopeless(why.Class):
 		l.requeue(next)

@@ -82,7 +82,7 @@ func (stage *stage) learnCalls(lease *lease, o *workpb.Outcome) {
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
 		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: lease.callFor,
-		Outdated: lease.granted < stage.releasedAt,
+		Outdated: lease.granted < stage.returnedAt,
 	})
 }
 
@@ -186,7 +186,7 @@ func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Ou
 		failed.tries = max(failed.tries, 1)
 	}
 	if failed != nil {
-		stage.job.chronicle.CallFailed(failed.rangeOf(), worker.Worker, o.Stop)
+		stage.job.history.CallFailed(failed.rangeOf(), worker.Worker, o.Stop)
 		e := attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
 			fence: plan.FenceOf(o.Fence), worker: worker.Worker, attempt: failed.tries, callRetries: callRetries,

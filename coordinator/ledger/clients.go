@@ -18,8 +18,8 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		return l.answerKnown(e, k)
 	}
-	if rival := l.rivalOf(e.Settings); rival != 0 {
-		return &Answer{Code: AnswerBusy, Job: rival}
+	if conflictingJob := l.conflictingJob(e.Settings); conflictingJob != 0 {
+		return &Answer{Code: AnswerBusy, Job: conflictingJob}
 	}
 	if code := l.checkRoom(&e); code != AnswerOK {
 		return &Answer{Code: code}
@@ -194,7 +194,7 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 		return AnswerNothing
 	case job.SupersededBy != 0:
 		return AnswerStale
-	case l.rivalOf(job.Settings) != 0:
+	case l.conflictingJob(job.Settings) != 0:
 		return AnswerBusy
 	case e.Revision != nil && !l.roomForRevision(job, e.Revision):
 		return AnswerHeavy
@@ -221,7 +221,7 @@ func (l *Ledger) forget(job *state.Job) {
 	l.countEnded(job, -1)
 	delete(l.readers, job.ID)
 	delete(l.findings, job.ID)
-	l.dropChronicle(job.ID)
+	l.dropHistory(job.ID)
 	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(job.ID)})
 	l.promise(JobForgotten{job.ID})
 }
@@ -255,9 +255,9 @@ func (l *Ledger) expiryDue() {
 }
 
 // pinned reports whether a job has set its own keep time, which exempts it from the limit KeepJobs. In a local run
-// (LoneWorker), no job is pinned, because its store needs only the latest job.
+// (InProcessWorker), no job is pinned, because its store needs only the latest job.
 func (l *Ledger) pinned(s *facts.Settings) bool {
-	return s.KeepFor.AsDuration() > 0 && !l.cfg.LoneWorker
+	return s.KeepFor.AsDuration() > 0 && !l.cfg.InProcessWorker
 }
 
 // countEnded counts an ended job toward KeepJobs if n is 1, and subtracts it if n is -1.

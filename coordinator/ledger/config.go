@@ -22,19 +22,19 @@ type Config struct {
 	// RecallAfter is how long a lease may be queued at a busy worker before it is taken back and given to an idle
 	// worker.
 	RecallAfter time.Duration
-	// LoneBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
-	// batch takes all free slots of its worker. An exchange smaller than LoneBytes is read in one batch, which
+	// LargeStageBytes is a size threshold. If a stage has only one batch, and its input is at least this large, the
+	// batch takes all free slots of its worker. An exchange smaller than LargeStageBytes is read in one batch, which
 	// also takes all free slots.
-	LoneBytes int64
+	LargeStageBytes int64
 	// MaxLost is how many times in a row a batch may lose its worker before the losses count as failed attempts.
 	MaxLost uint32
 	// Stuck is how long other batches wait for a batch that makes no progress. It applies to three kinds of
 	// batches: a circuit breaker's trial, a batch that runs alone after a crash, and a straggler whose speculative
 	// attempts have overtaken it.
 	Stuck time.Duration
-	// Race is the threshold for speculative execution. A batch gets a second attempt when its remaining time is at
-	// least Race times the expected duration of a new attempt. 0 turns speculation off.
-	Race float64
+	// SpeculationFactor is the threshold for speculative execution. A batch gets a second attempt when its remaining time is at
+	// least SpeculationFactor times the expected duration of a new attempt. 0 turns speculation off.
+	SpeculationFactor float64
 	// Alike is how many batches in a row must fail with the same error to open the breaker.
 	// BreakerMax is the longest wait between trials.
 	Alike      int
@@ -86,16 +86,16 @@ type Config struct {
 	// UploadGone is how long a job waits for its uploads while its client sends nothing.
 	UploadGone time.Duration
 
-	// LoneWorker is set if the only worker runs in the client's process. Errors then don't name the
+	// InProcessWorker is set if the only worker runs in the client's process. Errors then don't name the
 	// worker.
-	LoneWorker bool
-	// Planner is the name of the lone worker if remote hosts help it, and is empty otherwise. That worker then
+	InProcessWorker bool
+	// Planner is the name of the in-process worker if remote hosts help it, and is empty otherwise. That worker then
 	// only plans and commits, and the hosts do everything else.
 	Planner string
 	// OneWorker means that the cluster never has a second worker.
 	OneWorker bool
 	// Cores limits the leases of a stage that runs no program or function; 0 means no limit. It is meant for a
-	// lone worker that has more slots than cores.
+	// in-process worker that has more slots than cores.
 	Cores int
 }
 
@@ -115,7 +115,7 @@ func DefaultConfig() Config {
 		},
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallAfter: 20 * time.Millisecond,
-		LoneBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, Race: 1.5, Alike: 4, BreakerMax: time.Minute,
+		LargeStageBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, SpeculationFactor: 1.5, Alike: 4, BreakerMax: time.Minute,
 		PreemptAfter: 30 * time.Second, PlanTime: 10 * time.Minute,
 		MergeFanIn: 64, MergeBytes: 8 << 20,
 		InlineBytes: 16 << 10, MaxInline: 8 << 20, MaxOutputs: 500_000, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,

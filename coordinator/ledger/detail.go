@@ -6,17 +6,17 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/chronicle"
+	"github.com/millrace/millrace/coordinator/ledger/history"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// This file records events in each job's chronicle, which holds the timeline and other details for display. No
-// scheduling decision depends on the chronicle.
+// This file records events in each job's history, which holds the timeline and other details for display. No
+// scheduling decision depends on the history.
 
 const (
-	// keptChronicles is how many ended jobs keep their chronicles. A full timeline takes 70 kB.
-	keptChronicles = 500
+	// keptHistories is how many ended jobs keep their historys. A full timeline takes 70 kB.
+	keptHistories = 500
 	// If manyJobs other jobs are live when a job starts, its timeline is limited to fewColumns columns.
 	manyJobs, fewColumns = 500, 30
 	// wantedEvery is the shortest interval at which the timeline samples how many slots a job wants. Sampling is
@@ -24,10 +24,10 @@ const (
 	wantedEvery = time.Second
 )
 
-// pastJob is the chronicle of an ended job.
+// pastJob is the history of an ended job.
 type pastJob struct {
-	id        plan.JobID
-	chronicle *chronicle.Chronicle
+	id      plan.JobID
+	history *history.History
 }
 
 // Detail returns a job's details for display, or nil for an unknown job. The details are its progress strip,
@@ -36,86 +36,86 @@ type pastJob struct {
 func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 	if job := l.jobs[id]; job != nil {
 		at = max(at, l.now)
-		var running []chronicle.Running
+		var running []history.Running
 		for _, lease := range l.leasesOf(job) {
 			if lease.attempt.Begun() {
-				running = append(running, lease.forChronicle())
+				running = append(running, lease.forHistory())
 			}
 		}
-		return job.chronicle.Detail(running, l.slotsWanted(job, at), at, l.state.Skew)
+		return job.history.Detail(running, l.slotsWanted(job, at), at, l.state.Skew)
 	}
 	sj := l.state.Job(id)
 	if sj == nil {
 		return nil
 	}
 	if i := slices.IndexFunc(l.past, func(p pastJob) bool { return p.id == id }); i >= 0 {
-		return l.past[i].chronicle.Detail(nil, 0, sj.Ended, l.state.Skew)
+		return l.past[i].history.Detail(nil, 0, sj.Ended, l.state.Skew)
 	}
-	return chronicle.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
+	return history.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
 }
 
-func (lease *lease) forChronicle() chronicle.Running {
+func (lease *lease) forHistory() history.Running {
 	hasItems := lease.kind == plan.KindProcess && !lease.duplicate && lease.batch.stage.role != roleStream
-	return chronicle.Running{Attempt: &lease.attempt, Worker: lease.worker.Worker, Range: lease.batch.rangeOf(), HasItems: hasItems}
+	return history.Running{Attempt: &lease.attempt, Worker: lease.worker.Worker, Range: lease.batch.rangeOf(), HasItems: hasItems}
 }
 
-// openChronicle starts a new chronicle for a job. A retried job gets a new chronicle too.
-func (l *Ledger) openChronicle(job *job) {
-	columns := chronicle.MaxColumns
+// openHistory starts a new history for a job. A retried job gets a new history too.
+func (l *Ledger) openHistory(job *job) {
+	columns := history.MaxColumns
 	if len(l.jobs) > manyJobs {
 		columns = fewColumns
 	}
-	l.dropChronicle(job.ID)
-	job.chronicle = chronicle.New(job.Job, columns)
+	l.dropHistory(job.ID)
+	job.history = history.New(job.Job, columns)
 }
 
-// keepChronicle keeps an ended job's chronicle, and drops the oldest chronicle if there are too many.
-func (l *Ledger) keepChronicle(job *job) {
-	if len(l.past) == keptChronicles {
+// keepHistory keeps an ended job's history, and drops the oldest history if there are too many.
+func (l *Ledger) keepHistory(job *job) {
+	if len(l.past) == keptHistories {
 		l.past[0], l.past = pastJob{}, l.past[1:]
 	}
-	l.past = append(l.past, pastJob{job.ID, job.chronicle})
+	l.past = append(l.past, pastJob{job.ID, job.history})
 }
 
-func (l *Ledger) dropChronicle(id plan.JobID) {
+func (l *Ledger) dropHistory(id plan.JobID) {
 	l.past = slices.DeleteFunc(l.past, func(p pastJob) bool { return p.id == id })
 }
 
-// chronicleBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
+// historyBegin records that a lease has started running. It is called as soon as the ledger has any evidence of
 // the start.
-func (l *Ledger) chronicleBegin(lease *lease) {
+func (l *Ledger) historyBegin(lease *lease) {
 	if stage := lease.batch.stage; !lease.attempt.Begun() {
-		lease.attempt = stage.job.chronicle.Begin(lease.worker.Worker, stage.index, lease.slots, l.now)
+		lease.attempt = stage.job.history.Begin(lease.worker.Worker, stage.index, lease.slots, l.now)
 	}
 }
 
-func (l *Ledger) chronicleProgress(lease *lease, p *workpb.Progress) {
+func (l *Ledger) historyProgress(lease *lease, p *workpb.Progress) {
 	job := lease.batch.stage.job
-	l.chronicleBegin(lease)
-	l.chronicleRead(lease, p.Records)
+	l.historyBegin(lease)
+	l.historyRead(lease, p.Records)
 	lease.attempt.Report(p)
 	if p.Stream != nil {
-		job.chronicle.Stream(&lease.attempt, p.Stream, l.now)
+		job.history.Stream(&lease.attempt, p.Stream, l.now)
 	}
-	l.chronicleWanted(job)
+	l.historyWanted(job)
 }
 
-// chronicleRead records the total number of records that a lease has read.
-func (l *Ledger) chronicleRead(lease *lease, records int64) {
+// historyRead records the total number of records that a lease has read.
+func (l *Ledger) historyRead(lease *lease, records int64) {
 	if lease.ranUnseen {
 		lease.ranUnseen = false
 		lease.attempt.ReadEarlier(records, l.now)
 	}
-	lease.batch.stage.job.chronicle.Read(&lease.attempt, records, l.now)
+	lease.batch.stage.job.history.Read(&lease.attempt, records, l.now)
 }
 
-// chronicleEnd records the end of a lease, unless the lease never started.
-func (l *Ledger) chronicleEnd(lease *lease, how ending, reason string) {
+// historyEnd records the end of a lease, unless the lease never started.
+func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 	if how != reported && !lease.attempt.Begun() {
 		return
 	}
-	l.chronicleBegin(lease)
-	c, o, outcome := lease.batch.stage.job.chronicle, lease.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	l.historyBegin(lease)
+	c, o, outcome := lease.batch.stage.job.history, lease.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case how == crashed:
 		reason = crashOf(lease.worker)
@@ -139,10 +139,10 @@ func (l *Ledger) chronicleEnd(lease *lease, how ending, reason string) {
 		c.Retried(o, l.now)
 	}
 	if lease.kind == plan.KindProcess {
-		l.chronicleRead(lease, o.GetCounters().GetRecordsIn())
+		l.historyRead(lease, o.GetCounters().GetRecordsIn())
 	}
 	cutShort := how == stopped || how == preempted || how == superseded && lease.started && lease.batch.stage.job.Fault != nil
-	switch running := lease.forChronicle(); {
+	switch running := lease.forHistory(); {
 	case !running.HasItems:
 	case cutShort:
 		c.Unfinished(running, nil, "", l.now)
@@ -153,10 +153,10 @@ func (l *Ledger) chronicleEnd(lease *lease, how ending, reason string) {
 	c.End(&lease.attempt, outcome, l.now)
 }
 
-// chronicleDone records a finished batch in the job's chronicle. If the batch has skipped records and its report
+// historyDone records a finished batch in the job's history. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
-func (l *Ledger) chronicleDone(stage *stage, worker plan.WorkerID, o *workpb.Outcome) {
-	c, skipped := stage.job.chronicle, o.Counters.GetRecordsSkipped()
+func (l *Ledger) historyDone(stage *stage, worker plan.WorkerID, o *workpb.Outcome) {
+	c, skipped := stage.job.history, o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)
 	if skipped == 0 || !stage.scans() || stage.role == roleStream {
 		return
@@ -174,10 +174,10 @@ func (l *Ledger) chronicleDone(stage *stage, worker plan.WorkerID, o *workpb.Out
 	}
 }
 
-func (l *Ledger) chronicleWanted(job *job) {
+func (l *Ledger) historyWanted(job *job) {
 	if l.now.Sub(job.wantedAt) >= wantedEvery {
 		job.wantedAt = l.now
-		job.chronicle.Want(l.slotsWanted(job, l.now), l.now)
+		job.history.Want(l.slotsWanted(job, l.now), l.now)
 	}
 }
 

@@ -72,7 +72,7 @@ func formatTopSpeed(d *pb.JobDetail) []string {
 func TestDetailOfManyBatchesIsSmallAndComplete(t *testing.T) {
 	longtest.Skip(t)
 	c := newCluster(1000, 0)
-	// A test in package chronicle covers 10 million batches.
+	// A test in package history covers 10 million batches.
 	c.batches = 100_000
 	c.submit(1, nil)
 	for range c.batches/2 + 1 {

@@ -38,7 +38,7 @@ func isOfSharedDisk(f *pb.Failure) bool { return note.StoreFull.Caused(f) || not
 
 // withWorker adds the worker's name to an error about the worker's own full disk, unless there is only one worker.
 func (l *Ledger) withWorker(e attemptError) attemptError {
-	if oneDisk := l.cfg.LoneWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
+	if oneDisk := l.cfg.InProcessWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
 		return e
 	}
 	e.failure = plan.Copy(e.failure)
@@ -64,7 +64,7 @@ func (l *Ledger) awaitRoom(batch *batch) {
 		failsAt = plan.Never
 	}
 	switch {
-	case l.cfg.LoneWorker:
+	case l.cfg.InProcessWorker:
 		l.failForRoom(batch, FailedForGood)
 	case l.now >= failsAt:
 		l.failForRoom(batch, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))

@@ -71,7 +71,7 @@ type hostRecord struct {
 	unrepeated bool
 }
 
-// recordOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
+// intentOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
 // has no other host.
 func (l *Ledger) recordOf(stage *stage, worker *workers.Worker) *hostRecord {
 	p, key, job := l.poolOf(worker), stageOnHost{stage.index, worker.Host}, stage.job

@@ -40,10 +40,10 @@ var endings = [...]struct {
 func (l *Ledger) end(lease *lease, how ending, reason string) {
 	batch, worker, job := lease.batch, lease.worker, lease.batch.stage.job
 	waited := lease.waits()
-	l.chronicleEnd(lease, how, reason)
+	l.historyEnd(lease, how, reason)
 	delete(l.leases, lease.fence)
 	l.loads[worker].remove(lease)
-	l.removeAnchor(lease)
+	l.removeSlotOwner(lease)
 	l.fillSlots(worker)
 	if lease.duplicate {
 		batch.stage.duplicates = without(batch.stage.duplicates, lease)
@@ -71,7 +71,7 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 	case how == reported:
 	case how == superseded && waited:
 	case how == superseded && lease.duplicate:
-		job.time.Raced += took
+		job.time.Speculated += took
 	case how == superseded:
 		job.time.Refused += took
 	case lease.duplicate:

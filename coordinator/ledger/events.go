@@ -75,8 +75,8 @@ type (
 	}
 )
 
-// OutputPacked: the shell has written the object that a [Pack] order asked for.
-type OutputPacked struct {
+// OutputSpilled: the shell has written the object that a [Spill] order asked for.
+type OutputSpilled struct {
 	Range  plan.Range
 	Object string
 	Data   []byte // the object's content

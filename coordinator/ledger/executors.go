@@ -129,8 +129,8 @@ func (l *Ledger) excludeExecutors(lease *lease, e exclusion) {
 // executor must end.
 func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *batch {
 	job := l.jobs[r.Job]
-	inherited := f.Log == l.log && f.Term < l.term && l.state.BasisIntact(f)
-	if !inherited || job == nil || f.Basis < job.Basis {
+	inherited := f.Log == l.log && f.Term < l.term && l.state.HasRequiredFacts(f)
+	if !inherited || job == nil || f.RequiredFacts < job.RequiredFacts {
 		return nil
 	}
 	stage := job.oldest()

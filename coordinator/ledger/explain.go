@@ -124,8 +124,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	}
 	if next := l.next(stage); next != nil {
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
-	} else if stage.unpacked {
-		reasons = append(reasons, why.Reason{Kind: why.Packing})
+	} else if stage.awaitsSpill {
+		reasons = append(reasons, why.Reason{Kind: why.Spilling})
 	} else if stage.hasUnleased() && stage.withheld == 0 && l.mayAwaitReader(stage) {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 && stage.role != roleStream { // a stream with a lease counts as running, not as waiting

@@ -42,7 +42,7 @@ var failures = map[plan.Class]struct {
 	spends   bool     // the batch spends an attempt
 	certain  bool     // a retry would fail too, so the batch loses all its remaining attempts
 	free     bool     // no attempt is spent for the first MaxLost failures in a row
-	halves   bool     // the batch may be halved
+	halves   bool     // the batch may be bisected
 	outage   bool     // an outage can cause this failure, so the breaker counts it
 	excludes scope    // which work the worker is barred from
 	fallback fallback // what happens if all workers are excluded
@@ -142,7 +142,7 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	if row.excludes == fromStage {
 		l.checkStageExcluded(stage)
 	}
-	if batch.kind == plan.KindHalve && kind != plan.KindHalve {
+	if batch.kind == plan.KindBisect && kind != plan.KindBisect {
 		stage.job.time.Bisected += took
 	} else {
 		stage.job.time.Retried += took
@@ -201,7 +201,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 	}
 }
 
-// decide chooses whether a failed batch ends its job, is halved, or is retried.
+// decide chooses whether a failed batch ends its job, is bisected, or is retried.
 func (l *Ledger) decide(batch *batch, class plan.Class, spends bool) {
 	switch row := failures[class]; {
 	case row.ends:
@@ -221,8 +221,8 @@ func (l *Ledger) decide(batch *batch, class plan.Class, spends bool) {
 		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
 	case class == plan.ClassKilledMemory && batch.hasHalves():
 		l.split(batch, []int64{int64(batch.from+batch.to) / 2})
-	case row.halves && !batch.failedAsRun(batch.lastErr) && l.shouldHalve(batch):
-		l.changeKind(batch, plan.KindHalve)
+	case row.halves && !batch.failedAsRun(batch.lastErr) && l.shouldBisect(batch):
+		l.changeKind(batch, plan.KindBisect)
 	default:
 		l.retry(batch, spends)
 	}
@@ -368,7 +368,7 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 func (l *Ledger) firstCause(batch *batch) *state.Failure {
 	x := batch.stage.durable.Failed.Get(batch.from, batch.to)
 	// Errors of these classes are already quoted in the job's reason, by failWithoutWorker.
-	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker }
+	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.InProcessWorker }
 	switch last := batch.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
@@ -407,7 +407,7 @@ func (batch *batch) describeIn(f *facts.Fault) {
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
-// purpose returns the batch's original kind, even while the batch is being halved or set aside.
+// purpose returns the batch's original kind, even while the batch is being bisected or set aside.
 func (batch *batch) purpose() plan.Kind {
 	if plan.SearchesBadRecord(batch.kind) {
 		return plan.KindProcess
@@ -511,7 +511,7 @@ func (l *Ledger) hasCandidate(batch *batch, away bool) bool {
 
 // failWithoutWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failWithoutWorker(batch *batch) {
-	if l.cfg.LoneWorker {
+	if l.cfg.InProcessWorker {
 		l.failJobBy(batch, FailedForGood)
 		return
 	}

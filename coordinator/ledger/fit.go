@@ -202,7 +202,7 @@ func (l *Ledger) leasable(batch *batch) bool {
 }
 
 // inputsFit reports whether the stage's inputs are few and small enough to be sent in a lease.
-func (stage *stage) inputsFit() bool { return !stage.unpacked && !stage.tooManyInputs }
+func (stage *stage) inputsFit() bool { return !stage.awaitsSpill && !stage.tooManyInputs }
 
 // unorderedLead is the factor by which UnreadOutputs is raised for an unordered result. Such a result needs a
 // higher limit: the outputs that follow a slow batch count as unread even after they have been sent.
@@ -268,7 +268,7 @@ func (l *Ledger) askFor(stage *stage, speed float64) cut.Ask {
 func (l *Ledger) batchEnd(stage *stage, from, to plan.Position, ask cut.Ask) plan.Position {
 	switch {
 	case stage.partitioned():
-		return stage.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
+		return stage.input.End(from, to, &l.cfg.Sizes, l.cfg.LargeStageBytes, ask)
 	case !stage.hasRecords():
 		return to
 	case stage.sizedByCalls():

@@ -46,8 +46,8 @@ func (h *harness) format(o ledger.Order) string {
 		return fmt.Sprintf("end the processes of stage %d of job %d", o.Stage, o.Job)
 	case ledger.DrainWorker:
 		return fmt.Sprintf("drain %s within %v", o.Worker, o.Within)
-	case ledger.Pack:
-		return fmt.Sprintf("pack %d bytes of stage %d [%d,%d) of job %d", len(o.Data), o.Range.Stage, o.Range.From, o.Range.To, o.Range.Job)
+	case ledger.Spill:
+		return fmt.Sprintf("spill %d bytes of stage %d [%d,%d) of job %d", len(o.Data), o.Range.Stage, o.Range.From, o.Range.To, o.Range.Job)
 	case ledger.DropStage:
 		return fmt.Sprintf("drop the outputs of stage %d of job %d", o.Stage, o.Job)
 	case ledger.HandOver:
@@ -71,7 +71,7 @@ func (h *harness) format(o ledger.Order) string {
 var (
 	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
 	codes    = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept", "stale", "busy"}
-	kinds    = [...]string{"", "plan", "process", "merge", "halve", "set aside", "execute"}
+	kinds    = [...]string{"", "plan", "process", "merge", "bisect", "set aside", "execute"}
 	states   = [...]string{"nothing", "ready", "cordoned", "draining", "quarantined", "suspected", "away", "unattached"}
 	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
@@ -126,7 +126,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 		s += ", last call"
 	}
 	if x.Guest {
-		s += ", guest"
+		s += ", slot sharer"
 	} else if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)
 	}

@@ -20,7 +20,7 @@ type workerLoad struct {
 	due         plan.Time // when the worker's next timer fires
 	reservation reservation
 	awaited     awaited
-	seats       []seat
+	streamSlots []streamSlots
 	keepers     int           // how many of the leases are keepers
 	idle        []idleProcess // the worker's idle processes, oldest first
 	// stalled stops the ledger from queueing leases at the worker, until the worker has a free slot again.
@@ -37,9 +37,9 @@ func (l *Ledger) match() {
 			l.offerRound()
 			l.feedWoken()
 		}
-		// Guest leases can bring a job to its concurrency limit. The job then frees its reserved worker for other
+		// Slot sharers can bring a job to its concurrency limit. The job then frees its reserved worker for other
 		// work, so the loop may repeat.
-		l.inviteGuests()
+		l.grantSlotSharers()
 	}
 	clear(l.woken)
 	l.woken = l.woken[:0]
@@ -84,7 +84,7 @@ func (l *Ledger) feed(worker *workers.Worker) bool {
 		return false
 	}
 	l.loads[worker].awaited = awaited{}
-	if seated := l.fillSeat(worker); seated {
+	if hasKeeper := l.fillStreamSlots(worker); hasKeeper {
 		return true
 	}
 	// whole is a batch that needs the whole worker. Other batches of the same priority go first.
@@ -159,14 +159,14 @@ func (l *Ledger) spreads(batch *batch) bool {
 	if batch.stage.mayStop() {
 		return false
 	}
-	return batch.lone() && (batch.stage.partitioned() || l.bytesOf(batch) >= l.cfg.LoneBytes)
+	return batch.coversStage() && (batch.stage.partitioned() || l.bytesOf(batch) >= l.cfg.LargeStageBytes)
 }
 
 // takesFreeSlots reports whether a batch that can use several slots gets all free slots of its worker. A batch
 // with many slots is the first to be preempted. So a batch gets only one slot if it was preempted before. The same
 // applies if the batch can't be rerun and other users may need the slots.
 func (l *Ledger) takesFreeSlots(batch *batch) bool {
-	mayRiskPreemption := !batch.runsOnce() || l.cfg.LoneWorker
+	mayRiskPreemption := !batch.runsOnce() || l.cfg.InProcessWorker
 	return l.spreads(batch) && batch.slots == usualSlots && mayRiskPreemption
 }
 
@@ -185,7 +185,7 @@ func (l *Ledger) grant(batch *batch, worker *workers.Worker) {
 	l.grantSlots(batch, worker, slots)
 }
 
-// grantSlots leases a batch with the given number of slots. The number is 0 for a guest, which shares another
+// grantSlots leases a batch with the given number of slots. The number is 0 for a slot sharer, which shares another
 // lease's slot. All new leases are created here. Leases that a worker already has are taken over by adopt.
 func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	l.lastLease++
@@ -196,18 +196,18 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	}
 	if job := stage.job; job.Settings.Replaces != 0 && job.Checkpoint() == nil {
 		// The lease depends on the plan or the latest checkpoint of the replaced job, so include all facts so far
-		// in its basis.
-		stage.basis = l.state.Facts
+		// in its required facts.
+		stage.requiredFacts = l.state.Facts
 	}
 	gpus := l.freeGPUs(stage, worker)
-	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: stage.basis}, slots)
+	lease := l.assign(batch, worker, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, RequiredFacts: stage.requiredFacts}, slots)
 	lease.gpus = gpus
 	l.takeProcess(lease)
 	g := Grant{Worker: worker.Worker, Session: worker.Session, Lease: l.describe(lease)}
 	g.Lease.PostponesLast = l.postponesLast(lease.batch, worker)
 	// A commit changes the output and can't be undone, so its grant must wait for the log.
 	if stage.commits() {
-		g.After = stage.basis
+		g.After = stage.requiredFacts
 	}
 	if batch.runsOnce() {
 		l.logStart(lease)
@@ -254,8 +254,8 @@ func (stage *stage) handedOutBy(to plan.Position) uint64 {
 	return 0
 }
 
-// lone reports whether the batch covers its whole stage.
-func (batch *batch) lone() bool {
+// coversStage reports whether the batch covers its whole stage.
+func (batch *batch) coversStage() bool {
 	durable := batch.stage.durable
 	return batch.kind == plan.KindProcess && batch.to-batch.from == durable.Width && !durable.Growing
 }
@@ -272,13 +272,13 @@ func (l *Ledger) bytesOf(batch *batch) int64 {
 // assign creates a lease, and charges it to its worker, job and user.
 func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, slots int) *lease {
 	lease := &lease{fence: fence, batch: batch, kind: batch.kind, worker: worker, granted: l.now, slots: slots, limit: l.timeout(batch), callFor: l.callFor(batch)}
-	if lease.guest() {
+	if lease.isSlotSharer() {
 		lease.running, lease.began = true, l.now
-		l.chronicleBegin(lease)
+		l.historyBegin(lease)
 	} else if lease.executes() {
 		l.addExecutor(lease)
 	} else if batch.mayShare() {
-		l.addAnchor(lease)
+		l.addSlotOwner(lease)
 	}
 	lease.cost = int64(max(batch.estimate(worker), l.cfg.Sizes.Least)) * int64(slots)
 	lease.alone = batch.isolated && worker.Leases == 0
@@ -292,7 +292,7 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 		load.leases[0].alone = false
 	}
 	load.leases = append(load.leases, lease)
-	l.noteHost(batch.stage, worker)
+	l.noteWarmWorker(batch.stage, worker)
 	if lease.keeps() {
 		load.keepers++
 		// The stream now has a keeper, so other workers may get its executors.
@@ -326,8 +326,8 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
 		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
-		CallFor: plan.Limit(lease.callFor), Guest: lease.guest(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
-		MayRelease: lease.mayRelease(), MayPostpone: batch.mayPostpone(), FirstRetry: batch.firstRetry, MayHold: job.MayHold(stage.index),
+		CallFor: plan.Limit(lease.callFor), Guest: lease.isSlotSharer(), LastCall: batch.lastCall, MaySkipRuns: batch.maySkipRuns(),
+		MayRelease: lease.mayReturnRecords(), MayPostpone: batch.mayPostpone(), FirstRetry: batch.firstRetry, MayHold: job.MayHold(stage.index),
 	}
 	if bad, may := uint64(job.badRecords()), stage.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -37,7 +37,7 @@ const (
 	anyProgram = program + "*"
 )
 
-// isForOthers reports whether a worker has the wrong role for the group. When remote hosts help a lone worker, each group
+// isForOthers reports whether a worker has the wrong role for the group. When remote hosts help an in-process worker, each group
 // is either only for that worker (the planner) or only for the hosts.
 func (g *group) isForOthers(worker *workers.Worker) bool {
 	return g.planner != "" && g.plans != (string(worker.Worker) == g.planner)
@@ -124,7 +124,7 @@ func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	for _, g := range load.groups {
 		g.members = without(g.members, worker)
 	}
-	load.groups, load.idle, load.seats = nil, nil, nil
+	load.groups, load.idle, load.streamSlots = nil, nil, nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.

@@ -10,16 +10,16 @@ import (
 )
 
 // If a function spends most of its time waiting, all its calls on a worker share one process, which takes one
-// slot. The lease that holds this slot is called the anchor. While the anchor runs, the worker gets further leases
-// of the same stage. These leases are called guests, and take no slot. When the anchor ends, the usual rules
+// slot. The lease that holds this slot is called the slot owner. While the slot owner runs, the worker gets further leases
+// of the same stage. These leases are called slot sharers, and take no slot. When the slot owner ends, the usual rules
 // decide which job gets the slot.
 
-// callsPerAnchor is the number of concurrent calls per process. A stage with a higher concurrency gets more
+// callsPerSlotOwner is the number of concurrent calls per process. A stage with a higher concurrency gets more
 // processes, if there are other workers.
-const callsPerAnchor = 64
+const callsPerSlotOwner = 64
 
 // maxSharedCalls limits the number of leases in a stage whose calls share a process. Such a stage needs its own
-// limit, because guest leases use neither slots nor credit.
+// limit, because slot sharers use neither slots nor credit.
 const maxSharedCalls = 10_000
 
 // shared reports whether the stage's leases on a worker share a slot.
@@ -37,86 +37,86 @@ func (stage *stage) concurrency() int {
 // mostSlots returns the maximum number of slots that the stage can use, or 0 for no limit.
 func (stage *stage) mostSlots() int {
 	if stage.shared() {
-		return (stage.concurrency()-1)/callsPerAnchor + 1
+		return (stage.concurrency()-1)/callsPerSlotOwner + 1
 	}
 	return stage.concurrency()
 }
 
-// mayShare reports whether the batch's lease may share a slot with other leases, as an anchor or as a guest.
+// mayShare reports whether the batch's lease may share a slot with other leases, as its owner or as a sharer.
 func (batch *batch) mayShare() bool { return batch.stage.shared() && !batch.wantsAll() }
 
-// guest reports whether the lease has no slot of its own, and runs in the slot of another lease (its anchor).
-func (lease *lease) guest() bool { return lease.slots == 0 }
+// isSlotSharer reports whether the lease has no slot of its own, and runs in the slot of another lease (its slot owner).
+func (lease *lease) isSlotSharer() bool { return lease.slots == 0 }
 
-// needsNoSlot reports whether a batch should run as a guest instead of taking a slot on a worker. That is the case if the worker
-// already has an anchor that can take the batch, or if the stage has enough such anchors elsewhere.
+// needsNoSlot reports whether a batch should run as a slot sharer instead of taking a slot on a worker. That is the case if the worker
+// already has a slot owner that can take the batch, or if the stage has enough such slot owners elsewhere.
 func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
 	if !batch.mayShare() {
 		return false
 	}
-	anchors := 0
-	for _, lease := range batch.stage.anchors {
-		if l.welcomes(lease, batch) {
-			if anchors++; lease.worker == worker {
+	slotOwners := 0
+	for _, lease := range batch.stage.slotOwners {
+		if l.canShareSlot(lease, batch) {
+			if slotOwners++; lease.worker == worker {
 				return true
 			}
 		}
 	}
-	return anchors >= batch.stage.mostSlots()
+	return slotOwners >= batch.stage.mostSlots()
 }
 
-// welcomes reports whether a batch may run as the guest of an anchor.
-func (l *Ledger) welcomes(anchor *lease, batch *batch) bool {
-	worker := anchor.worker
-	if !anchor.running || !worker.Ready() || !batch.mayShare() {
+// canShareSlot reports whether a batch may run as the slot sharer of a slot owner.
+func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
+	worker := slotOwner.worker
+	if !slotOwner.running || !worker.Ready() || !batch.mayShare() {
 		return false
 	}
 	return l.canFinish(batch, worker).Kind == why.Nothing && !l.reservedForOthers(worker, batch)
 }
 
-// addAnchor registers a lease that has a slot, so that guest leases can share the slot.
-func (l *Ledger) addAnchor(lease *lease) {
+// addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
+func (l *Ledger) addSlotOwner(lease *lease) {
 	stage := lease.batch.stage
-	if stage.anchors = append(stage.anchors, lease); len(stage.anchors) == 1 {
-		l.anchored = append(l.anchored, stage)
+	if stage.slotOwners = append(stage.slotOwners, lease); len(stage.slotOwners) == 1 {
+		l.sharingSlots = append(l.sharingSlots, stage)
 	}
 }
 
-// removeAnchor notes the end of a lease, which may be an anchor.
-func (l *Ledger) removeAnchor(lease *lease) {
+// removeSlotOwner notes the end of a lease, which may be a slot owner.
+func (l *Ledger) removeSlotOwner(lease *lease) {
 	stage := lease.batch.stage
-	if !slices.Contains(stage.anchors, lease) {
+	if !slices.Contains(stage.slotOwners, lease) {
 		return
 	}
-	if stage.anchors = without(stage.anchors, lease); len(stage.anchors) == 0 {
-		l.anchored = without(l.anchored, stage)
+	if stage.slotOwners = without(stage.slotOwners, lease); len(stage.slotOwners) == 0 {
+		l.sharingSlots = without(l.sharingSlots, stage)
 	}
 	l.newWork = true
 }
 
-// inviteGuests grants guest leases, which share the slot of a running lease (an anchor). It takes the anchors in
+// grantSlotSharers grants slot sharers, which share the slot of a running lease (a slot owner). It takes the slot owners in
 // turn, until each stage reaches its concurrency limit.
-func (l *Ledger) inviteGuests() {
-	for _, stage := range l.anchored {
-		for refused := 0; refused < len(stage.anchors) && stage.job.queue != nil; refused++ {
-			anchor := stage.anchors[0]
-			stage.anchors = append(stage.anchors[1:], anchor)
-			if batch := l.nextGuest(anchor); batch != nil {
-				l.grantSlots(batch, anchor.worker, 0)
+func (l *Ledger) grantSlotSharers() {
+	for _, stage := range l.sharingSlots {
+		for refused := 0; refused < len(stage.slotOwners) && stage.job.queue != nil; refused++ {
+			slotOwner := stage.slotOwners[0]
+			stage.slotOwners = append(stage.slotOwners[1:], slotOwner)
+			if batch := l.nextSlotSharer(slotOwner); batch != nil {
+				l.grantSlots(batch, slotOwner.worker, 0)
 				refused = -1
 			}
 		}
 	}
 }
 
-// nextGuest returns a ready or new batch that may run in the slot of the given anchor lease, or nil.
-func (l *Ledger) nextGuest(anchor *lease) *batch {
-	stage := anchor.batch.stage
+// nextSlotSharer returns a ready or new batch that may run in the slot of the given owner, or nil.
+func (l *Ledger) nextSlotSharer(slotOwner *lease) *batch {
+	stage := slotOwner.batch.stage
 	if l.stageBlocked(stage).Kind != why.Nothing {
 		return nil
 	}
 	for _, batch := range stage.ready {
-		if l.leasable(batch) && l.welcomes(anchor, batch) {
+		if l.leasable(batch) && l.canShareSlot(slotOwner, batch) {
 			return batch
 		}
 	}
@@ -124,7 +124,7 @@ func (l *Ledger) nextGuest(anchor *lease) *batch {
 	if !ok {
 		return nil
 	}
-	if next := l.cutFor(stage, anchor.worker, from, to); l.welcomes(anchor, &next) {
+	if next := l.cutFor(stage, slotOwner.worker, from, to); l.canShareSlot(slotOwner, &next) {
 		return l.addBatch(stage, next.from, next.to)
 	}
 	return nil

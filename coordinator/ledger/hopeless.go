@@ -21,7 +21,7 @@ func (l *Ledger) checkRunnableLater(job *job) {
 
 // runnableDue fails a job if no worker has been able to run it for the duration Config.WaitForWorker.
 func (l *Ledger) runnableDue(job *job) {
-	reasons := l.Hopeless(job.ID)
+	reasons := l.WhyUnschedulable(job.ID)
 	// In a cluster without workers or pools, the job keeps waiting, because workers may still be started.
 	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0
 	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(job))) != nil {
@@ -35,10 +35,10 @@ func (l *Ledger) runnableDue(job *job) {
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 
-// Hopeless returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
+// WhyUnschedulable returns the reasons why no known worker could run a job's next batch, even with a free slot. It returns
 // nil if some worker could run the batch, if a pool is about to start such a worker, or if the job waits for
 // another reason.
-func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
+func (l *Ledger) WhyUnschedulable(id plan.JobID) []why.Reason {
 	job := l.jobs[id]
 	if job == nil || job.leases > 0 || l.blocked(l.neediest(job)).Kind != why.Nothing {
 		return nil

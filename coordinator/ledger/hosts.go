@@ -13,46 +13,46 @@ import (
 // slot on the workers that already run its processes (delay scheduling: M. Zaharia et al., EuroSys 2010).
 
 // These constants bound how long a batch waits for a worker that has already loaded its function. The usual wait
-// is hostWait, or the function's loading time if that is longer. The wait extends up to ownHostWait if the worker
+// is warmWait, or the function's loading time if that is longer. The wait extends up to ownWarmWait if the worker
 // is busy with the batch's own job.
-const hostWait, ownHostWait = 5 * time.Second, time.Minute
+const warmWait, ownWarmWait = 5 * time.Second, time.Minute
 
-// hosts describes the workers that have loaded a stage's function.
-type hosts struct {
-	most      map[plan.WorkerID]int // the peak number of leases on each worker
-	processes int                   // the sum of the peaks over all workers
-	loading   time.Duration         // the longest time that a process took to start
-	offeredAt plan.Time             // when the wait began
-	hostsOnly plan.Time             // until this time, the stage starts no additional process
-	hasTimer  bool                  // a timer is set for hostsOnly
+// warmWorkers describes the workers that have loaded a stage's function.
+type warmWorkers struct {
+	most          map[plan.WorkerID]int // the peak number of leases on each worker
+	processes     int                   // the sum of the peaks over all workers
+	loading       time.Duration         // the longest time that a process took to start
+	offeredAt     plan.Time             // when the wait began
+	warmOnlyUntil plan.Time             // until this time, the stage starts no additional process
+	hasTimer      bool                  // a timer is set for warmOnlyUntil
 }
 
-// keepsHosts reports whether the stage's batches should wait for the workers that have already loaded its function
+// prefersWarmWorkers reports whether the stage's batches should wait for the workers that have already loaded its function
 // (delay scheduling).
-func (l *Ledger) keepsHosts(stage *stage) bool {
+func (l *Ledger) prefersWarmWorkers(stage *stage) bool {
 	hasFewProcesses := stage.needs.Warm > 0 && stage.mostSlots() > 0
 	return !l.cfg.OneWorker && stage.inPipeline() && hasFewProcesses
 }
 
-// awaitHosts is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
+// awaitWarmWorkers is called when a stage gets a batch to lease. It starts the period in which the stage waits for the
 // workers that have loaded its function.
-func (l *Ledger) awaitHosts(stage *stage) {
+func (l *Ledger) awaitWarmWorkers(stage *stage) {
 	stage.flow.offeredAt = l.now
-	if stage.flow.hostsOnly = l.now.Add(max(hostWait, min(stage.flow.loading, maxSlice))); !stage.flow.hasTimer {
-		l.hostsDue(stage)
+	if stage.flow.warmOnlyUntil = l.now.Add(max(warmWait, min(stage.flow.loading, maxSlice))); !stage.flow.hasTimer {
+		l.warmWaitDue(stage)
 	}
 }
 
-// hostsDue offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
+// warmWaitDue offers a stage to all workers, once the stage has waited long enough for the workers that have loaded
 // its function.
-func (l *Ledger) hostsDue(stage *stage) {
-	if l.now >= stage.flow.hostsOnly && l.now < stage.flow.offeredAt.Add(ownHostWait) && l.lendsSlot(stage) {
-		stage.flow.hostsOnly = l.now.Add(hostWait)
+func (l *Ledger) warmWaitDue(stage *stage) {
+	if l.now >= stage.flow.warmOnlyUntil && l.now < stage.flow.offeredAt.Add(ownWarmWait) && l.lendsSlot(stage) {
+		stage.flow.warmOnlyUntil = l.now.Add(warmWait)
 	}
-	if stage.flow.hasTimer = l.now < stage.flow.hostsOnly; stage.flow.hasTimer {
-		l.scheduleJob(stage.job, stage.flow.hostsOnly, func(job *job) {
+	if stage.flow.hasTimer = l.now < stage.flow.warmOnlyUntil; stage.flow.hasTimer {
+		l.scheduleJob(stage.job, stage.flow.warmOnlyUntil, func(job *job) {
 			if job.stageAt(stage.index) == stage {
-				l.hostsDue(stage)
+				l.warmWaitDue(stage)
 			}
 		})
 	} else {
@@ -77,15 +77,15 @@ func (l *Ledger) hasIdleProcess(stage *stage, worker *workers.Worker) bool {
 // wouldLoadAgain reports whether a lease on this worker would start a new process although the stage already has
 // as many processes as it can use.
 func (l *Ledger) wouldLoadAgain(stage *stage, worker *workers.Worker) bool {
-	if l.now >= stage.flow.hostsOnly || l.hasIdleProcess(stage, worker) {
+	if l.now >= stage.flow.warmOnlyUntil || l.hasIdleProcess(stage, worker) {
 		return false
 	}
 	return stage.flow.processes >= stage.mostSlots()
 }
 
-// noteHost updates the stage's process count after a new lease on a worker.
-func (l *Ledger) noteHost(stage *stage, worker *workers.Worker) {
-	if l.keepsHosts(stage) && l.leasesOn(stage, worker) > stage.flow.most[worker.Worker] {
+// noteWarmWorker updates the stage's process count after a new lease on a worker.
+func (l *Ledger) noteWarmWorker(stage *stage, worker *workers.Worker) {
+	if l.prefersWarmWorkers(stage) && l.leasesOn(stage, worker) > stage.flow.most[worker.Worker] {
 		stage.flow.most[worker.Worker]++
 		stage.flow.processes++
 	}
@@ -94,7 +94,7 @@ func (l *Ledger) noteHost(stage *stage, worker *workers.Worker) {
 // leasesOn counts the leases of a stage that have a slot on a worker.
 func (l *Ledger) leasesOn(stage *stage, worker *workers.Worker) (n int) {
 	for _, lease := range l.loads[worker].leases {
-		if lease.batch.stage == stage && !lease.guest() {
+		if lease.batch.stage == stage && !lease.isSlotSharer() {
 			n++
 		}
 	}

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/chronicle"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/history"
 	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -30,17 +30,17 @@ type job struct {
 	index      int    // the job's index in queue
 	// virtualTime is the work granted so far, divided by the job's weight. Keep it in the same cache line as share
 	// and index.
-	virtualTime   float64
-	leases        int    // number of active leases
-	running       int    // the slots of the job's leases, not counting queued leases
-	lastBatch     uint32 // the last batch number
-	wasted        int64
-	lettersPacked plan.Position // dead letters up to here are being packed
-	time          plan.SlotTime // the slot time that is not logged yet
-	timeLogged    plan.Time     // when the slot time was last logged
-	idle          time.Duration // the ledger's total idle time at timeLogged
-	sent          plan.Position // a read-once result is sent up to here
-	retained      plan.Position // the sent outputs are kept in piles up to here
+	virtualTime    float64
+	leases         int    // number of active leases
+	running        int    // the slots of the job's leases, not counting queued leases
+	lastBatch      uint32 // the last batch number
+	wasted         int64
+	lettersSpilled plan.Position // dead letters up to here are being spilled
+	time           plan.SlotTime // the slot time that is not logged yet
+	timeLogged     plan.Time     // when the slot time was last logged
+	idle           time.Duration // the ledger's total idle time at timeLogged
+	sent           plan.Position // a read-once result is sent up to here
+	retained       plan.Position // the sent outputs are kept in inline groups up to here
 
 	weight       int64     // the job's scheduling weight, in thousandths
 	pendingCost  int64     // the estimated cost of the job's active leases, in nanoseconds
@@ -64,8 +64,8 @@ type job struct {
 
 	linksMatter bool // an attempt has waited noticeably for a network link; see noteLink
 
-	chronicle *chronicle.Chronicle
-	wantedAt  plan.Time // when the job's wanted slots were last sampled for its timeline
+	history  *history.History
+	wantedAt plan.Time // when the job's wanted slots were last sampled for its timeline
 }
 
 // stage is the scheduling state of an open stage. Each position of the stage is done, belongs to a batch, or is
@@ -92,33 +92,33 @@ type stage struct {
 	free       cut.Set // positions that are not cut yet
 	batches    cut.Spans[*batch]
 	duplicates []*lease // leases whose ranges are also being processed by speculative attempts
-	raced      cut.Set  // ranges that have had a speculative attempt; each gets only one
+	speculated cut.Set  // ranges that have had a speculative attempt; each gets only one
 	ready      []*batch // the batches in batchReady, by position
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
 	withheld      plan.Position
 	excluded      exclusions          // workers that can't run the stage
-	basis         uint64              // the number of facts that the stage's leases depend on
+	requiredFacts uint64              // the number of facts that the stage's leases depend on
 	handOuts      []handOut           // this leader's HandedOut facts, ascending; about 16 per stage
-	packing       map[plan.Range]bool // the start positions of the piles that are being packed into objects
-	unpacked      bool                // the inputs are too large for a lease until they are packed
+	spilling      map[plan.Range]bool // the start positions of the inline groups that are being spilled into objects
+	awaitsSpill   bool                // the inputs are too large for a lease until they are spilled
 	tooManyInputs bool                // the stage reads more than MaxOutputs outputs
 	wasRecut      bool                // the stage was cut again for idle slots; see recut
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace
-	releasedAt    plan.Time // when a lease last gave back some of its positions
+	returnedAt    plan.Time // when a lease last gave back some of its positions
 	// called holds the positions that the user's code has seen in attempts whose results were discarded.
 	called cut.Set
 	// firstBad is the first bad record that will fail the job, unless a LIMIT is reached before that record. It
 	// may be nil.
 	firstBad  *batch
 	failedRun *facts.Fault // describes the first failed run that this leader has seen; may be nil
-	// anchors are the leases that share their slots with guest leases. The first anchor gets the next guest.
-	anchors  []*lease
-	breaker  breaker
-	fullDisk fullDisk
+	// slotOwners are the leases that share their slots with slot sharers. The first slot owner gets the next slot sharer.
+	slotOwners []*lease
+	breaker    breaker
+	fullDisk   fullDisk
 	// doubt keeps the stage off a host on which all its batches have failed. It may be nil.
 	doubt *doubt
 	// hasGoodHost is true if a batch has succeeded under this leader. A batch that has skipped all its runs
@@ -180,7 +180,7 @@ type lease struct {
 	// been counted.
 	readopted bool
 
-	attempt chronicle.Attempt
+	attempt history.Attempt
 	// ranUnseen is true if the lease was adopted while it was running, and has not reported progress since.
 	ranUnseen bool
 	// report is the outcome that ends the lease. It is nil if that outcome is refused.
@@ -200,7 +200,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	job.user = job.share.user
 	job.user.jobs++
 	l.jobs[job.ID] = job
-	l.openChronicle(job)
+	l.openHistory(job)
 	for _, durable := range sj.Stages {
 		job.lastBatch += uint32(durable.Total().Batches)
 	}
@@ -226,14 +226,14 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 // same bounds. If the stage reads too many outputs, beginStage first sets up merges of those outputs.
 func (l *Ledger) beginStage(job *job, index int) {
 	durable := job.Stages[index]
-	stage := &stage{job: job, index: index, opens: index, role: roleOf(job.Job, index), durable: durable, plan: job.StagePlan(index), basis: l.state.Facts, permits: map[uint32]int{}}
+	stage := &stage{job: job, index: index, opens: index, role: roleOf(job.Job, index), durable: durable, plan: job.StagePlan(index), requiredFacts: l.state.Facts, permits: map[uint32]int{}}
 	stage.pace.guess(float64(durable.Done.Size), durable.Elapsed)
 	from, merges := l.merges(stage)
 	switch {
 	case index == 0: // planning has no inputs
 	case len(merges) > 0:
 		stage.index, stage.role, stage.durable, stage.plan = from, roleMerge, job.Stages[from], job.StagePlan(from)
-		// A merge needs the stage's reads only to pack the inputs.
+		// A merge needs the stage's reads only to spill the inputs.
 		stage.reads = plan.Reads(job.Plan, index)
 	default:
 		l.measureInputs(stage)
@@ -250,7 +250,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	stage.steps, stage.limits = jobspec.UsersSteps(stage.plan.GetSteps()), l.limitsOf(stage)
 	stage.startMeter()
 	stage.callPace.Calls, stage.callPace.Haste, stage.callPace.SparesRuns = stage.calls(), stage.haste(), stage.sparesRuns()
-	l.packInputs(stage)
+	l.spillInputs(stage)
 	stage.group = l.acquireGroup(stage)
 	job.openStages = append(job.openStages, stage)
 	if stage.role == roleMerge {
@@ -263,7 +263,7 @@ func (l *Ledger) beginStage(job *job, index int) {
 	for i := range durable.Done.List {
 		x := &durable.Done.List[i]
 		stage.free.Cut(x.From, x.To)
-		l.packOne(stage, index, x, state.FullPile)
+		l.spillOne(stage, index, x, state.FullInlineGroup)
 	}
 	for _, x := range durable.Failed.List {
 		batch := l.addBatch(stage, x.From, x.To)
@@ -303,8 +303,8 @@ func (l *Ledger) requeue(job *job) {
 	for _, stage := range job.openStages {
 		offered := live && l.stageBlocked(stage).Kind == why.Nothing && l.hasLeasable(stage)
 		l.newWork = l.newWork || offered && !stage.offered
-		if offered && !stage.offered && l.keepsHosts(stage) {
-			l.awaitHosts(stage)
+		if offered && !stage.offered && l.prefersWarmWorkers(stage) {
+			l.awaitWarmWorkers(stage)
 		}
 		stage.offered = offered
 	}
@@ -450,7 +450,7 @@ func (l *Ledger) closeJob(job *job) {
 	l.listLoneHost(job)
 	l.cancelAll(job, "the job has ended")
 	delete(l.jobs, job.ID)
-	l.keepChronicle(job)
+	l.keepHistory(job)
 	l.totals.countEnd(job.PublicState())
 	l.requeue(job)
 	for _, stage := range job.openStages {
@@ -461,7 +461,7 @@ func (l *Ledger) closeJob(job *job) {
 		delete(l.users, job.user.name)
 	}
 	l.promiseEnd(job.Job)
-	l.packRest(job.Job)
+	l.spillRest(job.Job)
 	l.expireAt(l.expires(job.Job))
 	l.countEnded(job.Job, 1)
 	l.prune()

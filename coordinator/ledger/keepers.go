@@ -16,9 +16,9 @@ import (
 // preempted first.
 const keeperWait = 2
 
-// seat is a set of slots on a worker that is reserved for a stream's next keeper lease. The reservation lasts
+// streamSlots is a set of slots on a worker that is reserved for a stream's next keeper lease. The reservation lasts
 // until the worker is next offered leases.
-type seat struct {
+type streamSlots struct {
 	job   *job
 	slots int
 }
@@ -31,17 +31,17 @@ func (stage *stage) keeper() *lease {
 	return stage.batches.List[0].Value.lease
 }
 
-// leavesSeat reports whether the slots of a successful lease should be reserved for the next keeper lease of its
+// leavesStreamSlots reports whether the slots of a successful lease should be reserved for the next keeper lease of its
 // job. Besides keeper leases, this applies to the planning lease of a job that replaces a stream, because the
 // planning may have run in the old stream's slot.
-func (lease *lease) leavesSeat() bool {
+func (lease *lease) leavesStreamSlots() bool {
 	return lease.keeps() || lease.kind == plan.KindPlan && lease.batch.stage.job.Settings.Replaces != 0
 }
 
-// holdSeat reserves the slots of an ended lease for the next keeper lease of its job.
-func (l *Ledger) holdSeat(lease *lease) {
+// holdStreamSlots reserves the slots of an ended lease for the next keeper lease of its job.
+func (l *Ledger) holdStreamSlots(lease *lease) {
 	load := l.loads[lease.worker]
-	load.seats = append(load.seats, seat{lease.batch.stage.job, lease.slots})
+	load.streamSlots = append(load.streamSlots, streamSlots{lease.batch.stage.job, lease.slots})
 }
 
 // nextKeeper returns a stream's next batch if the stream is waiting for a keeper lease, and nil otherwise.
@@ -52,19 +52,19 @@ func (l *Ledger) nextKeeper(job *job) *batch {
 	return nil
 }
 
-// fillSeat grants a keeper lease in slots that were reserved for it on the worker, and reports whether it did. The
+// fillStreamSlots grants a keeper lease in slots that were reserved for it on the worker, and reports whether it did. The
 // worker must have credit.
-func (l *Ledger) fillSeat(worker *workers.Worker) bool {
-	for load := l.loads[worker]; len(load.seats) > 0; {
-		s := load.seats[0]
-		load.seats = slices.Delete(load.seats, 0, 1)
+func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
+	for load := l.loads[worker]; len(load.streamSlots) > 0; {
+		s := load.streamSlots[0]
+		load.streamSlots = slices.Delete(load.streamSlots, 0, 1)
 		stage, batch := s.job.oldest(), l.nextKeeper(s.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0
 		fits := batch != nil && !lacksGPUs
-		if !fits || s.job.user.full() || !l.maySit(batch, worker) {
+		if !fits || s.job.user.full() || !l.mayUseStreamSlots(batch, worker) {
 			continue
 		}
-		if other := l.unseatedBy(s.job, worker); other != nil {
+		if other := l.streamPreemptedBy(s.job, worker); other != nil {
 			l.grant(other, worker)
 			return true
 		}
@@ -78,16 +78,16 @@ func (l *Ledger) fillSeat(worker *workers.Worker) bool {
 	return false
 }
 
-// maySit reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
-func (l *Ledger) maySit(batch *batch, worker *workers.Worker) bool {
+// mayUseStreamSlots reports whether a stream's keeper can run in the slots that are reserved for it on a worker.
+func (l *Ledger) mayUseStreamSlots(batch *batch, worker *workers.Worker) bool {
 	return !batch.wantsAll() && l.isolating(worker) == nil && l.canFinish(batch, worker).Kind == why.Nothing
 }
 
-// unseatedBy checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
+// streamPreemptedBy checks whether another job takes precedence over a stream for the stream's reserved slots on a worker. It
 // returns that job's batch, or nil.
-func (l *Ledger) unseatedBy(stream *job, worker *workers.Worker) *batch {
+func (l *Ledger) streamPreemptedBy(stream *job, worker *workers.Worker) *batch {
 	for job := range l.turns(worker) {
-		if l.unseats(job, stream) {
+		if l.preemptsStream(job, stream) {
 			if batch, _ := l.choose(job.firstOffered(), worker); batch != nil {
 				return batch
 			}
@@ -96,8 +96,8 @@ func (l *Ledger) unseatedBy(stream *job, worker *workers.Worker) *batch {
 	return nil
 }
 
-// unseats reports whether a queued job takes precedence over a stream's keeper.
-func (l *Ledger) unseats(job, stream *job) bool {
+// preemptsStream reports whether a queued job takes precedence over a stream's keeper.
+func (l *Ledger) preemptsStream(job, stream *job) bool {
 	usable := func(lease *lease) bool { return job.queue.group.missing(lease.worker).Kind == why.Nothing }
 	switch {
 	case plan.JobID(job.Settings.Replaces) == stream.ID:
@@ -122,9 +122,9 @@ func (l *Ledger) starves(batch *batch, worker *workers.Worker) bool {
 	return worker.Taken >= worker.Slots && !l.occupied(worker) && !slices.ContainsFunc(l.loads[worker].leases, yields)
 }
 
-// seatKeepers finds slots for the keepers of streams that currently have only executors. If no slot is free, the
+// placeKeepers finds slots for the keepers of streams that currently have only executors. If no slot is free, the
 // keeper takes the slot of one of its executors.
-func (l *Ledger) seatKeepers() {
+func (l *Ledger) placeKeepers() {
 	for i := len(l.executing) - 1; i >= 0; i-- { // iterate backwards, because a stream may leave the list
 		switch stage := l.executing[i]; {
 		case stage.keeper() != nil:
@@ -134,7 +134,7 @@ func (l *Ledger) seatKeepers() {
 		default:
 			if lease := l.executorToReplace(stage); lease != nil {
 				l.end(lease, preempted, "the stream's keeper needs its slot")
-				l.holdSeat(lease)
+				l.holdStreamSlots(lease)
 				l.match()
 			}
 		}
@@ -145,13 +145,13 @@ func (l *Ledger) seatKeepers() {
 func (l *Ledger) executorToReplace(stage *stage) *lease {
 	batch := l.nextKeeper(stage.job)
 	awaitsCredit := func(worker *workers.Worker) bool {
-		return worker.Ready() && slices.ContainsFunc(l.loads[worker].seats, func(s seat) bool { return s.job == stage.job })
+		return worker.Ready() && slices.ContainsFunc(l.loads[worker].streamSlots, func(s streamSlots) bool { return s.job == stage.job })
 	}
 	if batch == nil || slices.ContainsFunc(stage.group.members, awaitsCredit) {
 		return nil
 	}
 	for _, lease := range stage.executors.leases {
-		if lease.worker.Ready() && l.maySit(batch, lease.worker) {
+		if lease.worker.Ready() && l.mayUseStreamSlots(batch, lease.worker) {
 			return lease
 		}
 	}

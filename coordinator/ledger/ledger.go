@@ -15,16 +15,16 @@ import (
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
-	cfg       Config
-	state     *state.State
-	log       plan.LogID
-	term      plan.Term
-	now       plan.Time
-	seed      uint64
-	resumedAt plan.Time     // when the leader last resumed after a suspension
-	idle      time.Duration // the total idle time of all slots
-	recallAt  plan.Time     // when waiting leases may next be recalled
-	raceAt    plan.Time     // the time of the next search for stragglers
+	cfg         Config
+	state       *state.State
+	log         plan.LogID
+	term        plan.Term
+	now         plan.Time
+	seed        uint64
+	resumedAt   plan.Time     // when the leader last resumed after a suspension
+	idle        time.Duration // the total idle time of all slots
+	recallAt    plan.Time     // when waiting leases may next be recalled
+	speculateAt plan.Time     // the time of the next search for stragglers
 
 	fleet   *workers.Fleet
 	loads   map[*workers.Worker]*workerLoad
@@ -39,18 +39,18 @@ type Ledger struct {
 	// samples holds the most recently attached worker for each set of labels, oldest first.
 	samples []*workers.Worker
 
-	jobs       map[plan.JobID]*job // live jobs
-	past       []pastJob           // the latest ended jobs, the oldest first
-	users      map[string]*user
-	groups     map[string]*group
-	waiting    []*share            // shares with queued jobs
-	candidates heapOf[*job]        // scratch space for the method turns
-	excluding  map[plan.JobID]bool // jobs whose open stages may have excluded a worker
-	leases     map[plan.Fence]*lease
-	anchored   []*stage // the stages whose leases share their slots with guests
-	executing  []*stage // the stages that have executors
-	lastGrant  plan.Time
-	lastLease  uint64 // the number of the last lease
+	jobs         map[plan.JobID]*job // live jobs
+	past         []pastJob           // the latest ended jobs, the oldest first
+	users        map[string]*user
+	groups       map[string]*group
+	waiting      []*share            // shares with queued jobs
+	candidates   heapOf[*job]        // scratch space for the method turns
+	excluding    map[plan.JobID]bool // jobs whose open stages may have excluded a worker
+	leases       map[plan.Fence]*lease
+	sharingSlots []*stage // the stages whose leases share their slots with slot sharers
+	executing    []*stage // the stages that have executors
+	lastGrant    plan.Time
+	lastLease    uint64 // the number of the last lease
 
 	// findings holds the reasons why each job's finished stages were slow. An entry is kept until its job is
 	// forgotten.
@@ -99,7 +99,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	for _, id := range s.Workers {
 		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
 		// process.
-		if cfg.LoneWorker {
+		if cfg.InProcessWorker {
 			break
 		}
 		l.fleet.Expect(id, at)
@@ -109,7 +109,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	for _, job := range s.Jobs {
 		if job.Phase.Over() {
 			l.expireAt(l.expires(job))
-			l.packRest(job)
+			l.spillRest(job)
 			l.countEnded(job, 1)
 		} else {
 			live := l.startJob(job)
@@ -124,7 +124,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	// Record this fact only after the existing jobs are started, so that their leases don't depend on it.
 	l.record(&facts.TermBegan{Term: uint64(term)})
 	l.closeOldReaders()
-	if cfg.LoneWorker {
+	if cfg.InProcessWorker {
 		for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 			l.endInterrupted(l.jobs[id])
 		}
@@ -149,10 +149,10 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.fireTimers()
 	l.handle(e)
 	l.match()
-	l.seatKeepers()
+	l.placeKeepers()
 	l.preempt()
 	l.recall()
-	l.race()
+	l.speculate()
 	l.decision.Wake = l.timers.next()
 	return l.decision
 }
@@ -225,7 +225,7 @@ func (l *Ledger) handle(e Event) {
 		l.answer(e.Job, l.lettersDropped(e))
 	case JobRetried:
 		if code := l.jobRetried(e); code == AnswerBusy {
-			l.answer(l.rivalOf(l.state.Job(e.Job).Settings), code)
+			l.answer(l.conflictingJob(l.state.Job(e.Job).Settings), code)
 		} else {
 			l.answer(e.Job, code)
 		}
@@ -237,8 +237,8 @@ func (l *Ledger) handle(e Event) {
 		l.resultSent(e)
 	case ResultConsumed:
 		l.resultConsumed(e)
-	case OutputPacked:
-		l.outputPacked(e)
+	case OutputSpilled:
+		l.outputSpilled(e)
 	case NameBanned:
 		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:

@@ -21,7 +21,7 @@ func (l *Ledger) limitsOf(stage *stage) *pb.StepLimits {
 	limits := all.OfBatches(stage.plan)
 	switch {
 	case !l.cfg.OneWorker || !all.Uneven(stage.plan):
-	// Guest leases take no slots, so only this limit bounds the number of the stage's leases.
+	// Slot sharers take no slots, so only this limit bounds the number of the stage's leases.
 	case stage.plan.GetCalls().GetShared():
 		limits.Concurrency = all.OfCalls(stage.plan).Concurrency
 	default:

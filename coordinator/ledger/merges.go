@@ -52,7 +52,7 @@ func (job *job) numbersRecordsOf(stage uint32) bool {
 }
 
 // dropsMerged reports whether each merge deletes its inputs as soon as it is done. This applies to an exchange,
-// which would otherwise take twice the space. It also applies to a stage that may run again, because dropReleased
+// which would otherwise take twice the space. It also applies to a stage that may run again, because deleteDropped
 // would not know the names of the merged inputs. During a retry of dead letters, an exchange's inputs are kept,
 // because the retry may be undone.
 func (stage *stage) dropsMerged() bool {

@@ -58,7 +58,7 @@ func (l *Ledger) abandon(batch *batch) {
 	case !job.allowsBad() || !failures[batch.lastErr.class].spends:
 		l.failJobAs(batch, note.BatchFailed.New("reason", spentReason(batch)))
 	case batch.divisible():
-		l.changeKind(batch, plan.KindHalve)
+		l.changeKind(batch, plan.KindBisect)
 	default:
 		l.giveUp(batch)
 	}

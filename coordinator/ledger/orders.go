@@ -35,7 +35,7 @@ type (
 		Sequence uint64
 	}
 	// Grant gives a lease to a worker. It may be sent once the number of durable facts has reached After, which is
-	// usually true already. The shell may set the lease's top-level fields and its seal. The messages nested in
+	// usually true already. The shell may set the lease's top-level fields and its signature. The messages nested in
 	// the lease are shared, and must not be changed.
 	Grant struct {
 		Worker  plan.WorkerID
@@ -126,8 +126,8 @@ const (
 
 // Orders for the store, and for workers that keep data of a job.
 type (
-	// Pack asks the shell to write small outputs to one object. The shell answers with [OutputPacked].
-	Pack struct {
+	// Spill asks the shell to write small outputs to one object. The shell answers with [OutputSpilled].
+	Spill struct {
 		Range plan.Range
 		Data  []byte
 	}

@@ -32,7 +32,7 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
-	o = withoutReleased(o)
+	o = withoutReturned(o)
 	fence, r, elapsed := plan.FenceOf(o.Fence), reportedRange(o), o.Elapsed.AsDuration()
 	lease := l.leases[fence]
 	if lease != nil && lease.worker != worker {
@@ -47,7 +47,7 @@ func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 		return
 	}
 	if lease != nil {
-		l.release(lease, o.ReleasedFrom)
+		l.returnRecords(lease, o.ReleasedFrom)
 		l.noteLink(lease, o.LinkWait, elapsed)
 	}
 	refused := ""
@@ -133,13 +133,13 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Log != l.log {
 		return "it belongs to another coordinator's log"
 	}
-	if !l.state.BasisIntact(f) {
+	if !l.state.HasRequiredFacts(f) {
 		return "it depends on state that was lost in a failover"
 	}
 	if refused := l.state.WhyObsolete(kind, r); refused != "" {
 		return refused
 	}
-	if f.Basis < l.state.Job(r.Job).Basis {
+	if f.RequiredFacts < l.state.Job(r.Job).RequiredFacts {
 		return "it predates the job's retry or restart"
 	}
 	if stage := l.stageOf(r); stage == nil || !stage.grants(kind) {
@@ -148,7 +148,7 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// batchDone records a successful attempt. For a lease of KindHalve, it instead splits the batch at the cuts that
+// batchDone records a successful attempt. For a lease of KindBisect, it instead splits the batch at the cuts that
 // the worker has found.
 func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
@@ -158,8 +158,8 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 	if lease != nil {
 		l.end(lease, reported, "")
 		took = lease.slotTime(took)
-		if lease.leavesSeat() {
-			l.holdSeat(lease)
+		if lease.leavesStreamSlots() {
+			l.holdStreamSlots(lease)
 		}
 	}
 	// Don't replan in a retry that only adds rows, because the new stages would read all input again.
@@ -179,10 +179,10 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 		l.takeOverBookmark(job, o.Plan)
 	}
 	switch o.Kind {
-	case plan.KindHalve:
+	case plan.KindBisect:
 		job.time.Bisected += took
 		if lease != nil {
-			l.halved(lease.batch, o)
+			l.bisected(lease.batch, o)
 		}
 		return
 	case plan.KindSetAside:
@@ -247,10 +247,10 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 	if fault := stage.runsFault(o); fault != nil {
 		f.EndsJob = l.endOf(job, state.PhaseFailed, fault)
 	}
-	l.chronicleDone(stage, worker.Worker, o)
+	l.historyDone(stage, worker.Worker, o)
 	l.record(f)
 	if stage.role == roleStream {
-		stage.basis = l.state.Facts // the next batch depends on this one's output
+		stage.requiredFacts = l.state.Facts // the next batch depends on this one's output
 		// For the same reason, no lease from an earlier leader can still be valid, so stop waiting for such
 		// leases.
 		stage.withheld = 0
@@ -259,7 +259,7 @@ func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outco
 			l.dropContinued(job)
 		}
 	}
-	l.packLetters(job)
+	l.spillLetters(job)
 	l.advance(job, stage, o)
 }
 
@@ -329,7 +329,7 @@ func (job *job) whyFatal(o *workpb.Outcome) string {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", job.StagePlan(r.Stage).Name, err)
 		}
 	}
-	if o.Kind == plan.KindHalve && !cutsInside(o) {
+	if o.Kind == plan.KindBisect && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
 	return job.tooManyWith(o).GetText()
@@ -356,13 +356,13 @@ func cutsInside(o *workpb.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// advance moves a job forward after a range has finished. Depending on the job's state, it packs outputs, opens
+// advance moves a job forward after a range has finished. Depending on the job's state, it spills outputs, opens
 // the next stages, or closes the job.
 func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 	l.notifyJob(job.ID)
 	durable := stage.durable
-	l.pack(stage, plan.Position(o.Range.From))
-	l.dropReleased(job)
+	l.spill(stage, plan.Position(o.Range.From))
+	l.deleteDropped(job)
 	if consumer := stage.consumer(); consumer != nil {
 		l.passOn(stage, consumer)
 	}
@@ -372,11 +372,11 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		return
 	// Other merges of this round are still unfinished, so the next stage can't open yet.
 	case stage.role == roleMerge && len(stage.batches.List) > 0:
-		// A merge granted by an earlier leader may have replaced a pile that was being packed. Restart the
-		// packing, because the other merges wait for it.
-		if stage.unpacked {
-			delete(stage.packing, plan.Range{Stage: stage.index, From: plan.Position(o.Range.From)})
-			l.packInputs(stage)
+		// A merge granted by an earlier leader may have replaced an inline group that was being spilled. Restart the
+		// spilling, because the other merges wait for it.
+		if stage.awaitsSpill {
+			delete(stage.spilling, plan.Range{Stage: stage.index, From: plan.Position(o.Range.From)})
+			l.spillInputs(stage)
 		}
 	case stage.role == roleMerge || durable.Complete():
 		ended := job.endingWith(stage)
@@ -389,7 +389,7 @@ func (l *Ledger) advance(job *job, stage *stage, o *workpb.Outcome) {
 		l.endJob(job, state.PhaseFailed, stage.faultOfRuns(note.NoRunSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstRuns))))
 		return
 	default:
-		l.chronicleWanted(job)
+		l.historyWanted(job)
 		if o.Kind != plan.KindSetAside {
 			// This may end the job, so it must come after the outcome is recorded.
 			l.retrySuspects(stage)

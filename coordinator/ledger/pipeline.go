@@ -39,7 +39,7 @@ type flow struct {
 	recordBytes float64       // the size of the latest records in the stage's queue; 0 if unknown
 	queueSize   float64       // the target number of records in the stage's queue
 	anyGroup    *group        // the group of the workers that can run any stage of the job
-	hosts
+	warmWorkers
 }
 
 func (stage *stage) inPipeline() bool { return stage.flow.anyGroup != nil }
@@ -56,7 +56,7 @@ func (stage *stage) consumer() *stage {
 // beginFlow sets up a stage of a pipeline.
 func (l *Ledger) beginFlow(begun *stage) {
 	anyStage := &stage{job: begun.job, plan: &workpb.StagePlan{}}
-	begun.flow = flow{width: begun.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: hosts{most: map[plan.WorkerID]int{}}}
+	begun.flow = flow{width: begun.durable.Width, anyGroup: l.acquireGroup(anyStage), warmWorkers: warmWorkers{most: map[plan.WorkerID]int{}}}
 	if begun.isFed() {
 		l.grow(begun)
 	}
@@ -83,7 +83,7 @@ func (l *Ledger) grow(stage *stage) {
 		stage.free.Add(stage.flow.width, durable.Width)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
 		// could refer to different records.
-		stage.flow.width, stage.basis = durable.Width, l.state.Facts
+		stage.flow.width, stage.requiredFacts = durable.Width, l.state.Facts
 	}
 }
 

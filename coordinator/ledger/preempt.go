@@ -78,7 +78,7 @@ func (l *Ledger) preemptAfter(lease *lease) time.Duration {
 func (l *Ledger) mustYield(lease *lease, s *share) bool {
 	job := lease.batch.stage.job
 	// Never preempt a commit, because that would leave the output half replaced.
-	if !lease.running || lease.guest() || lease.batch.stage.commits() {
+	if !lease.running || lease.isSlotSharer() || lease.batch.stage.commits() {
 		return false
 	}
 	outranked := job.user.running >= s.user.running+2 && job.Settings.Priority <= s.priority

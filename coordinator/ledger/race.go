@@ -11,25 +11,25 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// These constants set the interval between searches for stragglers, which ranges from raceEvery to raceSeldom.
-// Each active lease adds racePerLease to the interval, so that searching takes a bounded fraction of the time.
-const raceEvery, raceSeldom, racePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
+// These constants set the interval between searches for stragglers, which ranges from speculateEvery to speculateSeldom.
+// Each active lease adds speculatePerLease to the interval, so that searching takes a bounded fraction of the time.
+const speculateEvery, speculateSeldom, speculatePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
 
-// raceIn returns the time until the next search for stragglers. It grows with the age of the
+// speculateIn returns the time until the next search for stragglers. It grows with the age of the
 // youngest lease.
-func (l *Ledger) raceIn() time.Duration {
-	return min(max(raceEvery, l.now.Sub(l.lastGrant)/8, time.Duration(len(l.leases))*racePerLease), raceSeldom)
+func (l *Ledger) speculateIn() time.Duration {
+	return min(max(speculateEvery, l.now.Sub(l.lastGrant)/8, time.Duration(len(l.leases))*speculatePerLease), speculateSeldom)
 }
 
-// race reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
+// speculate reruns the ranges of stragglers on free slots. The first result wins (speculative execution: M. Zaharia et
 // al., Improving MapReduce Performance in Heterogeneous Environments, OSDI 2008).
-func (l *Ledger) race() {
-	if l.cfg.Race == 0 || l.now < l.raceAt || len(l.leases) == 0 {
+func (l *Ledger) speculate() {
+	if l.cfg.SpeculationFactor == 0 || l.now < l.speculateAt || len(l.leases) == 0 {
 		return
 	}
-	l.raceAt = l.now.Add(l.raceIn())
-	l.tickAt(l.raceAt)
-	stages, slots := l.racing(), 0
+	l.speculateAt = l.now.Add(l.speculateIn())
+	l.tickAt(l.speculateAt)
+	stages, slots := l.speculatingStages(), 0
 	for worker := range l.loads {
 		slots += worker.Slots
 	}
@@ -40,7 +40,7 @@ func (l *Ledger) race() {
 				// Stop searching: if this worker finds no straggler, the other workers probably won't either.
 				break
 			}
-			l.speculate(batch, worker)
+			l.startSpeculativeAttempt(batch, worker)
 			l.fleet.MoveToBack(worker)
 		}
 	}
@@ -62,8 +62,8 @@ func (stage *stage) speculates() bool {
 	return !stage.runsUsersCode()
 }
 
-// racing returns the stages that have leases and allow speculation, sorted by job and stage.
-func (l *Ledger) racing() (stages []*stage) {
+// speculatingStages returns the stages that have leases and allow speculation, sorted by job and stage.
+func (l *Ledger) speculatingStages() (stages []*stage) {
 	found := map[*stage]bool{}
 	for _, lease := range l.leases {
 		if stage := lease.batch.stage; !found[stage] && stage.speculates() {
@@ -87,14 +87,14 @@ func (l *Ledger) cancelSuperseded(stage *stage) {
 	}
 }
 
-// speculate starts a speculative attempt at a running batch. The original lease continues, but the batch's range
+// startSpeculativeAttempt starts a speculative attempt at a running batch. The original lease continues, but the batch's range
 // becomes free and is cut again. The given worker gets the first part.
-func (l *Ledger) speculate(batch *batch, worker *workers.Worker) {
+func (l *Ledger) startSpeculativeAttempt(batch *batch, worker *workers.Worker) {
 	stage := batch.stage
-	// Mark the range so that it is not raced twice. An oversized batch is exempt, because its parts may straggle
+	// Mark the range so that it is not speculated on twice. An oversized batch is exempt, because its parts may straggle
 	// too.
 	if !l.tooLarge(batch, worker, batch.ownEstimate(worker)) {
-		stage.raced.Add(batch.from, batch.to)
+		stage.speculated.Add(batch.from, batch.to)
 	}
 	l.detachLease(batch)
 	batch.enter(batchDropped)
@@ -138,24 +138,24 @@ func (l *Ledger) slowest(worker *workers.Worker, stages []*stage, slots int) (fo
 			}
 		}
 	}
-	if shared >= max(1, slots/raceDivisor) {
+	if shared >= max(1, slots/speculationDivisor) {
 		return nil
 	}
 	return found
 }
 
-// raceDivisor limits speculative execution to half of the slots.
-const raceDivisor = 2
+// speculationDivisor limits speculative execution to half of the slots.
+const speculationDivisor = 2
 
-// mayRace reports whether a batch is running and may get a speculative attempt.
-func (batch *batch) mayRace() bool {
+// maySpeculate reports whether a batch is running and may get a speculative attempt.
+func (batch *batch) maySpeculate() bool {
 	switch stage := batch.stage; {
 	case batch.phase != batchLeased || batch.lease.waits():
 		return false
-	// A stream is never raced: it is slow only because it waits for input.
+	// A stream is never run speculatively: it is slow only because it waits for input.
 	case stage.endless():
 		return false
-	// A sender is never raced, because two senders would keep locking each other out of the sink.
+	// A sender is never run speculatively, because two senders would keep locking each other out of the sink.
 	case stage.role == roleSend:
 		return false
 	// A batch that has failed or crashed before is probably slow because of its data, so another worker wouldn't
@@ -163,14 +163,14 @@ func (batch *batch) mayRace() bool {
 	case batch.firstFailure > 0 || batch.isolated:
 		return false
 	}
-	return !batch.stage.raced.Overlaps(batch.from, batch.to)
+	return !batch.stage.speculated.Overlaps(batch.from, batch.to)
 }
 
 // timeSaved returns how much sooner a running batch would finish if the given worker ran it from the start. It returns
 // 0 if the gain is too small.
 func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	lease := batch.lease
-	if !batch.mayRace() || lease.worker == worker {
+	if !batch.maySpeculate() || lease.worker == worker {
 		return 0
 	}
 	if age := lease.ownTime(l.now); batch.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(batch, worker).Kind == why.Nothing {
@@ -192,7 +192,7 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	}
 	// Add the link time, because a new attempt would have to fetch the input again.
 	fromStart += batch.estimate(worker) - batch.ownEstimate(worker)
-	if left < raceEvery || float64(left) < l.cfg.Race*float64(fromStart) || l.fit(batch, worker).Kind != why.Nothing {
+	if left < speculateEvery || float64(left) < l.cfg.SpeculationFactor*float64(fromStart) || l.fit(batch, worker).Kind != why.Nothing {
 		return 0
 	}
 	return left - fromStart

@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stage reads either the outputs of complete stages, or its queue in a pipeline. Packing moves small outputs
+// A stage reads either the outputs of complete stages, or its queue in a pipeline. Spilling moves small outputs
 // into objects, but doesn't change their order or sizes. So a range gets the same inputs under every leader.
 
 // scans reports whether the stage's batches read fragments of the job's source.
@@ -85,11 +85,11 @@ func (l *Ledger) measureInputs(stage *stage) {
 
 // sharedInlineDivisor divides MaxInline for a stage with many batches, because every lease carries its own copy of
 // the inline inputs. It also applies to the stages of an iteration. There, large leases would be stored as
-// objects, which would pile up because the rounds never delete them.
+// objects, which would accumulate because the rounds never delete them.
 const sharedInlineDivisor = 32
 
-// packInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
-func (l *Ledger) packInputs(stage *stage) {
+// spillInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
+func (l *Ledger) spillInputs(stage *stage) {
 	inline, limit := 0, l.cfg.MaxInline
 	if stage.hasRecords() || stage.partitioned() || stage.repeats() {
 		limit /= sharedInlineDivisor
@@ -99,12 +99,12 @@ func (l *Ledger) packInputs(stage *stage) {
 			inline += len(x.Value.GetData())
 		}
 	}
-	if stage.unpacked = inline > limit; !stage.unpacked {
+	if stage.awaitsSpill = inline > limit; !stage.awaitsSpill {
 		return
 	}
 	for _, r := range stage.reads {
 		for index, x := range stage.job.outputs(r) {
-			l.packOne(stage, index, x, 1)
+			l.spillOne(stage, index, x, 1)
 		}
 	}
 }
@@ -168,12 +168,12 @@ func (batch *batch) inputs(r *workpb.Read) (list []*workpb.Output) {
 	return list
 }
 
-// dropReleased is called after a batch has finished, and deletes the outputs that the job no longer needs. During
+// deleteDropped is called after a batch has finished, and deletes the outputs that the job no longer needs. During
 // a retry of dead letters, it deletes only the outputs of an iteration's rounds, because the other folders also
 // hold the job's earlier result.
-func (l *Ledger) dropReleased(job *job) {
+func (l *Ledger) deleteDropped(job *job) {
 	l.dropOutputs(job.Spent(), 0, endOfInput)
-	for _, r := range job.Released() {
+	for _, r := range job.Dropped() {
 		switch {
 		case job.Before != nil && plan.IterationOf(job.Plan, r.Stage) == nil:
 		// The stage will run again, so don't delete its whole folder. A delayed deletion would remove the next

@@ -96,7 +96,7 @@ func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) sl
 		return earlier
 	}
 	m := slow.Moment{Now: at}
-	m.Error, m.Failures = job.chronicle.MostFailures()
+	m.Error, m.Failures = job.history.MostFailures()
 	for _, lease := range stage.activeLeases() {
 		if !lease.running {
 			continue

@@ -47,7 +47,7 @@ func (l *Ledger) recall() {
 // if that lease has been queued for a long time and could run on w.
 func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 	list := l.loads[from].leases
-	for list[len(list)-1].guest() {
+	for list[len(list)-1].isSlotSharer() {
 		list = list[:len(list)-1]
 	}
 	lease := list[len(list)-1]
@@ -59,7 +59,7 @@ func (l *Ledger) recallFor(worker, from *workers.Worker) bool {
 }
 
 func (l *Ledger) mayRecall(lease *lease) bool {
-	return !lease.started && !lease.guest() && l.now >= lease.recallAt
+	return !lease.started && !lease.isSlotSharer() && l.now >= lease.recallAt
 }
 
 // recallLease asks a worker to return a lease, unless the lease has started. The request may have to be repeated

@@ -5,13 +5,13 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A worker can give back (release) the records of its batch that wait behind a slow call. It commits to not
+// A worker can return the records of its batch that wait behind a slow call. It commits to not
 // processing them, and its lease shrinks. The log needs no fact for this, because every later message about the
-// lease repeats which records were released.
+// lease repeats which records were returned.
 
-// mayRelease reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
+// mayReturnRecords reports whether a lease may shrink. A range with a logged failure must keep its bounds, because the
 // next leader recreates the range's batch from the log.
-func (lease *lease) mayRelease() bool {
+func (lease *lease) mayReturnRecords() bool {
 	batch := lease.batch
 	return lease.callFor > 0 && batch.to-batch.from > 1 && !batch.stage.durable.Failed.Overlaps(batch.from, batch.to)
 }
@@ -22,8 +22,8 @@ func (batch *batch) canEndAt(at plan.Position) bool {
 	return inside && batch.kind == plan.KindProcess && batch.stage.mayStop()
 }
 
-// release shrinks a lease if its worker has given back more of the lease's positions.
-func (l *Ledger) release(lease *lease, from int64) {
+// returnRecords shrinks a lease if its worker has given back more of the lease's positions.
+func (l *Ledger) returnRecords(lease *lease, from int64) {
 	batch, at := lease.batch, plan.Position(from)
 	if !batch.canEndAt(at) {
 		return
@@ -47,14 +47,14 @@ func (l *Ledger) shrink(batch *batch, at plan.Position) {
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
 	stage.batches.Put(batch.from, at, batch)
 	stage.free.Add(at, batch.to)
-	batch.to, stage.releasedAt, l.newWork = at, l.now, true
+	batch.to, stage.returnedAt, l.newWork = at, l.now, true
 	stage.callPace.Restart()
 	l.requeue(stage.job)
 }
 
-// withoutReleased returns the outcome with its range shortened, so that it omits the positions that the worker has
+// withoutReturned returns the outcome with its range shortened, so that it omits the positions that the worker has
 // given back.
-func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
+func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 	if o.ReleasedFrom == 0 {
 		return o
 	}

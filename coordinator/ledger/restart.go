@@ -33,8 +33,8 @@ func (l *Ledger) restart(lease *lease, o *workpb.Outcome, f *facts.JobRestarted)
 	l.dropOutputs(job.Letters.Done.List, 0, endOfInput)
 	f.Job, f.Time, f.Numbered = uint64(job.ID), l.takeSlotTime(job), job.lastBatch
 	l.record(f)
-	job.lettersPacked, job.sent, job.handOvers = 0, 0, nil
-	job.chronicle.Restart()
+	job.lettersSpilled, job.sent, job.handOvers = 0, 0, nil
+	job.history.Restart()
 	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true
 	l.requeue(job)

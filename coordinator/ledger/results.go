@@ -9,72 +9,72 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// Small outputs are stored inline in facts. Neighbouring small outputs are joined into a pile. When a pile is
-// full, it is packed, that is, moved into an object in the store. When a job with a large result ends, its
-// remaining piles are packed too. This keeps the state small, and a million tiny batches need only a few objects.
+// Small outputs are stored inline in facts. Neighbouring small outputs are joined into an inline group. When an inline group is
+// full, it is spilled, that is, moved into an object in the store. When a job with a large result ends, its
+// remaining inline groups are spilled too. This keeps the state small, and a million tiny batches need only a few objects.
 
-// pack moves the pile of small outputs at a position into an object, if the pile is full.
-func (l *Ledger) pack(stage *stage, at plan.Position) {
+// spill moves the inline group of small outputs at a position into an object, if the inline group is full.
+func (l *Ledger) spill(stage *stage, at plan.Position) {
 	if i := stage.durable.Done.After(at); i < len(stage.durable.Done.List) {
-		l.packOne(stage, stage.index, &stage.durable.Done.List[i], state.FullPile)
+		l.spillOne(stage, stage.index, &stage.durable.Done.List[i], state.FullInlineGroup)
 	}
 }
 
-// packOne moves a pile of small outputs into an object, if the pile has at least the given size.
-func (l *Ledger) packOne(stage *stage, index int, x *state.Span, least int) {
+// spillOne moves an inline group of small outputs into an object, if the inline group has at least the given size.
+func (l *Ledger) spillOne(stage *stage, index int, x *state.Span, least int) {
 	start := plan.Range{Stage: index, From: x.From}
-	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || stage.packing[start] {
+	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || stage.spilling[start] {
 		return
 	}
-	if stage.packing == nil {
-		stage.packing = map[plan.Range]bool{}
+	if stage.spilling == nil {
+		stage.spilling = map[plan.Range]bool{}
 	}
-	stage.packing[start] = true
-	l.order(Pack{plan.Range{Job: stage.job.ID, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
+	stage.spilling[start] = true
+	l.order(Spill{plan.Range{Job: stage.job.ID, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 }
 
-// packRest moves the remaining inline outputs of an ended job into objects.
-func (l *Ledger) packRest(job *state.Job) {
-	l.packAll(job.ID, state.LetterStage, &job.Letters)
+// spillRest moves the remaining inline outputs of an ended job into objects.
+func (l *Ledger) spillRest(job *state.Job) {
+	l.spillAll(job.ID, state.LetterStage, &job.Letters)
 	if job.Resumable {
 		for i, durable := range job.Stages {
-			l.packAll(job.ID, i, durable)
+			l.spillAll(job.ID, i, durable)
 		}
 	} else if result, _ := job.Keeps(); result && job.Result() != nil && !job.Settings.Once {
-		l.packAll(job.ID, job.ResultStage(), job.Result())
+		l.spillAll(job.ID, job.ResultStage(), job.Result())
 	}
 }
 
-// packAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
-func (l *Ledger) packAll(id plan.JobID, index int, durable *state.Stage) {
+// spillAll moves a stage's inline outputs into objects, if they exceed InlineBytes in total.
+func (l *Ledger) spillAll(id plan.JobID, index int, durable *state.Stage) {
 	bytes := 0
 	for i := range durable.Done.List {
 		bytes += len(durable.Done.List[i].Value.GetData())
 	}
 	for i := range durable.Done.List {
 		if x := &durable.Done.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
-			l.order(Pack{plan.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
+			l.order(Spill{plan.Range{Job: id, Stage: index, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
 
-// packLetters moves a job's inline dead letters into objects, one object for each full pile.
-func (l *Ledger) packLetters(job *job) {
-	for i := job.Letters.Done.After(job.lettersPacked); i < len(job.Letters.Done.List); i++ {
-		if x := &job.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullPile {
-			job.lettersPacked = x.To
-			l.order(Pack{plan.Range{Job: job.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
+// spillLetters moves a job's inline dead letters into objects, one object for each full inline group.
+func (l *Ledger) spillLetters(job *job) {
+	for i := job.Letters.Done.After(job.lettersSpilled); i < len(job.Letters.Done.List); i++ {
+		if x := &job.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullInlineGroup {
+			job.lettersSpilled = x.To
+			l.order(Spill{plan.Range{Job: job.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
 
-func (l *Ledger) outputPacked(e OutputPacked) {
+func (l *Ledger) outputSpilled(e OutputSpilled) {
 	job := l.state.Job(e.Range.Job)
 	if job == nil || !stillNeeds(job, e.Range) {
 		l.promise(DropObjects{[]string{e.Object}})
 		return
 	}
-	// The new object is useless if the pile has grown since it was packed, or was packed twice.
+	// The new object is useless if the inline group has grown since it was spilled, or was spilled twice.
 	if !bytes.Equal(job.Inline(e.Range), e.Data) {
 		if e.Range.Stage != state.LetterStage && !l.state.Holds(e.Range, e.Object) {
 			l.promise(DropObjects{[]string{e.Object}})
@@ -84,8 +84,8 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 	l.record(&facts.RangePacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.jobs[job.ID]; live != nil {
 		for _, stage := range live.openStages {
-			if stage.unpacked {
-				l.packInputs(stage)
+			if stage.awaitsSpill {
+				l.spillInputs(stage)
 			}
 		}
 		l.requeue(live)
@@ -165,7 +165,7 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 	}
 }
 
-// retain keeps the outputs of a live job that its client has already read. It packs small outputs into objects,
+// retain keeps the outputs of a live job that its client has already read. It spills small outputs into objects,
 // because they would otherwise fill the memory.
 func (l *Ledger) retain(job *job, to plan.Position) {
 	if job == nil || job.stageAt(job.ResultStage()) == nil || to <= job.retained {
@@ -175,7 +175,7 @@ func (l *Ledger) retain(job *job, to plan.Position) {
 	l.record(&facts.ResultRead{Range: plan.Range{Job: job.ID, Stage: stage.index, From: job.retained, To: to}.Proto(), Retained: true})
 	done := &stage.durable.Done
 	for i := done.After(job.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {
-		l.packOne(stage, stage.index, &done.List[i], state.FullPile)
+		l.spillOne(stage, stage.index, &done.List[i], state.FullInlineGroup)
 	}
 	job.retained = to
 }

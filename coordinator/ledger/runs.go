@@ -13,7 +13,7 @@ import (
 )
 
 // A run is one process of a program for one item: a file, a line or a value. If a run fails, its item is blamed.
-// So the run is repeated only if the job sets a number of retries. The item is never halved, and the breaker
+// So the run is repeated only if the job sets a number of retries. The item is never bisected, and the breaker
 // ignores the failure. The item is set aside, and the other runs continue.
 //
 // If a job has a limit on bad records, failed runs count against that limit. Any other job may have any number of

@@ -248,16 +248,16 @@ func (h *harness) configure(a args) {
 			c.UnreadBytes = a.num(name)
 		case "inline":
 			c.InlineBytes = int(a.num(name))
-		case "lone":
-			c.LoneBytes = a.num(name)
+		case "largestage":
+			c.LargeStageBytes = a.num(name)
 		case "exchange":
 			c.Sizes.Exchange = a.num(name)
 		case "piece":
 			c.Sizes.Piece, c.Sizes.MergeCost = a.num(name), 1
 		case "carry":
 			c.MaxInline = int(a.num(name))
-		case "loneworker":
-			c.LoneWorker = true
+		case "inprocess":
+			c.InProcessWorker = true
 		case "quota":
 			c.Quotas = map[string]int{}
 			for _, q := range a.list(name) {
@@ -346,9 +346,9 @@ func (h *harness) event(a args) ledger.Event {
 		return ledger.ResultSent{Job: h.job(a), To: plan.Position(a.num("to"))}
 	case "consume":
 		return ledger.ResultConsumed{Job: h.job(a), To: plan.Position(a.num("to"))}
-	case "packed":
+	case "spilled":
 		r := plan.Range{Job: h.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
-		return ledger.OutputPacked{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
+		return ledger.OutputSpilled{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
 		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "empty":
@@ -445,7 +445,7 @@ func (h *harness) submitted(a args) ledger.JobSubmitted {
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
+			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("speculate"), a.has("no-speculate")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
@@ -487,7 +487,7 @@ func (h *harness) attached(a args) ledger.Event {
 var classes = map[string]plan.Class{
 	"plan": plan.ClassDone, "done": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
 	"retryable": plan.ClassRetryable, "fatal": plan.ClassFatal, "memory": plan.ClassKilledMemory, "noroom": plan.ClassNoRoom, "unavailable": plan.ClassUnavailable,
-	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
+	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "bisected": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
 
 func (h *harness) outcome(a args, name string) *workpb.Outcome {

@@ -93,7 +93,7 @@ func (l *Ledger) fillSlots(worker *workers.Worker) {
 		}
 		if taken += lease.slots; !lease.running {
 			lease.running, lease.began = true, l.now
-			l.chronicleBegin(lease)
+			l.historyBegin(lease)
 			lease.batch.stage.job.running += lease.slots
 			lease.batch.stage.job.user.run(lease.slots, l.now)
 		}

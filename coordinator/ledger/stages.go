@@ -114,5 +114,5 @@ func (l *Ledger) crampedOn(batch *batch, worker *workers.Worker) bool {
 	if batch.uncut {
 		batch = new(l.cutFor(stage, worker, batch.from, batch.to))
 	}
-	return l.takesFreeSlots(batch) && l.bytesOf(batch) >= l.cfg.LoneBytes && l.runsOn(stage.job, worker)
+	return l.takesFreeSlots(batch) && l.bytesOf(batch) >= l.cfg.LargeStageBytes && l.runsOn(stage.job, worker)
 }

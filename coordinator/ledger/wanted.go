@@ -35,7 +35,7 @@ func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
 	last := l.readable(stage)
 	for _, span := range stage.batches.List {
 		switch batch, lease := span.Value, span.Value.lease; {
-		case batch.waitsForOthers(), lease != nil && lease.guest():
+		case batch.waitsForOthers(), lease != nil && lease.isSlotSharer():
 		// Don't count a batch that may not be leased yet.
 		case lease == nil && batch.from > last:
 		case lease == nil || lease.waits():

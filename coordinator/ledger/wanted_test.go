@@ -162,7 +162,7 @@ func TestAJobThatCannotRunStopsWantingWorkers(t *testing.T) {
 	} {
 		p := &loop{loopCase: c.loopCase}
 		p.run(t)
-		if reasons := fmt.Sprint(p.h.l.Hopeless(1)); p.started != c.started || !strings.Contains(reasons, c.name) {
+		if reasons := fmt.Sprint(p.h.l.WhyUnschedulable(1)); p.started != c.started || !strings.Contains(reasons, c.name) {
 			t.Errorf("%d workers were started, and the reasons are %s; want %d and %q", p.started, reasons, c.started, c.name)
 		}
 	}

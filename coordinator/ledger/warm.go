@@ -30,7 +30,7 @@ type idleProcess struct {
 
 // keepProcess records that the process of a successful lease is now idle on its worker. The lease may be nil.
 func (l *Ledger) keepProcess(lease *lease, loading time.Duration) {
-	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.guest() {
+	if lease == nil || lease.batch.stage.needs.Warm == 0 || lease.isSlotSharer() {
 		return
 	}
 	lease.batch.stage.flow.loading = max(lease.batch.stage.flow.loading, loading)
@@ -44,7 +44,7 @@ func (l *Ledger) keepProcess(lease *lease, loading time.Duration) {
 
 // takeProcess assigns an idle process to a new lease, if the lease's worker has such a process for the same stage.
 func (l *Ledger) takeProcess(lease *lease) {
-	if lease.guest() {
+	if lease.isSlotSharer() {
 		return
 	}
 	stage, load := lease.batch.stage, l.loads[lease.worker]

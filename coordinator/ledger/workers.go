@@ -345,7 +345,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 				lease.started = true
 				continue
 			}
-			l.release(lease, p.ReleasedFrom)
+			l.returnRecords(lease, p.ReleasedFrom)
 			l.noteLink(lease, p.LinkWait, lease.age(l.now))
 			l.noteStream(lease.batch.stage, p.Stream)
 			l.meterWait(lease.batch.stage.job)
@@ -353,7 +353,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 			l.meterSlots(lease.batch.stage)
 			l.showProgress(lease, p)
 			l.progress(lease, p)
-			l.chronicleProgress(lease, p)
+			l.historyProgress(lease, p)
 		}
 	}
 	l.endOverdue(worker)

@@ -34,11 +34,11 @@ func dialAs(t *testing.T, server *Server, dir string, roles map[string]identity.
 		if err != nil {
 			t.Fatal(err)
 		}
-		keeper, err := identity.Open(files)
+		reloader, err := identity.Open(files)
 		if err != nil {
 			t.Fatal(err)
 		}
-		conns[name] = dial(t, server.Addr(), keeper.ClientCredentials(identity.Coordinator))
+		conns[name] = dial(t, server.Addr(), reloader.ClientCredentials(identity.Coordinator))
 	}
 	return conns
 }

@@ -49,12 +49,12 @@ func TestOneCertificateHasLimitedConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	keeper, err := identity.Open(files)
+	reloader, err := identity.Open(files)
 	if err != nil {
 		t.Fatal(err)
 	}
 	ctx := testContext(t)
-	connect := func() *grpc.ClientConn { return dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator)) }
+	connect := func() *grpc.ClientConn { return dial(t, s.Addr(), reloader.ClientCredentials(identity.Coordinator)) }
 	works := func(conn *grpc.ClientConn) bool {
 		_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
 		if err != nil {

@@ -63,7 +63,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if err := s.server.coordinator.Confirm(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.server.keeper.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
+	if err := s.server.reloader.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
 		return nil, err
 	}
 	keys, err := s.gossipKeys()

@@ -57,11 +57,11 @@ func withToken(t *testing.T, dir string, role identity.Role, coordinator string)
 }
 
 func (n newcomer) dial() (identity.Conn, error) {
-	keeper, err := identity.Open(n.Files())
+	reloader, err := identity.Open(n.Files())
 	if err != nil {
 		return nil, err
 	}
-	return dial(n.T, n.coordinator, keeper.ClientCredentials(identity.Coordinator)), nil
+	return dial(n.T, n.coordinator, reloader.ClientCredentials(identity.Coordinator)), nil
 }
 
 func (n newcomer) refresh(name string) error {
@@ -98,11 +98,11 @@ func TestTokenIsExchangedForACertificate(t *testing.T) {
 	if got, err := os.ReadFile(worker.GossipKeyFile()); err != nil || len(got) == 0 {
 		t.Errorf("a worker has no gossip keys: %v", err)
 	}
-	keeper, err := identity.Open(worker.Files())
+	reloader, err := identity.Open(worker.Files())
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn := dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator))
+	conn := dial(t, s.Addr(), reloader.ClientCredentials(identity.Coordinator))
 	_, _, err = attach(ctx, conn, "w1")
 	checkPermission(t, identity.Worker, "lease", err, true)
 	_, _, err = attach(ctx, conn, "w2")

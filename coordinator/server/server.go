@@ -87,9 +87,9 @@ type Server struct {
 	coordinator *coordinator.Coordinator
 	gossip      *gossip.Gossip
 	store       store.Store
-	scratch     string           // a temporary store that is removed at the end, or empty
-	drained     func()           // ends Run
-	keeper      *identity.Keeper // nil without TLS
+	scratch     string             // a temporary store that is removed at the end, or empty
+	drained     func()             // ends Run
+	reloader    *identity.Reloader // nil without TLS
 	watched     *telemetry.Server
 	calls       *grpcprometheus.ServerMetrics
 	logTimes    prometheus.Histogram
@@ -132,7 +132,7 @@ func (s *Server) open() error {
 	if err := s.restrictWorkers(); err != nil {
 		return err
 	}
-	if s.watched, err = telemetry.Listen(s.config.Watch, s.keeper, s.config.Logger); err != nil {
+	if s.watched, err = telemetry.Listen(s.config.Watch, s.reloader, s.config.Logger); err != nil {
 		return err
 	}
 	if err := s.checkAdvertised(peers); err != nil {
@@ -241,26 +241,26 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		return []grpc.ServerOption{grpc.Creds(identity.SameUser())}, []grpc.DialOption{grpc.WithTransportCredentials(identity.SameUser())}, nil, nil
 	}
 	s.renewOwn()
-	keeper, err := identity.Open(s.config.TLS)
+	reloader, err := identity.Open(s.config.TLS)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	if err := keeper.Require(identity.Coordinator); err != nil {
+	if err := reloader.Require(identity.Coordinator); err != nil {
 		return nil, nil, nil, err
 	}
-	keeper.LogTo(s.config.Logger)
-	s.keeper, s.config.Coordinator.Bans = keeper, keeper.Bans()
-	s.config.Coordinator.CertificateExpires = keeper.Expires
+	reloader.LogTo(s.config.Logger)
+	s.reloader, s.config.Coordinator.Bans = reloader, reloader.Bans()
+	s.config.Coordinator.CertificateExpires = reloader.Expires
 	var signer *identity.Signer
 	if s.config.CAKey != "" {
-		if signer, err = keeper.Signer(s.config.CAKey, s.config.CertValid); err != nil {
+		if signer, err = reloader.Signer(s.config.CAKey, s.config.CertValid); err != nil {
 			return nil, nil, nil, err
 		}
 	}
 	// Turn off gRPC's read buffer. TLS already buffers its input, so a second buffer would only waste 32 KiB per
 	// connection.
-	return []grpc.ServerOption{grpc.Creds(keeper.ServerCredentials()), grpc.ReadBufferSize(0)},
-		[]grpc.DialOption{grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator))}, signer, nil
+	return []grpc.ServerOption{grpc.Creds(reloader.ServerCredentials()), grpc.ReadBufferSize(0)},
+		[]grpc.DialOption{grpc.WithTransportCredentials(reloader.ClientCredentials(identity.Coordinator))}, signer, nil
 }
 
 // openStore opens the store or its default folder, and tests that it can hold a log.

@@ -438,11 +438,11 @@ func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
 		identity.Coordinator: {},
 		identity.Monitor:     {},
 	} {
-		keeper, err := identity.Open(certFor(role))
+		reloader, err := identity.Open(certFor(role))
 		if err != nil {
 			t.Fatal(err)
 		}
-		conn := dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator))
+		conn := dial(t, s.Addr(), reloader.ClientCredentials(identity.Coordinator))
 		client := api.NewClient(conn)
 		job, err := client.Submit(ctx, spec, "", api.As("another-user"))
 		checkPermission(t, role, "submit a job", err, may.submit)

@@ -102,7 +102,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c.CertValid = server.DefaultCertValid
 	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
 	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
-	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, seal leases with the keys in this file; the same on all coordinators")
+	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file; the same on all coordinators")
 	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
 	o.jobFlags(f)
 	o.workerFlags(f)

@@ -167,7 +167,7 @@ func Start(config Config) (*Cluster, error) {
 	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 4)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
 	coordinatorConfig := coordinator.Config{
-		Logger: config.Logger, LoneWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
+		Logger: config.Logger, InProcessWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
 		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor,
 		// Use the job's ID as the address. A coordinator that continues the job then has the same address as the
 		// previous leader, and so can take over without waiting.

@@ -66,7 +66,7 @@
 //     reader/start.go.
 //   - Which texts are guessed to be numbers? reader/written.go.
 //   - Does the day or the month come first? orderIn in reader/order.go.
-//   - Is a guess doubtful? doubtsHeader, otherDelimiter and otherSkip in reader/detect_doubts.go, doubt in
+//   - Is a guess doubtful? doubtsHeader, otherDelimiter and otherSkip in reader/detect_doubts.go, ambiguity in
 //     reader/guess.go. The notes: noteColumns in planner/doubts.go.
 //   - Does a value fit its type? appendValue in reader/column.go.
 //   - Are two names equal? Equal in internal/sqlname/sqlname.go.

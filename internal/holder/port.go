@@ -60,7 +60,7 @@ func Address(host, setting string) string {
 }
 
 // Secured returns a Network with TLS between workers.
-func Secured(listen string, keys *identity.Keeper) Network {
+func Secured(listen string, keys *identity.Reloader) Network {
 	return Network{Listen: listen, Server: keys.ServerCredentials(), Client: keys.ClientCredentials(identity.Worker)}
 }
 

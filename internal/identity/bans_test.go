@@ -50,17 +50,17 @@ func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
 	for _, moment := range []string{"after the handshake", "during the call"} {
 		t.Run(moment, func(t *testing.T) {
 			dir := newCA(t)
-			k := open(t, issue(t, dir, "c", Coordinator))
-			creds := afterHandshake{k.ServerCredentials(), func(c net.Conn) {
+			r := open(t, issue(t, dir, "c", Coordinator))
+			creds := afterHandshake{r.ServerCredentials(), func(c net.Conn) {
 				if moment == "after the handshake" {
-					k.Bans().Set([]string{"anna"})
+					r.Bans().Set([]string{"anna"})
 					// Set closes the connection too, but in the background. Close it here, so that it is closed
 					// before gRPC starts to use it.
 					c.Close()
 				}
 			}}
 			server := grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
-				k.Bans().Set([]string{"anna"})
+				r.Bans().Set([]string{"anna"})
 				<-call.Context().Done()
 				return nil
 			}))

@@ -7,33 +7,33 @@ import (
 )
 
 const (
-	// WarnBefore is how long before a certificate's expiry the Keeper starts to log warnings.
+	// WarnBefore is how long before a certificate's expiry the Reloader starts to log warnings.
 	WarnBefore = 24 * time.Hour
-	// expiryCheckInterval is how often the Keeper checks its certificate's expiry and repeats the warning.
+	// expiryCheckInterval is how often the Reloader checks its certificate's expiry and repeats the warning.
 	expiryCheckInterval = time.Hour
 )
 
-// Expires returns when the keeper's certificate expires.
-func (k *Keeper) Expires() time.Time { return k.current().Cert.Leaf.NotAfter }
+// Expires returns when the reloader's certificate expires.
+func (r *Reloader) Expires() time.Time { return r.current().Cert.Leaf.NotAfter }
 
 // checkExpiry reloads the certificate and warns if it expires soon. It runs on a timer, because checking during
 // handshakes could be too late: connections can stay open for months, and the first handshake after the expiry
 // fails.
-func (k *Keeper) checkExpiry() {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.refresh()
-	k.warnExpiry(time.Now())
+func (r *Reloader) checkExpiry() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.refresh()
+	r.warnExpiry(time.Now())
 }
 
 // warnExpiry logs a warning if the certificate has expired or expires soon, and schedules the
 // next check. The caller holds mu.
-func (k *Keeper) warnExpiry(now time.Time) {
-	own := k.loaded.Cert.Leaf
+func (r *Reloader) warnExpiry(now time.Time) {
+	own := r.loaded.Cert.Leaf
 	left := own.NotAfter.Sub(now)
 	warn := func(message string) {
-		k.log.Warn(message+": issue a new one; it is reloaded automatically",
-			"name", own.Subject.CommonName, "file", k.files.Cert, "expires", own.NotAfter)
+		r.log.Warn(message+": issue a new one; it is reloaded automatically",
+			"name", own.Subject.CommonName, "file", r.files.Cert, "expires", own.NotAfter)
 	}
 	next := expiryCheckInterval
 	switch {
@@ -43,9 +43,9 @@ func (k *Keeper) warnExpiry(now time.Time) {
 		warn("own certificate expires soon")
 		next = min(next, left+time.Second)
 	}
-	if k.timer == nil {
-		k.timer = time.AfterFunc(next, k.checkExpiry)
+	if r.timer == nil {
+		r.timer = time.AfterFunc(next, r.checkExpiry)
 	} else {
-		k.timer.Reset(next)
+		r.timer.Reset(next)
 	}
 }

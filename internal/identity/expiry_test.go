@@ -14,24 +14,24 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// The keeper starts to warn shortly before the certificate expires, and not earlier. It stops when the certificate
+// The reloader starts to warn shortly before the certificate expires, and not earlier. It stops when the certificate
 // is replaced.
 func TestExpiryWarnings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := newCA(t)
 		f := issueBetween(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
-		k, err := Open(f)
+		r, err := Open(f)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var log strings.Builder
-		k.LogTo(slog.New(slog.NewTextHandler(&log, nil)))
+		r.LogTo(slog.New(slog.NewTextHandler(&log, nil)))
 		wantWarnings := func(after time.Duration, soon, expired int) {
 			t.Helper()
 			<-time.After(after)
 			synctest.Wait()
-			k.mu.Lock()
-			defer k.mu.Unlock()
+			r.mu.Lock()
+			defer r.mu.Unlock()
 			text := log.String()
 			if a, b := strings.Count(text, "expires soon"), strings.Count(text, "has expired"); a != soon || b != expired {
 				t.Errorf("got %d warnings before the expiry, want %d; got %d after it, want %d:\n%s", a, soon, b, expired, text)
@@ -45,8 +45,8 @@ func TestExpiryWarnings(t *testing.T) {
 		move(t, fresh.Cert, f.Cert)
 		move(t, fresh.Key, f.Key)
 		wantWarnings(10*time.Hour, 24, 2)
-		if k.Name() != "fresh" {
-			t.Errorf("got the certificate of %s, want fresh", k.Name())
+		if r.Name() != "fresh" {
+			t.Errorf("got the certificate of %s, want fresh", r.Name())
 		}
 	})
 }

@@ -18,18 +18,18 @@ import (
 
 // ServerCredentials wraps the TLS configuration from k.Server as gRPC credentials. Rejected connections are logged
 // with the reason. A plaintext client gets an error that explains how to use TLS.
-func (k *Keeper) ServerCredentials() credentials.TransportCredentials {
-	return &serverCredentials{credentials.NewTLS(k.Server()), k}
+func (r *Reloader) ServerCredentials() credentials.TransportCredentials {
+	return &serverCredentials{credentials.NewTLS(r.Server()), r}
 }
 
 // ClientCredentials wraps the TLS configuration from k.Client as gRPC credentials.
-func (k *Keeper) ClientCredentials(want ...Role) credentials.TransportCredentials {
-	return mtls.ClientCredentials(k.Client(want...))
+func (r *Reloader) ClientCredentials(want ...Role) credentials.TransportCredentials {
+	return mtls.ClientCredentials(r.Client(want...))
 }
 
 type serverCredentials struct {
 	credentials.TransportCredentials
-	keeper *Keeper
+	reloader *Reloader
 }
 
 // ServerHandshake authenticates a client, or logs why it was rejected.
@@ -42,10 +42,10 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	secured, info, err := s.handshake(p)
 	p.handshaking = false
 	if err == nil {
-		secured, err = s.keeper.bans.track(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
+		secured, err = s.reloader.bans.track(secured, mtls.PeerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
 	}
 	if err != nil && !errors.Is(err, io.EOF) { // EOF comes from a port scan or a health check, so don't log it
-		s.keeper.logRejection(c.RemoteAddr(), err)
+		s.reloader.logRejection(c.RemoteAddr(), err)
 		lingerClose(tcp)
 	}
 	return secured, info, err
@@ -68,7 +68,7 @@ func (s *serverCredentials) handshake(p *peekedConn) (net.Conn, credentials.Auth
 
 // Clone returns a copy.
 func (s *serverCredentials) Clone() credentials.TransportCredentials {
-	return &serverCredentials{s.TransportCredentials.Clone(), s.keeper}
+	return &serverCredentials{s.TransportCredentials.Clone(), s.reloader}
 }
 
 // peekedConn is a connection whose first bytes have been read already. It ignores Close during

@@ -47,14 +47,14 @@ func issue(t *testing.T, dir, name string, roles ...Role) Files {
 	return f
 }
 
-func open(t *testing.T, f Files) *Keeper {
+func open(t *testing.T, f Files) *Reloader {
 	t.Helper()
-	k, err := Open(f)
+	r, err := Open(f)
 	if err != nil {
 		t.Fatal(err)
 	}
-	k.LogTo(slog.New(slog.DiscardHandler))
-	return k
+	r.LogTo(slog.New(slog.DiscardHandler))
+	return r
 }
 
 // syncBuffer is a log buffer that can be read while another goroutine writes to it.
@@ -95,9 +95,9 @@ func (s *syncBuffer) await(t *testing.T, words ...string) {
 	}
 }
 
-func captureLog(k *Keeper) *syncBuffer {
+func captureLog(r *Reloader) *syncBuffer {
 	b := &syncBuffer{change: make(chan struct{})}
-	k.LogTo(slog.New(slog.NewTextHandler(b, nil)))
+	r.LogTo(slog.New(slog.NewTextHandler(b, nil)))
 	return b
 }
 
@@ -348,7 +348,7 @@ func TestCertificatesRotate(t *testing.T) {
 }
 
 // servedName returns the name in a server's current certificate.
-func servedName(t *testing.T, address string, as *Keeper) string {
+func servedName(t *testing.T, address string, as *Reloader) string {
 	t.Helper()
 	conn, err := tls.Dial("tcp", address, as.Client(Coordinator))
 	if err != nil {

@@ -20,8 +20,8 @@ func TestKeysArePrivateAndNeverOverwritten(t *testing.T) {
 			t.Errorf("%s has the mode %v, want at most %v", path, got, mode)
 		}
 	}
-	if k := open(t, f); k.Name() != "w 1" {
-		t.Errorf("got the name %q, want \"w 1\"", k.Name())
+	if r := open(t, f); r.Name() != "w 1" {
+		t.Errorf("got the name %q, want \"w 1\"", r.Name())
 	}
 	wantError(t, MakeCA(dir, year), "ca.crt already exists")
 	_, err := Issue(dir, "w 1", []Role{Worker}, nil, year)

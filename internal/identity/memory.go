@@ -28,26 +28,26 @@ func (c Content) parse(names Files) (*mtls.Keys, error) {
 
 // memory holds the files of an Own that has no folder on disk.
 type memory struct {
-	keeper  *Keeper
-	content Content // guarded by the keeper's mutex
-	renewed func(Content)
+	reloader *Reloader
+	content  Content // guarded by the reloader's mutex
+	renewed  func(Content)
 }
 
-// OwnInMemory returns an Own that keeps its files in memory, and a Keeper for its certificate. The optional
+// OwnInMemory returns an Own that keeps its files in memory, and a Reloader for its certificate. The optional
 // callback `renewed` receives the new content after each renewal.
-func OwnInMemory(c Content, renewed func(Content)) (*Own, *Keeper, error) {
+func OwnInMemory(c Content, renewed func(Content)) (*Own, *Reloader, error) {
 	o := &Own{}
 	keys, err := c.parse(o.Files())
 	if err != nil {
 		return nil, nil, err
 	}
-	o.memory = &memory{&Keeper{log: slog.Default(), loaded: keys}, c, renewed}
-	return o, o.memory.keeper, nil
+	o.memory = &memory{&Reloader{log: slog.Default(), loaded: keys}, c, renewed}
+	return o, o.memory.reloader, nil
 }
 
 func (m *memory) read(name string) []byte {
-	m.keeper.mu.Lock()
-	defer m.keeper.mu.Unlock()
+	m.reloader.mu.Lock()
+	defer m.reloader.mu.Unlock()
 	return m.content[name]
 }
 
@@ -55,7 +55,7 @@ func (m *memory) replace(c Content, keys *mtls.Keys) {
 	if m.renewed != nil {
 		m.renewed(c)
 	}
-	m.keeper.mu.Lock()
-	defer m.keeper.mu.Unlock()
-	m.content, m.keeper.loaded = c, keys
+	m.reloader.mu.Lock()
+	defer m.reloader.mu.Unlock()
+	m.content, m.reloader.loaded = c, keys
 }

@@ -30,8 +30,8 @@ func reason(err error) string {
 }
 
 // logRejection logs a rejected connection, subject to the rate limit.
-func (k *Keeper) logRejection(from net.Addr, err error) {
-	unlogged, log := k.rejections.Allow(rejectionKey(from, err), time.Now())
+func (r *Reloader) logRejection(from net.Addr, err error) {
+	unlogged, log := r.rejections.Allow(rejectionKey(from, err), time.Now())
 	if !log {
 		return
 	}
@@ -39,5 +39,5 @@ func (k *Keeper) logRejection(from net.Addr, err error) {
 	if unlogged > 0 {
 		attrs = append(attrs, "unlogged", unlogged)
 	}
-	k.logger().Warn("connection refused", attrs...)
+	r.logger().Warn("connection refused", attrs...)
 }

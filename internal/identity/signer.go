@@ -71,19 +71,19 @@ func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error)
 
 // Signer renews certificates and exchanges tokens for certificates.
 type Signer struct {
-	keeper  *Keeper
-	keyFile string
-	valid   time.Duration
-	limit   *rate.Limiter
+	reloader *Reloader
+	keyFile  string
+	valid    time.Duration
+	limit    *rate.Limiter
 }
 
 // Signer returns a signer that issues certificates with the given validity. The key must
-// belong to one of the keeper's CAs.
-func (k *Keeper) Signer(keyFile string, valid time.Duration) (*Signer, error) {
-	if _, err := openIssuer(k.files.CA, keyFile); err != nil {
+// belong to one of the reloader's CAs.
+func (r *Reloader) Signer(keyFile string, valid time.Duration) (*Signer, error) {
+	if _, err := openIssuer(r.files.CA, keyFile); err != nil {
 		return nil, err
 	}
-	return &Signer{k, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
+	return &Signer{r, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
 }
 
 // Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
@@ -97,7 +97,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	chain := info.State.PeerCertificates
-	if err := s.keeper.accept(chain); err != nil {
+	if err := s.reloader.accept(chain); err != nil {
 		// The caller's certificate has expired or been banned since the handshake.
 		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
 	}
@@ -108,21 +108,21 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
-	c, err := successor(chain[0], wanted.Subject.CommonName, s.valid)
+	c, err := renewalOf(chain[0], wanted.Subject.CommonName, s.valid)
 	if err != nil {
 		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
-	ca, err := openIssuer(s.keeper.files.CA, s.keyFile)
+	ca, err := openIssuer(s.reloader.files.CA, s.keyFile)
 	if err != nil {
 		return nil, Peer{}, err
 	}
 	owner := mtls.PeerOf(c)
-	if err := s.keeper.bans.Check(owner); err != nil {
+	if err := s.reloader.bans.Check(owner); err != nil {
 		return nil, Peer{}, err
 	}
 	der, err := ca.sign(c, wanted.PublicKey)
 	if err == nil {
-		s.keeper.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
+		s.reloader.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
 			"by", chain[0].Subject.CommonName, "from", addrText(p.Addr), "expires", c.NotAfter)
 	}
 	return der, owner, err
@@ -143,7 +143,7 @@ func RenewOwn(f Files, caKeyFile string) error {
 	if own.Leaf.CheckSignatureFrom(ca.cert) != nil {
 		return fmt.Errorf("the certificate %s was not signed with %s", f.Cert, caKeyFile)
 	}
-	c, err := successor(own.Leaf, "", own.Leaf.NotAfter.Sub(own.Leaf.NotBefore)-backdate)
+	c, err := renewalOf(own.Leaf, "", own.Leaf.NotAfter.Sub(own.Leaf.NotBefore)-backdate)
 	if err != nil {
 		return err
 	}
@@ -187,10 +187,10 @@ func readRequest(der []byte) (*x509.CertificateRequest, error) {
 	return nil, fmt.Errorf("a key of %v: it must be one of ECDSA or Ed25519", r.PublicKeyAlgorithm)
 }
 
-// successor returns an unsigned certificate with the same identity as the old certificate and a new validity
+// renewalOf returns an unsigned certificate with the same identity as the old certificate and a new validity
 // period. If the old one is a token, the roles that it promises become real roles. The argument `name` is used
 // only for a worker's token; otherwise the old name is kept.
-func successor(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
+func renewalOf(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
 	oldName := old.Subject.CommonName
 	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {
 		name = oldName

@@ -39,10 +39,10 @@ func (s signerService) RenewCertificate(ctx context.Context, r *pb.RenewCertific
 }
 
 // startSigner starts a server that signs with the CA in a folder.
-func startSigner(t *testing.T, dir string, valid time.Duration) (address string, k *Keeper) {
+func startSigner(t *testing.T, dir string, valid time.Duration) (address string, r *Reloader) {
 	t.Helper()
-	k = open(t, issue(t, dir, "c-"+rand.Text(), Coordinator))
-	signer, err := k.Signer(filepath.Join(dir, caKey), valid)
+	r = open(t, issue(t, dir, "c-"+rand.Text(), Coordinator))
+	signer, err := r.Signer(filepath.Join(dir, caKey), valid)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -50,11 +50,11 @@ func startSigner(t *testing.T, dir string, valid time.Duration) (address string,
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := grpc.NewServer(grpc.Creds(k.ServerCredentials()))
+	s := grpc.NewServer(grpc.Creds(r.ServerCredentials()))
 	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, mtls.CAFile)) }})
 	go s.Serve(l) //nolint:errcheck // it ends with the test
 	t.Cleanup(s.Stop)
-	return l.Addr().String(), k
+	return l.Addr().String(), r
 }
 
 // csr returns a signing request.
@@ -165,7 +165,7 @@ func FuzzSigningRequest(f *testing.F) {
 		if err != nil {
 			return
 		}
-		c, err := successor(presented, r.Subject.CommonName, time.Hour)
+		c, err := renewalOf(presented, r.Subject.CommonName, time.Hour)
 		if err != nil {
 			return
 		}

@@ -107,7 +107,7 @@ func isOtherWord(typed, known string) bool {
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
 }
 
-// normalized returns a name in lower case and without separators, so that maxRecordBytes matches
+// normalized returns a name in lower case and without separators, so that maxIntentBytes matches
 // max_record_bytes.
 func normalized(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))

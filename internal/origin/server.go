@@ -220,8 +220,8 @@ func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*or
 }
 
 // errOthersLease is the error for a host that presents another worker's lease. A host sees such leases when other
-// workers read its exchange data. The seal that proves a lease doesn't prevent this misuse, because for hosts the
-// seal isn't bound to a certificate.
+// workers read its exchange data. The signature that proves a lease doesn't prevent this misuse, because for hosts the
+// signature isn't bound to a certificate.
 var errOthersLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
 
 // permit authorizes a host's call of the store.

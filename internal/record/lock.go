@@ -72,7 +72,7 @@ func lockFile(path string) (unlock func(), err error) {
 		return nil, errors.ErrUnsupported
 	}
 	opened, _ := file.Stat()
-	// The lock counts only if path still names the locked file, which the previous holder may have removed.
+	// The lock counts only if path still names the locked file, which the previous owner may have removed.
 	if named, _ := os.Stat(path); err != nil || !os.SameFile(opened, named) {
 		file.Close()
 		return nil, ErrLocked
@@ -95,30 +95,30 @@ func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
 	return false
 }
 
-// holder identifies the process that holds a lock. It is stored in the lease object.
-type holder struct {
+// lockOwner identifies the process that holds a lock. It is stored in the lease object.
+type lockOwner struct {
 	Host string
 	// Namespace is the PID namespace. Process IDs from different containers can't be compared.
 	Namespace string
 	Process   int
 }
 
-func thisProcess() holder {
-	h := holder{Process: os.Getpid()}
-	h.Host, _ = os.Hostname()
-	h.Namespace, _ = os.Readlink("/proc/self/ns/pid") // stays empty on systems other than Linux
-	return h
+func thisProcess() lockOwner {
+	owner := lockOwner{Process: os.Getpid()}
+	owner.Host, _ = os.Hostname()
+	owner.Namespace, _ = os.Readlink("/proc/self/ns/pid") // stays empty on systems other than Linux
+	return owner
 }
 
-func (h holder) put(ctx context.Context, s store.Store, name string) error {
-	text, _ := json.Marshal(h) // can't fail, because h has only strings and a number
+func (owner lockOwner) put(ctx context.Context, s store.Store, name string) error {
+	text, _ := json.Marshal(owner) // can't fail, because h has only strings and a number
 	return s.Create(ctx, name, bytes.NewReader(framing.Single(text)))
 }
 
-// hasDied reports whether the holder is known to have ended.
-func (h holder) hasDied() bool {
+// hasDied reports whether the owner is known to have ended.
+func (owner lockOwner) hasDied() bool {
 	self := thisProcess()
-	return h.Host == self.Host && h.Namespace == self.Namespace && errors.Is(syscall.Kill(h.Process, 0), syscall.ESRCH)
+	return owner.Host == self.Host && owner.Namespace == self.Namespace && errors.Is(syscall.Kill(owner.Process, 0), syscall.ESRCH)
 }
 
 // lease takes a lock by creating an object in the store, and renews the lock by replacing the object periodically.
@@ -185,10 +185,10 @@ func checkLease(ctx context.Context, s store.Store, lease store.Object, now time
 	if now.Sub(lease.Changed) >= leaseTime {
 		return nil
 	}
-	var h holder
+	var owner lockOwner
 	text, err := framing.ReadSingle(ctx, s, lease.Name, blockBytes)
-	if err = cmp.Or(err, json.Unmarshal(text, &h)); err != nil || h.hasDied() {
+	if err = cmp.Or(err, json.Unmarshal(text, &owner)); err != nil || owner.hasDied() {
 		return err
 	}
-	return fmt.Errorf("%w (process %d on %s): let it finish; if it has died, try again in a minute", ErrLocked, h.Process, h.Host)
+	return fmt.Errorf("%w (process %d on %s): let it finish; if it has died, try again in a minute", ErrLocked, owner.Process, owner.Host)
 }

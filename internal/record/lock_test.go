@@ -50,15 +50,15 @@ func (a aged) List(ctx context.Context, prefix, after string) iter.Seq2[store.Ob
 }
 
 func TestLeasesOfDeadRuns(t *testing.T) {
-	dead, distant := thisProcess(), holder{Host: "elsewhere", Process: math.MaxInt32}
+	dead, distant := thisProcess(), lockOwner{Host: "elsewhere", Process: math.MaxInt32}
 	dead.Process = math.MaxInt32
 	for _, c := range []struct {
-		holder holder
-		age    time.Duration
-		want   error
+		lockOwner lockOwner
+		age       time.Duration
+		want      error
 	}{{dead, 0, nil}, {distant, leaseTime / 2, ErrLocked}, {distant, leaseTime, nil}} {
 		s := aged{store.NewMemory(), c.age}
-		if err := c.holder.put(t.Context(), s, otherLease); err != nil {
+		if err := c.lockOwner.put(t.Context(), s, otherLease); err != nil {
 			t.Fatal(err)
 		}
 		if unlock, err := lease(t.Context(), s, leaseSuffix); !errors.Is(err, c.want) {

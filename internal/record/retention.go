@@ -130,7 +130,7 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
 	left := r.discardOutput(ctx, stored)
 	if stored != nil {
-		if err := stored.Release(ctx, keepsResult); err != nil {
+		if err := stored.ForgetBatches(ctx, keepsResult); err != nil {
 			return err
 		}
 		if err := stored.Write(ctx, r.Objects()); err != nil {

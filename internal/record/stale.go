@@ -114,8 +114,8 @@ func (r *Record) successorIn(ctx context.Context, s *Store) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		isRival := other.Identity.GetOutput() == r.Identity.GetOutput() || outputOf(other.Header) == outputOf(r.Header)
-		if !isRival || other.Updated.AsTime().Before(since) {
+		isConflicting := other.Identity.GetOutput() == r.Identity.GetOutput() || outputOf(other.Header) == outputOf(r.Header)
+		if !isConflicting || other.Updated.AsTime().Before(since) {
 			continue
 		}
 		if (other.Committed.AsTime().After(since) || other.diedInCommit(ctx)) && r.isSupersededBy(ctx, other.Header) {

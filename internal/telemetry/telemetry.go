@@ -71,15 +71,15 @@ func (a Addresses) Check(hasTLS, insecure bool) error {
 
 // Server serves metrics and profiles.
 type Server struct {
-	keeper            *identity.Keeper // nil without TLS
+	reloader          *identity.Reloader // nil without TLS
 	log               *slog.Logger
 	metrics, profiles net.Listener // nil if disabled
 }
 
 // Listen binds the addresses, which must have passed Check. The keeper holds the process's
 // certificate, and is nil without TLS.
-func Listen(a Addresses, keeper *identity.Keeper, log *slog.Logger) (*Server, error) {
-	s := &Server{keeper: keeper, log: log}
+func Listen(a Addresses, reloader *identity.Reloader, log *slog.Logger) (*Server, error) {
+	s := &Server{reloader: reloader, log: log}
 	var errMetrics, errProfiles error
 	s.metrics, errMetrics = listen("--metrics", a.Metrics)
 	s.profiles, errProfiles = listen("--pprof", a.Profiles)
@@ -87,7 +87,7 @@ func Listen(a Addresses, keeper *identity.Keeper, log *slog.Logger) (*Server, er
 		s.Close()
 		return nil, err
 	}
-	if a.Check(keeper != nil, false) != nil {
+	if a.Check(reloader != nil, false) != nil {
 		log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
 	return s, nil
@@ -130,7 +130,7 @@ func addressOf(l net.Listener) string {
 func (s *Server) Run(ctx context.Context, metrics ...prometheus.Collector) error {
 	var serving errgroup.Group
 	if s.metrics != nil {
-		serving.Go(func() error { return s.serve(ctx, s.metrics, s.keeper, s.metricsHandler(metrics)) })
+		serving.Go(func() error { return s.serve(ctx, s.metrics, s.reloader, s.metricsHandler(metrics)) })
 	}
 	if s.profiles != nil {
 		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profilesHandler()) })
@@ -141,10 +141,10 @@ func (s *Server) Run(ctx context.Context, metrics ...prometheus.Collector) error
 }
 
 // serve serves HTTPS with the certificate that keeper holds, or plain HTTP if keeper is nil.
-func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Keeper, handler http.Handler) error {
+func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.Reloader, handler http.Handler) error {
 	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
-	if at = limited; keeper != nil {
-		at = tls.NewListener(at, keeper.Server())
+	if at = limited; reloader != nil {
+		at = tls.NewListener(at, reloader.Server())
 	}
 	server := &http.Server{
 		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
@@ -173,18 +173,18 @@ func (s *Server) metricsHandler(given []prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(given...)
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	if s.keeper != nil {
+	if s.reloader != nil {
 		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
-		}, func() float64 { return float64(s.keeper.Expires().Unix()) }))
+		}, func() float64 { return float64(s.reloader.Expires().Unix()) }))
 	}
 	if h, ok := s.log.Handler().(queueHandler); ok {
 		registry.MustRegister(h.queue.metric())
 	}
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
-	if s.keeper != nil {
-		return s.keeper.Bans().Guard(mux)
+	if s.reloader != nil {
+		return s.reloader.Bans().Guard(mux)
 	}
 	return mux
 }

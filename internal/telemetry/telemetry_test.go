@@ -14,9 +14,9 @@ import (
 )
 
 // serve serves on free ports until the test ends.
-func serve(t *testing.T, keeper *identity.Keeper) *Server {
+func serve(t *testing.T, reloader *identity.Reloader) *Server {
 	t.Helper()
-	s, err := Listen(Addresses{Metrics: "127.0.0.1:0", Profiles: "127.0.0.1:0"}, keeper, slog.New(slog.DiscardHandler))
+	s, err := Listen(Addresses{Metrics: "127.0.0.1:0", Profiles: "127.0.0.1:0"}, reloader, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,7 +63,7 @@ func TestNothingElseIsServed(t *testing.T) {
 
 // With TLS, only clients with a certificate from the same CA can read metrics.
 func TestMetricsRequireACertificate(t *testing.T) {
-	keeperOf := func(dir string) *identity.Keeper {
+	reloaderOf := func(dir string) *identity.Reloader {
 		if err := identity.MakeCA(dir, time.Hour); err != nil {
 			t.Fatal(err)
 		}
@@ -71,13 +71,13 @@ func TestMetricsRequireACertificate(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		keeper, err := identity.Open(files)
+		reloader, err := identity.Open(files)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return keeper
+		return reloader
 	}
-	own, other := keeperOf(t.TempDir()), keeperOf(t.TempDir())
+	own, other := reloaderOf(t.TempDir()), reloaderOf(t.TempDir())
 	at := serve(t, own).MetricsAddr()
 	if got, text := get(t, "https://"+at+"/metrics", own.Client(identity.Worker)); got != 200 || !strings.Contains(text, "\nmillrace_certificate_expiry_timestamp_seconds ") {
 		t.Errorf("%d: %s", got, text)

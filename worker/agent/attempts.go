@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// start passes a lease to a free slot. A guest lease needs no slot, and runs in its own goroutine.
+// start passes a lease to a free slot. A slot sharer needs no slot, and runs in its own goroutine.
 func (a *Agent) start(lease session.Lease) {
 	r := lease.Work.(*running)
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
@@ -22,7 +22,7 @@ func (a *Agent) start(lease session.Lease) {
 	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
 	r.live.Shutdown = processor.Shutdown{Begun: a.signalled.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }}
 	a.running[lease.Fence] = r
-	if lease.Guest {
+	if lease.SlotSharer {
 		a.workers.Go(func() { a.attempt(r) })
 		return
 	}

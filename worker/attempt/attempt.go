@@ -295,7 +295,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *workpb.Lease, job *workpb.
 	case pb.LeaseKind_LEASE_KIND_EXECUTE:
 		err = r.execute(ctx, lease, job, files, live)
 	case pb.LeaseKind_LEASE_KIND_HALVE:
-		err = r.halve(ctx, lease, job, files, outcome)
+		err = r.bisect(ctx, lease, job, files, outcome)
 	case pb.LeaseKind_LEASE_KIND_SET_ASIDE:
 		err = r.setAside(ctx, lease, job, files, live, outcome)
 	default:

@@ -19,9 +19,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// halve finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
+// bisect finds where a failed batch can be split. If the batch can't be split further, the outcome names the record
 // that remains.
-func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome) error {
+func (r *Runner) bisect(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
 		bad = named[0]
@@ -30,7 +30,7 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	if err != nil {
 		return err
 	}
-	cuts, err := reader.Halve(ctx, lease.GetSplits(), bad)
+	cuts, err := reader.Bisect(ctx, lease.GetSplits(), bad)
 	if err != nil {
 		return err
 	}
@@ -73,15 +73,15 @@ func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
 // recordFinder splits a failed batch, and lists the records that can be set aside. source.Reader is the
 // implementation for files.
 type recordFinder interface {
-	Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
+	Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
 	Each(ctx context.Context, splits []*workpb.Split, most int, f func(source.Record) error) error
 }
 
 // storedRecords is the recordFinder for a batch whose records come from earlier stages.
 type storedRecords struct{ processor.Read }
 
-// Halve returns the middle of the batch.
-func (s storedRecords) Halve(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+// Bisect returns the middle of the batch.
+func (s storedRecords) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
 	return middleOf(s.Records), nil
 }
 

@@ -49,7 +49,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(), PostponesLast: c.lease.GetPostponesLast(),
 	}
 	if c.lease.GetMayRelease() {
-		rules.Release = func(last processor.Mark) bool { return c.release(ctx, last) }
+		rules.ReturnRecords = func(last processor.Mark) bool { return c.returnRecords(ctx, last) }
 	}
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
@@ -62,7 +62,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
 	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
-	c.endReleasing()
+	c.endReturning()
 	report := calls.Report()
 	c.outcome.Calls, c.outcome.CallRetries, c.outcome.Recovered = calls.Items(), report.Retries, report.Recovered
 	if c.lease.GetLastCall() || rules.FirstRetry > 0 {
@@ -106,9 +106,9 @@ func (c *calling) find(ctx context.Context, mark processor.Mark) (source.Located
 	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
 }
 
-// release gives the part of the batch's range after a record back to the coordinator. It reports whether it has
+// returnRecords gives the part of the batch's range after a record back to the coordinator. It reports whether it has
 // given back any positions.
-func (c *calling) release(ctx context.Context, last processor.Mark) bool {
+func (c *calling) returnRecords(ctx context.Context, last processor.Mark) bool {
 	at, err := c.find(ctx, last)
 	from := c.lease.GetRange().GetFrom() + at.To
 	c.mu.Lock()
@@ -117,15 +117,15 @@ func (c *calling) release(ctx context.Context, last processor.Mark) bool {
 		return false
 	}
 	c.last, c.outcome.ReleasedFrom = &lastRecord{last, at}, from
-	c.live.releasedFrom.Store(from)
+	c.live.returnedFrom.Store(from)
 	if c.live.WantsSlots != nil {
 		c.live.WantsSlots()
 	}
 	return true
 }
 
-// endReleasing makes later calls of release fail. Otherwise an abandoned step could still change the outcome.
-func (c *calling) endReleasing() {
+// endReturning makes later calls of returnRecords fail. Otherwise an abandoned step could still change the outcome.
+func (c *calling) endReturning() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = true

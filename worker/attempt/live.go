@@ -32,7 +32,7 @@ type Live struct {
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
 	rateWait                          atomic.Int64 // nanoseconds that calls have waited because of the job's rate limit
-	releasedFrom                      atomic.Int64
+	returnedFrom                      atomic.Int64
 
 	link  linkwait.Meter
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
@@ -71,20 +71,20 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.streamStatus(), Input: l.input, Call: l.calls.Load().Running(),
-		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReleasedFrom(), LinkWait: l.linkWait(),
+		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReturnedFrom(), LinkWait: l.linkWait(),
 	}
 }
 
-// ReleasedFrom returns the position from which the attempt has given up the rest of its range. It returns 0 if the
+// ReturnedFrom returns the position from which the attempt has given up the rest of its range. It returns 0 if the
 // attempt keeps its whole range.
-func (l *Live) ReleasedFrom() int64 { return l.releasedFrom.Load() }
+func (l *Live) ReturnedFrom() int64 { return l.returnedFrom.Load() }
 
 // Ended is called with an attempt's outcome. If the attempt has stopped early, Ended marks the rest of its range
 // as given up. This matters after a failover: the old leader may have granted these positions to other leases, and
 // the new leader would otherwise drop those leases.
 func (l *Live) Ended(o *workpb.Outcome) {
 	if stop := o.GetStop(); stop != nil {
-		l.releasedFrom.Store(max(stop.GetAt(), stop.GetFailedTo()))
+		l.returnedFrom.Store(max(stop.GetAt(), stop.GetFailedTo()))
 	}
 }
 

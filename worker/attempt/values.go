@@ -50,8 +50,8 @@ func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.
 // valueRecords is the recordFinder for the records that valuesOf returns.
 type valueRecords []processor.Value
 
-// Halve returns the middle of the batch.
-func (list valueRecords) Halve(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
+// Bisect returns the middle of the batch.
+func (list valueRecords) Bisect(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
 	return middleOf(int64(len(list))), nil
 }
 

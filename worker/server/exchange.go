@@ -27,8 +27,8 @@ func (c Config) ExchangeAddress() string {
 func (s *Server) exchange() holder.Network {
 	n := holder.Network{Listen: s.config.ExchangeAddress()}
 	switch {
-	case s.keeper != nil:
-		n = holder.Secured(n.Listen, s.keeper)
+	case s.reloader != nil:
+		n = holder.Secured(n.Listen, s.reloader)
 	case s.config.Insecure:
 		n.Server, n.Client = insecure.NewCredentials(), insecure.NewCredentials()
 	case !identity.IsLocal(n.Listen):

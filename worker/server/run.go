@@ -38,7 +38,7 @@ func (s *Server) Run(parent context.Context) error {
 	go func() { watched <- s.watched.Run(background, s.agent.Metrics()...) }()
 	go s.maintain(background)
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
-		"slots", s.config.Slots, "tls", s.keeper != nil, "version", s.config.Version)
+		"slots", s.config.Slots, "tls", s.reloader != nil, "version", s.config.Version)
 	var probe sync.WaitGroup
 	probe.Go(func() { s.roots.Probe(background, s.warnAboutRoot) })
 	err := s.agent.Run(ctx)

@@ -32,8 +32,8 @@ import (
 type Server struct {
 	config       Config
 	incarnation  uint64
-	keeper       *identity.Keeper // nil without TLS
-	own          *identity.Own    // nil without a token
+	reloader     *identity.Reloader // nil without TLS
+	own          *identity.Own      // nil without a token
 	roots        *roots.Roots
 	network      *network.Rules
 	coordinators *coordinators
@@ -69,12 +69,12 @@ func (s *Server) open() error {
 		s.own, ownErr = identity.OpenOwn(s.config.CertFolder, nil)
 	}
 	if s.config.Keys != nil {
-		s.own, s.keeper, ownErr = identity.OwnInMemory(s.config.Keys, s.config.KeysRenewed)
+		s.own, s.reloader, ownErr = identity.OwnInMemory(s.config.Keys, s.config.KeysRenewed)
 	} else if s.config.TLS.Set() {
-		s.keeper, tlsErr = identity.Open(s.config.TLS)
+		s.reloader, tlsErr = identity.Open(s.config.TLS)
 	}
-	if s.keeper != nil {
-		s.keeper.LogTo(s.config.Logger)
+	if s.reloader != nil {
+		s.reloader.LogTo(s.config.Logger)
 	}
 	for _, path := range s.secrets() {
 		if _, err := s.roots.Real(path); err == nil && s.roots != nil {
@@ -117,12 +117,12 @@ func (s *Server) join(ctx context.Context) (err error) {
 // makeAgent creates the agent, its coordinator dialer and the telemetry server.
 func (s *Server) makeAgent() (err error) {
 	c := &s.config
-	if s.watched, err = telemetry.Listen(c.Watch, s.keeper, c.Logger); err != nil {
+	if s.watched, err = telemetry.Listen(c.Watch, s.reloader, c.Logger); err != nil {
 		return err
 	}
 	credentials := insecure.NewCredentials()
-	if s.keeper != nil {
-		credentials = s.keeper.ClientCredentials(identity.Coordinator)
+	if s.reloader != nil {
+		credentials = s.reloader.ClientCredentials(identity.Coordinator)
 	} else if c.sameUser() {
 		credentials = identity.SameUser()
 	}

@@ -30,7 +30,7 @@ func certificates(t *testing.T) map[string]identity.Files {
 	return all
 }
 
-func keeper(t *testing.T, files identity.Files) *identity.Keeper {
+func reloader(t *testing.T, files identity.Files) *identity.Reloader {
 	t.Helper()
 	k, err := identity.Open(files)
 	if err != nil {
@@ -43,7 +43,7 @@ func keeper(t *testing.T, files identity.Files) *identity.Keeper {
 // A worker with TLS connects to a coordinator that has a coordinator's certificate.
 func TestACoordinatorWithACertificate(t *testing.T) {
 	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["coordinator"]).ServerCredentials()))
+	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["coordinator"]).ServerCredentials()))
 	start(t, b.gossip.Addr(), func(c *Config) { c.TLS = certs["worker"] })
 	hear(t, b, attach)
 }
@@ -51,7 +51,7 @@ func TestACoordinatorWithACertificate(t *testing.T) {
 // A worker sends nothing to a server that only claims to be a coordinator.
 func TestAFalseCoordinator(t *testing.T) {
 	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["worker"]).ServerCredentials()))
+	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["worker"]).ServerCredentials()))
 	log := newWatched("no session", "coordinator")
 	start(t, b.gossip.Addr(), func(c *Config) { c.TLS, c.Logger = certs["worker"], log.logger() })
 	<-log.seen
@@ -89,7 +89,7 @@ func (w *watched) logger() *slog.Logger { return slog.New(slog.NewTextHandler(w,
 // The worker warns if jobs could read its key.
 func TestAKeyInADataFolder(t *testing.T) {
 	certs := certificates(t)
-	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(keeper(t, certs["coordinator"]).ServerCredentials()))
+	b := openWith(t, "127.0.0.1:0", nil, grpc.Creds(reloader(t, certs["coordinator"]).ServerCredentials()))
 	log := newWatched("level=WARN", "data folder", certs["worker"].Key)
 	start(t, b.gossip.Addr(), func(c *Config) {
 		c.TLS, c.Logger, c.DataRoots = certs["worker"], log.logger(), []string{filepath.Dir(certs["worker"].Key)}

@@ -57,7 +57,7 @@ func (m *Machine) topUp() {
 		return
 	}
 	c, l := &m.credit, &m.leases
-	if n := m.config.Slots + c.depth - len(l.waiting) - (l.running - l.guests) - c.unspent; n > 0 {
+	if n := m.config.Slots + c.depth - len(l.waiting) - (l.running - l.slotSharers) - c.unspent; n > 0 {
 		m.message.Credit, m.message.Ahead = n, c.ahead()
 		c.unspent += n
 	}

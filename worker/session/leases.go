@@ -8,13 +8,13 @@ import (
 
 // leases holds the waiting leases, the running leases and the unacknowledged outcomes.
 type leases struct {
-	held     map[Fence]*entry
-	waiting  []*entry // in grant order
-	running  int
-	guests   int   // how many of the running leases are guests
-	taken    int   // slots in use
-	finished int   // the number of unacknowledged outcomes
-	kept     int64 // the size of these outcomes in bytes
+	held        map[Fence]*entry
+	waiting     []*entry // in grant order
+	running     int
+	slotSharers int   // how many of the running leases are slot sharers
+	taken       int   // slots in use
+	finished    int   // the number of unacknowledged outcomes
+	kept        int64 // the size of these outcomes in bytes
 }
 
 // entry is a lease that the worker holds, and later that lease's outcome.
@@ -54,13 +54,13 @@ func (l *leases) full() bool { return l.kept >= maxKept }
 
 // granted queues a new lease. During a drain, it gives the lease back to the coordinator at once.
 func (m *Machine) granted(lease Lease) {
-	if !lease.Guest {
+	if !lease.SlotSharer {
 		m.credit.unspent--
 	}
 	if m.leases.held[lease.Fence] != nil {
 		return // a duplicate grant
 	}
-	if lease.Slots = min(max(lease.Slots, 1), m.config.Slots); lease.Guest {
+	if lease.Slots = min(max(lease.Slots, 1), m.config.Slots); lease.SlotSharer {
 		lease.Slots = 0
 	}
 	e := &entry{lease: lease}
@@ -68,8 +68,8 @@ func (m *Machine) granted(lease Lease) {
 	switch {
 	case m.drain.on:
 		m.giveBack(e)
-	case lease.Guest:
-		m.leases.guests++
+	case lease.SlotSharer:
+		m.leases.slotSharers++
 		m.start(e)
 	default:
 		m.leases.waiting = append(m.leases.waiting, e)
@@ -104,8 +104,8 @@ func (m *Machine) finished(f Finished) {
 	}
 	m.leases.running--
 	m.leases.taken -= e.lease.Slots
-	if e.lease.Guest {
-		m.leases.guests--
+	if e.lease.SlotSharer {
+		m.leases.slotSharers--
 	} else {
 		m.credit.ended(m.now.Sub(e.began))
 	}

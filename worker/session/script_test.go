@@ -120,10 +120,10 @@ func responseOf(t *testing.T, words []string) Response {
 			term = uint64(number(t, value))
 		case "attached":
 			r.Attached = &Attached{Term: term, Lease: 10 * time.Second, Heartbeat: time.Second, Keep: fences(value)}
-		case "grant": // each grant has the form lease*slots; a guest lease has 0 slots
+		case "grant": // each grant has the form lease*slots; a slot sharer has 0 slots
 			r.Grants = each(value, func(s string) Lease {
 				fence, slots, _ := strings.Cut(s, "*")
-				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots)), Guest: slots == "0"}
+				return Lease{Fence: fenceOf(t, fence), Slots: int(number(t, slots)), SlotSharer: slots == "0"}
 			})
 		case "ack", "refuse":
 			r.Acks = append(r.Acks, each(value, func(s string) Ack { return Ack{fenceOf(t, s), name == "refuse"} })...)

@@ -42,9 +42,9 @@ type Lease struct {
 	Fence Fence
 	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
-	// Guest means that the lease shares another lease's process. It uses no slot and no credit, and starts at
+	// SlotSharer means that the lease shares another lease's process. It uses no slot and no credit, and starts at
 	// once. Slots is then 0.
-	Guest bool
+	SlotSharer bool
 	// Work describes the batch. Only the shell reads it.
 	Work any
 }

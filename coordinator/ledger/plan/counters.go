@@ -60,7 +60,7 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 }
 
 // SlotTime is a pb.SlotTime as a plain Go value, which is easier to add up.
-type SlotTime struct{ Useful, Retried, Bisected, Raced, Refused, Idle, Link Duration }
+type SlotTime struct{ Useful, Retried, Bisected, Speculated, Refused, Idle, Link Duration }
 
 // SlotTimeOf converts a message to a SlotTime. It returns the zero value for nil.
 func SlotTimeOf(m *pb.SlotTime) SlotTime {
@@ -73,7 +73,7 @@ func SlotTimeOf(m *pb.SlotTime) SlotTime {
 // Proto converts t to a new protobuf message.
 func (t SlotTime) Proto() *pb.SlotTime {
 	d := durationpb.New
-	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Raced), Refused: d(t.Refused), Idle: d(t.Idle), Link: Limit(t.Link)}
+	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Speculated), Refused: d(t.Refused), Idle: d(t.Idle), Link: Limit(t.Link)}
 }
 
 // Add adds o to t.
@@ -81,7 +81,7 @@ func (t *SlotTime) Add(o SlotTime) {
 	t.Useful += o.Useful
 	t.Retried += o.Retried
 	t.Bisected += o.Bisected
-	t.Raced += o.Raced
+	t.Speculated += o.Speculated
 	t.Refused += o.Refused
 	t.Idle += o.Idle
 	t.Link += o.Link

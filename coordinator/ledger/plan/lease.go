@@ -14,14 +14,14 @@ const (
 	KindPlan        = pb.LeaseKind_LEASE_KIND_PLAN
 	KindProcess     = pb.LeaseKind_LEASE_KIND_PROCESS
 	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
-	KindHalve       = pb.LeaseKind_LEASE_KIND_HALVE
+	KindBisect      = pb.LeaseKind_LEASE_KIND_HALVE
 	KindSetAside    = pb.LeaseKind_LEASE_KIND_SET_ASIDE
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
 // SearchesBadRecord reports whether a kind of lease is part of the search for a bad record. The search halves a
 // failed batch until one record is left, and then sets that record aside.
-func SearchesBadRecord(k Kind) bool { return k == KindHalve || k == KindSetAside }
+func SearchesBadRecord(k Kind) bool { return k == KindBisect || k == KindSetAside }
 
 // Class is how an attempt ended.
 type Class = pb.OutcomeClass
@@ -59,12 +59,12 @@ func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
 // Such a failure replaces a recorded failure that was only the worker's problem (see OfWorker).
 func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
 
-// Fence is a workpb.Fence as a comparable Go value. It leaves out the seal, which is the coordinator's signature.
+// Fence is a workpb.Fence as a comparable Go value. It leaves out the field Seal, which is the coordinator's signature.
 type Fence struct {
-	Log   LogID
-	Term  Term
-	Lease uint64 // the lease's number within its term, from 1
-	Basis uint64 // the number of facts that the lease depends on
+	Log           LogID
+	Term          Term
+	Lease         uint64 // the lease's number within its term, from 1
+	RequiredFacts uint64 // the number of facts that the lease depends on
 }
 
 // FenceOf converts a message to a Fence. It returns the zero value for nil.
@@ -74,7 +74,7 @@ func FenceOf(m *workpb.Fence) Fence {
 
 // Proto converts f to a new protobuf message.
 func (f Fence) Proto() *workpb.Fence {
-	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.Basis}
+	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.RequiredFacts}
 }
 
 // Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's
@@ -96,10 +96,10 @@ func (r Range) Proto() *pb.Range {
 }
 
 // Kept returns the part of a lease's range that its worker still processes. The worker has given back all
-// positions starting at releasedFrom. If releasedFrom is not inside the range, Kept returns the whole range.
-func Kept(r *pb.Range, releasedFrom int64) *pb.Range {
-	if releasedFrom <= r.GetFrom() || releasedFrom >= r.GetTo() {
+// positions starting at returnedFrom. If returnedFrom is not inside the range, Kept returns the whole range.
+func Kept(r *pb.Range, returnedFrom int64) *pb.Range {
+	if returnedFrom <= r.GetFrom() || returnedFrom >= r.GetTo() {
 		return r
 	}
-	return &pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: releasedFrom}
+	return &pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: returnedFrom}
 }

@@ -100,13 +100,13 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.LettersDropped:
 		return s.updateJob(f.Job, func(job *Job) error { return job.dropLetters() })
 	case *facts.JobReopened:
-		return s.updateJob(f.Job, func(job *Job) error { job.Basis = s.Facts; return job.reopen(f) })
+		return s.updateJob(f.Job, func(job *Job) error { job.RequiredFacts = s.Facts; return job.reopen(f) })
 	case *facts.JobDropped:
 		return s.updateJob(f.Job, (*Job).drop)
 	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(job *Job) error { return job.restart(f, s.Facts+1) })
 	case *facts.RangePacked:
-		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.packed(f) })
+		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.spilled(f) })
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.resultRead(f) })
 	case *facts.ReadingSet:

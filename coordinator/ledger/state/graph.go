@@ -210,18 +210,18 @@ func (job *Job) replan(index int, tail *workpb.Plan) {
 	job.addStages()
 }
 
-// Release holds the outputs of one stage that the job no longer needs.
-type Release struct {
+// DroppedOutputs holds the outputs of one stage that the job no longer needs.
+type DroppedOutputs struct {
 	Stage   int
 	Outputs []Span
 }
 
-// Released returns the outputs that were dropped by the job's latest RangeDone fact, grouped by stage.
-func (job *Job) Released() []Release { return job.released }
+// Dropped returns the outputs that were dropped by the job's latest RangeDone fact, grouped by stage.
+func (job *Job) Dropped() []DroppedOutputs { return job.dropped }
 
-// release drops the outputs that no remaining stage will read. It looks only at the stages before the index
+// dropOutputs drops the outputs that no remaining stage will read. It looks only at the stages before the index
 // current. It keeps the outputs of the last stage, and the outputs that a retry of dead letters may reuse.
-func (job *Job) release(current int) {
+func (job *Job) dropOutputs(current int) {
 	read, again := make([]bool, len(job.Stages)), current
 	if from := job.retryFrom(job.Stages); from > 1 && job.Retriable() {
 		again, read[from] = min(from, current), true
@@ -242,7 +242,7 @@ func (job *Job) release(current int) {
 		keptForRetry := retry && job.continues(n) && !stage.Held
 		needed := read[n] || keptForRetry
 		if !stage.Dropped && !needed && !job.AwaitsClient(n) {
-			job.released = append(job.released, Release{n, stage.Done.List})
+			job.dropped = append(job.dropped, DroppedOutputs{n, stage.Done.List})
 			stage.dropOutputs()
 			stage.Dropped = true
 		}

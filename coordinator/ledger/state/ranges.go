@@ -134,14 +134,14 @@ func (stage *Stage) isMerged(from, to plan.Position) bool {
 	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
-// rangeDone applies a RangeDone fact. The argument basis is the number of facts up to and including this one.
-func (job *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
+// rangeDone applies a RangeDone fact. The argument requiredFacts is the number of facts up to and including this one.
+func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	r := plan.RangeOf(f.Range)
 	stage, err := job.stage(r)
 	if err != nil {
 		return err
 	}
-	job.released, job.spent = nil, nil
+	job.dropped, job.spent = nil, nil
 	if f.Kind == plan.KindMerge {
 		return stage.merged(r, f.Output)
 	}
@@ -189,7 +189,7 @@ func (job *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 		}
 	} else if step := plan.RepeatOf(job.StagePlan(r.Stage)); step != nil {
 		if !f.Last && job.Round(step) < step.MaxRounds {
-			job.nextRound(step, basis)
+			job.nextRound(step, requiredFacts)
 		}
 	} else if f.Plan != nil && job.StagePlan(r.Stage).Replans {
 		job.replan(r.Stage, f.Plan)
@@ -222,7 +222,7 @@ func (stage *Stage) add(out *workpb.Output) (from plan.Position) {
 func (job *Job) advance(at plan.Time) {
 	job.countRecords()
 	current, stage := job.Current()
-	job.release(current)
+	job.dropOutputs(current)
 	switch {
 	case stage == nil || current > 0 && job.PlanOnly:
 		job.end(PhaseDone, at, nil)
@@ -251,13 +251,13 @@ func (stage *Stage) count(out *workpb.Output) {
 	stage.Held = stage.Held || out.GetHolder() != nil
 }
 
-// FullPile is the maximum size of a pile, in bytes. A pile is a series of small outputs that are concatenated in
-// the ledger's state. A full pile is moved to an object in the store.
-const FullPile = 1 << 20
+// FullInlineGroup is the maximum size of an inline group, in bytes. An inline group is a series of small outputs that are concatenated in
+// the ledger's state. A full inline group is moved to an object in the store.
+const FullInlineGroup = 1 << 20
 
 // mayGrow reports whether more data may be appended to an output: the output must be inline, and smaller than
-// FullPile.
-func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
+// FullInlineGroup.
+func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < FullInlineGroup }
 
 // join joins the done ranges i and i+1 into one, if possible. The ranges must be adjacent. In addition, one of
 // them must have no output, or both outputs must be small.
@@ -457,8 +457,8 @@ func (job *Job) split(f *facts.RangeSplit) error {
 // LetterStage is the stage number under which dead letters are stored.
 const LetterStage = output.LetterStage
 
-func (job *Job) packed(f *facts.RangePacked) error {
-	x, err := job.pile(plan.RangeOf(f.Range))
+func (job *Job) spilled(f *facts.RangePacked) error {
+	x, err := job.inlineGroup(plan.RangeOf(f.Range))
 	if x != nil {
 		o := plan.Copy(x.Value)
 		o.Object, o.ObjectBytes, o.Data = f.Object, int64(len(o.Data)), nil
@@ -469,15 +469,15 @@ func (job *Job) packed(f *facts.RangePacked) error {
 
 // Inline returns a range's inline data, or nil.
 func (job *Job) Inline(r plan.Range) []byte {
-	if x, _ := job.pile(r); x != nil {
+	if x, _ := job.inlineGroup(r); x != nil {
 		return x.Value.Data
 	}
 	return nil
 }
 
-// pile returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
+// inlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
 // because neighbouring ranges without output may have been joined to it.
-func (job *Job) pile(r plan.Range) (*Span, error) {
+func (job *Job) inlineGroup(r plan.Range) (*Span, error) {
 	stage, err := &job.Letters, error(nil)
 	if r.Stage != LetterStage {
 		stage, err = job.stage(r)
@@ -502,7 +502,7 @@ func (job *Job) resultRead(f *facts.ResultRead) error {
 		return err
 	}
 	if f.Retained {
-		stage.pileUp(plan.Position(f.Range.From), plan.Position(f.Range.To))
+		stage.joinInline(plan.Position(f.Range.From), plan.Position(f.Range.To))
 		return nil
 	}
 	job.Read = max(job.Read, plan.Position(f.Range.To))
@@ -510,9 +510,9 @@ func (job *Job) resultRead(f *facts.ResultRead) error {
 	return nil
 }
 
-// pileUp concatenates the small outputs in [from, to), which the client has already read. It also includes the
+// joinInline concatenates the small outputs in [from, to), which the client has already read. It also includes the
 // output just before that range.
-func (stage *Stage) pileUp(from, to plan.Position) {
+func (stage *Stage) joinInline(from, to plan.Position) {
 	stage.Apart = false
 	for i := stage.Done.After(from - 1); i+1 < len(stage.Done.List) && stage.Done.List[i+1].To <= to; {
 		before := len(stage.Done.List)

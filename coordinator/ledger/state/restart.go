@@ -27,9 +27,9 @@ func (job *Job) MayRestart() bool {
 }
 
 // restart replaces the job by a new job that has no plan and no outputs. The new job has the same ID, so it keeps
-// the submission key, the uploads, and the clients that watch or read it. The argument basis becomes Job.Basis,
+// the submission key, the uploads, and the clients that watch or read it. The argument requiredFacts becomes Job.RequiredFacts,
 // which voids all earlier leases.
-func (job *Job) restart(f *facts.JobRestarted, basis uint64) error {
+func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
 	widens, hasLost := f.Cause != nil && job.MayRestart(), f.LostHolder != "" && job.HasHolders()
 	if widens == hasLost {
 		return fmt.Errorf("job %d starts again, and may not", job.ID)
@@ -42,7 +42,7 @@ func (job *Job) restart(f *facts.JobRestarted, basis uint64) error {
 		Submitted: job.Submitted, Reopened: job.Reopened, Rested: job.Rested, Pauses: job.Pauses, Replanned: job.Replanned,
 		Retries: job.Retries, EarlierRetries: job.Retries, Repeats: job.Repeats, Time: spent, Reading: job.Reading, LastRead: job.LastRead,
 		RestartedBy: cmp.Or(f.Cause, job.RestartedBy), LostHolder: cmp.Or(f.LostHolder, job.LostHolder), RestartedAt: job.Plan.GetSnapshots(),
-		Numbered: f.Numbered, Basis: basis, SupersededBy: job.SupersededBy,
+		Numbered: f.Numbered, RequiredFacts: requiredFacts, SupersededBy: job.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil

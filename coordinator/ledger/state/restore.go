@@ -98,7 +98,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Numbered:       m.Numbered,
 		EarlierRetries: m.EarlierRetries,
 		Rested:         plan.Duration(m.Rested),
-		Basis:          m.Basis,
+		RequiredFacts:  m.Basis,
 		Before:         r.before(m.Before),
 		Suspended:      r.before(m.Suspended),
 		SupersededBy:   plan.JobID(m.SupersededBy),

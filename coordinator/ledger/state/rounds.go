@@ -9,7 +9,7 @@ import (
 )
 
 // All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows. As a
-// result, the same range stands for different work in each round. Each round therefore raises Job.Basis, which
+// result, the same range stands for different work in each round. Each round therefore raises Job.RequiredFacts, which
 // voids the leases of earlier rounds.
 
 // Round returns the number of an iteration's current round, from 1. It counts the batches of the iteration's last
@@ -20,20 +20,20 @@ func (job *Job) Round(step *workpb.RepeatStep) uint32 {
 
 // nextRound starts the next round of an iteration. The finished round's result becomes the new round's input, and
 // the round's stages are reset.
-func (job *Job) nextRound(step *workpb.RepeatStep, basis uint64) {
+func (job *Job) nextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	old := job.Stages
 	before, after := old[step.Before], old[step.After]
-	job.released = append(job.released, Release{int(step.Before), before.Done.List})
+	job.dropped = append(job.dropped, DroppedOutputs{int(step.Before), before.Done.List})
 	before.Width, before.HandedOut, before.Front = after.Width, after.Width, after.Front
 	before.Done, before.Records, before.Bytes, before.Dropped = after.Done, after.Records, after.Bytes, false
 
-	job.Stages, job.Basis = slices.Clone(old[:step.First]), basis
+	job.Stages, job.RequiredFacts = slices.Clone(old[:step.First]), requiredFacts
 	job.addStages()
 	for n := step.First; n <= step.Last; n++ {
 		stage := job.Stages[n]
 		stage.PastRounds, stage.Letters, stage.Most = old[n].Total(), old[n].Letters, old[n].Most
 		if n != step.After {
-			job.released = append(job.released, Release{int(n), old[n].Done.List})
+			job.dropped = append(job.dropped, DroppedOutputs{int(n), old[n].Done.List})
 		}
 	}
 }

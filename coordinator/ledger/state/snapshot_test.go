@@ -17,8 +17,8 @@ import (
 )
 
 // unstored lists the fields that a snapshot leaves out. Restore recomputes most of them. The exceptions are
-// Job.released and Job.spent, which matter only directly after a fact is applied.
-var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.released", "Job.spent"}
+// Job.dropped and Job.spent, which matter only directly after a fact is applied.
+var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.dropped", "Job.spent"}
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
 func TestASnapshotStoresEveryField(t *testing.T) {
@@ -152,10 +152,10 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 	}
 }
 
-// BenchmarkRestore measures Restore in two cases: ten million batches with 1,000 outputs packed into each object,
+// BenchmarkRestore measures Restore in two cases: ten million batches with 1,000 outputs spilled into each object,
 // and one million batches with one object each.
 func BenchmarkRestore(b *testing.B) {
-	b.Run("packed", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
+	b.Run("spilled", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
 	b.Run("apart", func(b *testing.B) { benchmarkRestore(b, 1_000_000, 1) })
 }
 

@@ -124,17 +124,17 @@ type Job struct {
 	Rested plan.Duration
 	// Pauses is the time that the job has spent paused.
 	Pauses Pauses
-	// Basis is the number of facts in the log at the job's latest retry, restart or new round. Leases with a lower
-	// basis are void.
-	Basis     uint64
-	Phase     Phase
-	Paused    bool
-	Ended     plan.Time    // 0 before the end
-	Fault     *facts.Fault // why it failed, or was cancelled
-	Plan      *workpb.Plan
-	Fragments int      // the plan's original number of fragments
-	Stages    []*Stage // the planning stage, followed by the stages of the plan
-	Retries   int64    // attempts that failed, and were or will be tried again
+	// RequiredFacts is the number of facts in the log at the job's latest retry, restart or new round. Leases with fewer
+	// required facts are void.
+	RequiredFacts uint64
+	Phase         Phase
+	Paused        bool
+	Ended         plan.Time    // 0 before the end
+	Fault         *facts.Fault // why it failed, or was cancelled
+	Plan          *workpb.Plan
+	Fragments     int      // the plan's original number of fragments
+	Stages        []*Stage // the planning stage, followed by the stages of the plan
+	Retries       int64    // attempts that failed, and were or will be tried again
 	// Repeats is the number of retries that users see. Unlike Retries, it counts each retried call. It doesn't
 	// count the last failure of a batch or call that was given up.
 	Repeats int64
@@ -166,7 +166,7 @@ type Job struct {
 	Reading  bool
 	LastRead plan.Time
 
-	released  []Release
+	dropped   []DroppedOutputs
 	spent     []Span
 	planBytes int64 // the estimated memory use of Plan, in bytes
 }
@@ -259,14 +259,14 @@ func (s *State) Term() plan.Term {
 	return s.Terms[len(s.Terms)-1].Number
 }
 
-// BasisIntact reports whether the facts that a lease depends on are in the log. A leader grants
+// HasRequiredFacts reports whether the facts that a lease depends on are in the log. A leader grants
 // leases before their facts are durable, so a failover can lose them.
-func (s *State) BasisIntact(f plan.Fence) bool {
+func (s *State) HasRequiredFacts(f plan.Fence) bool {
 	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t Term, n plan.Term) int { return cmp.Compare(t.Number, n) })
 	if next == len(s.Terms) {
-		return f.Basis <= s.Facts
+		return f.RequiredFacts <= s.Facts
 	}
-	return f.Basis <= s.Terms[next].Facts && (next > 0 || len(s.Terms) < keptTerms)
+	return f.RequiredFacts <= s.Terms[next].Facts && (next > 0 || len(s.Terms) < keptTerms)
 }
 
 // Job returns a job, or nil if it is unknown.

@@ -33,7 +33,7 @@ const (
 	Leased                // all remaining batches are leased; N is the number of leases
 	Later                 // the stage in Name waits for this stage, which has done N of M positions
 	Reader                // the job waits for its result to be read
-	Packing               // the stage's input is being written to the store
+	Spilling              // the stage's input is being written to the store
 	Holder                // the worker in Name must first move its outputs to the store
 	Failing               // a stage has failed, and the other stages are finishing their batches
 	NoWorkers             // no worker is attached
@@ -151,7 +151,7 @@ func (r Reason) String() string {
 		return "the job waits for its result to be read"
 	case Failing:
 		return "a step has failed, and the other steps finish their calls"
-	case Packing:
+	case Spilling:
 		return "its input is being written to the store"
 	case Holder:
 		return fmt.Sprintf("another worker can't reach worker %s, which must first move its outputs to the store", r.Name)

@@ -179,16 +179,16 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if worker.Incarnation != h.Incarnation {
-		worker.opinion, worker.doubt = worker.rumour.of(h.Incarnation), doubt{}
+		worker.opinion, worker.disagreement = worker.unattachedOpinion.of(h.Incarnation), disagreement{}
 	}
-	worker.doubt.since = 0
+	worker.disagreement.since = 0
 	// A new process starts with a clean record. But a restart after a crash doesn't end a quarantine or an
 	// operator's drain.
 	if worker.Incarnation != h.Incarnation && !restarted {
 		worker.health, worker.DrainBy = health{}, 0
 	}
-	if worker.rumour.incarnation <= h.Incarnation {
-		worker.rumour = rumour{}
+	if worker.unattachedOpinion.incarnation <= h.Incarnation {
+		worker.unattachedOpinion = unattachedOpinion{}
 	}
 	worker.setEnd(h, at)
 	worker.Hello, worker.Cordoned = h, cordoned
@@ -257,8 +257,8 @@ func (f *Fleet) Detach(worker *Worker, at plan.Time) {
 func (f *Fleet) Forget(worker *Worker) {
 	delete(f.workers, worker.Worker)
 	delete(f.failing, worker)
-	if worker.rumour.alive() {
-		f.add(worker.Worker).rumour = worker.rumour
+	if worker.unattachedOpinion.alive() {
+		f.add(worker.Worker).unattachedOpinion = worker.unattachedOpinion
 	}
 	f.Version++
 }
@@ -274,16 +274,16 @@ func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinio
 		worker = f.add(id)
 	}
 	if worker.Session != 0 && incarnation == worker.Incarnation {
-		if !worker.doubt.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
+		if !worker.disagreement.overruled || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
 			worker.opinion = o
 		}
 		f.reindex(worker)
 		return worker
 	}
-	if incarnation >= worker.rumour.incarnation {
-		worker.rumour = rumour{incarnation, o}
+	if incarnation >= worker.unattachedOpinion.incarnation {
+		worker.unattachedOpinion = unattachedOpinion{incarnation, o}
 	}
-	if worker.Session == 0 && !worker.Expected && !worker.rumour.alive() {
+	if worker.Session == 0 && !worker.Expected && !worker.unattachedOpinion.alive() {
 		delete(f.workers, id)
 	}
 	return nil

@@ -41,16 +41,16 @@ type Worker struct {
 	UsedCores  float32
 	UsedMemory int64
 
-	opinion    pb.GossipOpinion
-	doubt      doubt
-	rumour     rumour // gossip's report on another process with this worker's name
-	portClosed bool   // its address has refused a connection since its session broke
-	silent     bool   // a lease expired, and no message has come since
-	health     health
-	ready      bool          // the value of Ready at the last reindex
-	free       int           // the number of free slots at the last reindex
-	listed     Demand        // the worker's demand at the last reindex
-	place      *list.Element // the worker's element in Fleet.byDemand[listed], or nil
+	opinion           pb.GossipOpinion
+	disagreement      disagreement
+	unattachedOpinion unattachedOpinion // gossip's report on another process with this worker's name
+	portClosed        bool              // its address has refused a connection since its session broke
+	silent            bool              // a lease expired, and no message has come since
+	health            health
+	ready             bool          // the value of Ready at the last reindex
+	free              int           // the number of free slots at the last reindex
+	listed            Demand        // the worker's demand at the last reindex
+	place             *list.Element // the worker's element in Fleet.byDemand[listed], or nil
 }
 
 var opinions = [...]string{
@@ -65,17 +65,17 @@ func meansDead(o pb.GossipOpinion) bool {
 	return o == pb.GossipOpinion_GOSSIP_OPINION_DEAD || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT
 }
 
-// rumour is gossip's opinion of a process that has not attached.
-type rumour struct {
+// unattachedOpinion is gossip's opinion of a process that has not attached.
+type unattachedOpinion struct {
 	incarnation uint64
 	opinion     pb.GossipOpinion
 }
 
-func (r rumour) alive() bool {
+func (r unattachedOpinion) alive() bool {
 	return r.opinion == pb.GossipOpinion_GOSSIP_OPINION_ALIVE || r.opinion == pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
 }
 
-func (r rumour) of(incarnation uint64) pb.GossipOpinion {
+func (r unattachedOpinion) of(incarnation uint64) pb.GossipOpinion {
 	if r.incarnation == incarnation {
 		return r.opinion
 	}
@@ -85,7 +85,7 @@ func (r rumour) of(incarnation uint64) pb.GossipOpinion {
 // State returns the worker's availability. If several states apply, it returns the first one in the switch below.
 func (worker *Worker) State() pb.WorkerState {
 	switch {
-	case worker.Session == 0 && !worker.Expected && worker.rumour.alive():
+	case worker.Session == 0 && !worker.Expected && worker.unattachedOpinion.alive():
 		return pb.WorkerState_WORKER_STATE_UNATTACHED
 	case !worker.Attached:
 		return pb.WorkerState_WORKER_STATE_AWAY
@@ -93,7 +93,7 @@ func (worker *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case worker.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case worker.silent || worker.doubted():
+	case worker.silent || worker.gossipSuspects():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	case worker.health.quarantined:
 		return pb.WorkerState_WORKER_STATE_QUARANTINED
@@ -142,31 +142,31 @@ func (worker *Worker) RecheckAt() plan.Time {
 // Hear records a message from a worker.
 func (f *Fleet) Hear(worker *Worker, at plan.Time) {
 	worker.Heard = at
-	f.weighDoubt(worker)
+	f.weighDisagreement(worker)
 	if worker.silent {
 		worker.silent = false
 		f.reindex(worker)
 	}
 }
 
-// doubt tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
+// disagreement tracks a disagreement about a process: gossip suspects that the process is dead, but its session is
 // active.
-type doubt struct {
+type disagreement struct {
 	since     plan.Time // when the disagreement began; 0 if there is none
 	overruled bool      // gossip is ignored, unless it reports that the process left
 }
 
-// weighDoubt overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
+// weighDisagreement overrules gossip if a worker keeps sending messages although gossip has suspected it for a whole
 // lease period. Gossip's probes can't reach a worker behind NAT or a firewall, so such a worker would otherwise
 // get no leases.
-func (f *Fleet) weighDoubt(worker *Worker) {
+func (f *Fleet) weighDisagreement(worker *Worker) {
 	switch {
 	case worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_DEAD:
-		worker.doubt.since = 0
-	case worker.doubt.since == 0:
-		worker.doubt.since = worker.Heard
-	case worker.Heard >= worker.doubt.since.Add(f.cfg.Lease):
-		worker.opinion, worker.doubt.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
+		worker.disagreement.since = 0
+	case worker.disagreement.since == 0:
+		worker.disagreement.since = worker.Heard
+	case worker.Heard >= worker.disagreement.since.Add(f.cfg.Lease):
+		worker.opinion, worker.disagreement.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
 		f.reindex(worker)
 	}
 }
@@ -219,9 +219,9 @@ func (worker *Worker) Free() int { return max(worker.Slots-worker.Taken, 0) }
 
 // LivenessReason explains why a worker is suspected or away.
 func (worker *Worker) LivenessReason(at plan.Time) string {
-	doubts := worker.doubted()
+	suspected := worker.gossipSuspects()
 	switch {
-	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
+	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && suspected:
 		return "it is silent, and " + opinions[worker.opinion]
 	case worker.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
 		return "it is silent: its heartbeats have stopped"
@@ -233,7 +233,7 @@ func (worker *Worker) LivenessReason(at plan.Time) string {
 		return "it shut down cleanly"
 	case worker.portClosed:
 		return "its connection broke, and its address refuses connections"
-	case doubts:
+	case suspected:
 		return "its connection broke, and " + opinions[worker.opinion]
 	}
 	return "its connection broke"
@@ -242,7 +242,7 @@ func (worker *Worker) LivenessReason(at plan.Time) string {
 // Opinion returns gossip's opinion of a worker.
 func (worker *Worker) Opinion() pb.GossipOpinion {
 	if worker.Session == 0 {
-		return worker.rumour.opinion
+		return worker.unattachedOpinion.opinion
 	}
 	return worker.opinion
 }
@@ -340,7 +340,7 @@ func (worker *Worker) QuarantineReason(at plan.Time) string {
 	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", worker.health.streak)
 }
 
-// doubted reports whether gossip says that the worker is suspect, is dead, or has left.
-func (worker *Worker) doubted() bool {
+// gossipSuspects reports whether gossip says that the worker is suspect, is dead, or has left.
+func (worker *Worker) gossipSuspects() bool {
 	return worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && worker.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
 }

@@ -80,14 +80,14 @@ func (p *planner) noteColumns() {
 		if found == nil {
 			continue
 		}
-		if found.Doubt.Has != "" && c.GetGuessed() && c.GetType() == found.Type {
+		if found.Ambiguity.Has != "" && c.GetGuessed() && c.GetType() == found.Type {
 			if doubts++; doubts <= mostTypeNotes {
 				guess := note.GuessedType
-				if c.GetType() == "VARCHAR" && found.Doubt.Other == "DOUBLE" {
+				if c.GetType() == "VARCHAR" && found.Ambiguity.Other == "DOUBLE" {
 					guess = note.GuessedText
 				}
 				p.noteGuess(guess, "type", format.Excerpt([]byte(c.GetType()), shownBytes), "column", jobspec.SQLName(c.GetName()),
-					"has", found.Doubt.Has, "other", found.Doubt.Other)
+					"has", found.Ambiguity.Has, "other", found.Ambiguity.Other)
 			}
 		}
 		if found.Date != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {

@@ -148,8 +148,8 @@ func (p *planner) whyNot(c *workpb.Column, starts []fileStart, typ, noun string)
 		}
 		return fmt.Sprintf("because %q in %s, is no %s: %s", format.Excerpt([]byte(bad.misfits[0]), shownBytes), bad.place, noun, advice)
 	}
-	if found := p.detected[c]; found != nil && found.Doubt.Has != "" {
-		return "because it has " + found.Doubt.Has + ". To calculate with it, use " + p.typeFlag(c, found.Doubt.Other)
+	if found := p.detected[c]; found != nil && found.Ambiguity.Has != "" {
+		return "because it has " + found.Ambiguity.Has + ". To calculate with it, use " + p.typeFlag(c, found.Ambiguity.Other)
 	} else if isCSV || c.GetType() == "JSON" {
 		return "because " + typ + " would change how some of its values are written. To calculate with it, use " + p.typeFlag(c, typ)
 	}

@@ -142,7 +142,7 @@ func (p *planner) listType(column string, list *pb.ValueList) string {
 			values.AddField(value)
 		}
 	}
-	if has := values.Doubt().Has; has != "" && values.Type() == "DOUBLE" {
+	if has := values.Ambiguity().Has; has != "" && values.Type() == "DOUBLE" {
 		p.addNote(note.ChangedOnRead.New("column", column, "change", "has "+has+", and is read as DOUBLE: to keep the text, use a CSV file with --all-text"))
 	}
 	return values.Type()

@@ -111,7 +111,7 @@ func (t *table) noteText(r run) {
 // noteTypes emits a note about the first column whose type is uncertain.
 func (t *table) noteTypes() {
 	for _, c := range t.columns {
-		if has := c.values.Doubt().Has; has != "" {
+		if has := c.values.Ambiguity().Has; has != "" {
 			t.note(note.GuessedOutputType.New("type", c.values.Type(), "column", protocol.Clip(c.title, shownBytes), "has", has))
 			return
 		}

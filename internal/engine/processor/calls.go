@@ -24,7 +24,7 @@ import (
 //     Before each retry it tries Postpone. If that fails, it waits for the time that Pause returns. After the
 //     last retry it calls Retried. If no retry succeeded, it also calls GiveUp.
 //  4. It tracks each failed or slow record with an Item.
-//  5. If the user's code is still running when the batch's time is up, the step calls Release to give up the
+//  5. If the user's code is still running when the batch's time is up, the step calls ReturnRecords to give up the
 //     records after the current one.
 //
 // A step may count a record with Attempt.Read, or skip it, only when all earlier records are finished.
@@ -54,9 +54,9 @@ type CallRules struct {
 	Locate func(Mark) bool
 	// For is how long the batch may keep starting new calls, if MayStop is set. 0 means no limit.
 	For time.Duration
-	// Release gives up the part of the batch after the given record, so that other batches can process it. It
+	// ReturnRecords gives up the part of the batch after the given record, so that other batches can process it. It
 	// reports whether that was possible. It may be nil.
-	Release func(last Mark) bool
+	ReturnRecords func(last Mark) bool
 	// Futile counts the consecutive records of the stage for which all calls failed instantly. A high count
 	// shortens the pauses between retries. It may be nil.
 	Futile *atomic.Int64
@@ -77,8 +77,8 @@ type callNotes struct {
 	refused atomic.Bool // CallRules.Locate has returned false for a record
 
 	created time.Time
-	asked   atomic.Bool  // Release was called
-	kept    atomic.Int64 // how many records the batch kept after Release; 0 if it released none
+	asked   atomic.Bool  // ReturnRecords was called
+	kept    atomic.Int64 // how many records the batch kept after ReturnRecords; 0 if it returned none
 
 	items     []*pb.Item // see Items
 	current   *Item      // the item of the record in progress; nil if no step is tracking one
@@ -191,12 +191,12 @@ func (c *Calls) Left() (left time.Duration, limited bool) {
 // Overdue reports whether the batch should end early and hand its remaining records back to the coordinator.
 func (c *Calls) Overdue() bool {
 	left, limited := c.Left()
-	return limited && left <= 0 || c.Released(math.MaxInt64)
+	return limited && left <= 0 || c.Returned(math.MaxInt64)
 }
 
 // HandBack ends an overdue batch before the record `next`, which must not have been started. It returns false if
 // the batch can't end there, and the step must then continue.
-func (c *Calls) HandBack(next Mark) bool { return c.Released(next.Index) || c.stop(next, nil) }
+func (c *Calls) HandBack(next Mark) bool { return c.Returned(next.Index) || c.stop(next, nil) }
 
 func (c *Calls) mayStop() bool { return c.Rules().MayStop && !c.refused.Load() }
 
@@ -240,7 +240,7 @@ func (c *Calls) Failed(took time.Duration, message string) {
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
-// pause returns a randomized wait before the given retry, counted from 1. The wait is halved for each consecutive
+// pause returns a randomized wait before the given retry, counted from 1. The wait is bisected for each consecutive
 // earlier record whose calls all failed instantly. Otherwise, retrying thousands of bad records would take hours.
 func (c *Calls) pause(retry int) time.Duration {
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)

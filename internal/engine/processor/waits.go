@@ -11,7 +11,7 @@ import (
 // This file keeps records from waiting behind a slow call, or behind the pause before a retry.
 
 const (
-	// lateAfter is how long an overdue batch waits for its running call before it releases the remaining records.
+	// lateAfter is how long an overdue batch waits for its running call before it returns the remaining records.
 	// If the call returns sooner, the batch ends with HandBack.
 	lateAfter = 100 * time.Millisecond
 	// shortestPostponed is the shortest pause for which it pays to postpone the retry to another batch.
@@ -25,11 +25,11 @@ func (c *Calls) seeking() time.Duration {
 	return r.Began.Sub(c.created) - r.LoadingFirst
 }
 
-// LateIn returns the time until the step should call Release. The second result is false if the step should never
+// LateIn returns the time until the step should call ReturnRecords. The second result is false if the step should never
 // call it.
 func (c *Calls) LateIn() (time.Duration, bool) {
 	left, limited := c.Left()
-	if !limited || c.rules.Release == nil || c.asked.Load() {
+	if !limited || c.rules.ReturnRecords == nil || c.asked.Load() {
 		return 0, false
 	}
 	return left + max(lateAfter, c.seeking()), true
@@ -51,18 +51,18 @@ func (c *Calls) WhenLate(f func()) (stop func()) {
 	}
 }
 
-// Release gives the records after `last` to other batches. That works only if these records have their own
-// positions in the input. The step must not have started on any of them, and must wait for Release to return
+// ReturnRecords gives the records after `last` to other batches. That works only if these records have their own
+// positions in the input. The step must not have started on any of them, and must wait for ReturnRecords to return
 // before it starts the next record.
-func (c *Calls) Release(last Mark) {
-	if !c.asked.Swap(true) && c.rules.Release(last) {
+func (c *Calls) ReturnRecords(last Mark) {
+	if !c.asked.Swap(true) && c.rules.ReturnRecords(last) {
 		c.kept.Store(last.Index + 1)
 	}
 }
 
-// Released reports whether the record at the given index now belongs to another batch. If so, the step must end as
+// Returned reports whether the record at the given index now belongs to another batch. If so, the step must end as
 // it does after ErrStopped.
-func (c *Calls) Released(index int64) bool {
+func (c *Calls) Returned(index int64) bool {
 	if c == nil || !c.rules.MayStop {
 		return false
 	}

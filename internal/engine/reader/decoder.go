@@ -60,10 +60,10 @@ type Column struct {
 	// have them swapped.
 	OrderGuessed bool
 
-	// Doubt and Date are set by detection, for use in notes to the user. Date is a sample value in the guessed
+	// Ambiguity and Date are set by detection, for use in notes to the user. Date is a sample value in the guessed
 	// TimeFormat.
-	Doubt Doubt
-	Date  string
+	Ambiguity Ambiguity
+	Date      string
 }
 
 // Options configure a Decoder.

@@ -141,11 +141,11 @@ func (t *Table) Columns() []Column {
 	columns, order, room := make([]Column, len(t.names)), t.leader.rules().orderIn(t.guesses), mostVersionBytes
 	for i, name := range t.names {
 		g, c := &t.guesses[i], &columns[i]
-		*c = Column{Name: name, Key: name, Guessed: true, Empty: !g.seen, Doubt: g.doubt()}
+		*c = Column{Name: name, Key: name, Guessed: true, Empty: !g.seen, Ambiguity: g.ambiguity()}
 		c.Type, c.TimeFormat = g.result()
 		order.apply(g, c)
-		if c.Type == "DOUBLE" && c.Doubt.Has == "" {
-			c.Doubt = g.decimals.doubtByName(name)
+		if c.Type == "DOUBLE" && c.Ambiguity.Has == "" {
+			c.Ambiguity = g.decimals.ambiguityByName(name)
 		}
 		if list := strings.Join(g.decimals.texts, " "); c.Type == "DOUBLE" && g.decimals.mayBeVersions() && len(list) <= room {
 			c.Versions, room = list, room-len(list)

@@ -195,53 +195,53 @@ func (g *guess) result() (typ, format string) {
 	return g.rules.typeAt(bits.TrailingZeros64(uint64(left)))
 }
 
-// Doubt is a reason why a column may need another type than the guessed one.
-type Doubt struct {
+// Ambiguity is a reason why a column may need another type than the guessed one.
+type Ambiguity struct {
 	// Has completes the sentence "The column has …". It is empty if the guessed type is certain.
 	Has string
 	// Other is the type that the column may need instead.
 	Other string
 }
 
-// doubt returns a reason why the guessed type may be wrong, if there is one.
-func (g *guess) doubt() Doubt {
+// ambiguity returns a reason why the guessed type may be wrong, if there is one.
+func (g *guess) ambiguity() Ambiguity {
 	switch left := g.left(); left & -left {
 	case asLongNumber:
 		if g.code != "" {
-			return Doubt{"codes such as " + g.code, "DOUBLE"}
+			return Ambiguity{"codes such as " + g.code, "DOUBLE"}
 		}
-		return Doubt{"more digits than a DOUBLE holds", "DOUBLE"}
+		return Ambiguity{"more digits than a DOUBLE holds", "DOUBLE"}
 	case asMixedTimes:
-		return Doubt{"times with and without a zone", "TIMESTAMPTZ"}
+		return Ambiguity{"times with and without a zone", "TIMESTAMPTZ"}
 	case asTimestamp:
 		if g.nanos {
-			return Doubt{"nanoseconds", "TIMESTAMP_NS"}
+			return Ambiguity{"nanoseconds", "TIMESTAMP_NS"}
 		}
 	case asTimestampTZ:
 		if g.nanos {
-			return Doubt{"nanoseconds", "VARCHAR"}
+			return Ambiguity{"nanoseconds", "VARCHAR"}
 		}
 	case asDouble:
-		return g.doubtAboutDouble()
+		return g.ambiguityOfDouble()
 	}
-	return Doubt{}
+	return Ambiguity{}
 }
 
-func (g *guess) doubtAboutDouble() Doubt {
+func (g *guess) ambiguityOfDouble() Ambiguity {
 	both := func(pair []string) string { return "both " + strings.Join(pair, " and ") }
 	switch twins := g.decimals.twins(); {
 	case twins != nil && g.decimals.mayBeVersions():
-		return Doubt{both(twins), "DOUBLE"}
+		return Ambiguity{both(twins), "DOUBLE"}
 	case twins != nil:
-		return Doubt{both(twins), "VARCHAR"}
+		return Ambiguity{both(twins), "VARCHAR"}
 	case g.decimals.mayBeVersions() && g.decimals.tenth() != nil:
-		return Doubt{both(g.decimals.tenth()), "VARCHAR"}
+		return Ambiguity{both(g.decimals.tenth()), "VARCHAR"}
 	case g.decimals.mayBeVersions() && g.decimals.series() != nil:
-		return Doubt{both(g.decimals.series()), "VARCHAR"}
+		return Ambiguity{both(g.decimals.series()), "VARCHAR"}
 	case !g.fraction && !isSpecialFloat([]byte(g.name)):
-		return Doubt{g.name + " among integers", "VARCHAR"}
+		return Ambiguity{g.name + " among integers", "VARCHAR"}
 	}
-	return Doubt{}
+	return Ambiguity{}
 }
 
 // numberTypes returns the number types that suit a value. It returns no types for a code such as 007.

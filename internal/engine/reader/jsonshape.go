@@ -168,7 +168,7 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 func (s *jsonShape) column(c Column) Column {
 	var t typeNamer
 	if c.Type = t.name(s, 0); t.has != "" {
-		c.Doubt = Doubt{t.has, (&typeNamer{other: true}).name(s, 0)}
+		c.Ambiguity = Ambiguity{t.has, (&typeNamer{other: true}).name(s, 0)}
 	}
 	if c.Source == Record && s.kinds == 0 {
 		c.Type = "JSON"
@@ -179,8 +179,8 @@ func (s *jsonShape) column(c Column) Column {
 
 // typeNamer builds the SQL type name for one column.
 type typeNamer struct {
-	other bool   // where the guessed type is in doubt, use the alternative, Doubt.Other
-	has   string // the reason for the first doubt, from Doubt.Has
+	other bool   // where the guessed type is in doubt, use the alternative, Ambiguity.Other
+	has   string // the reason for the first ambiguity, from Ambiguity.Has
 }
 
 func (t *typeNamer) name(s *jsonShape, depth int) string {
@@ -209,10 +209,10 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 // instead.
 func (t *typeNamer) guessed(g *guess, text string) string {
 	typ, _ := g.result()
-	doubt := g.doubt()
-	switch t.has = cmp.Or(t.has, doubt.Has); {
-	case t.other && doubt.Has != "":
-		return doubt.Other
+	ambiguity := g.ambiguity()
+	switch t.has = cmp.Or(t.has, ambiguity.Has); {
+	case t.other && ambiguity.Has != "":
+		return ambiguity.Other
 	case typ == "VARCHAR":
 		return text
 	}

@@ -91,7 +91,7 @@ func (o tableOrder) apply(g *guess, c *Column) {
 		return
 	}
 	if left&^o.other == 0 {
-		c.Type, c.Doubt = "VARCHAR", Doubt{Has: "another order of day and month than the table", Other: c.Type}
+		c.Type, c.Ambiguity = "VARCHAR", Ambiguity{Has: "another order of day and month than the table", Other: c.Type}
 		return
 	}
 	if left &^= o.other; o.shown && left&o.same != 0 {

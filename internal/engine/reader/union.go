@@ -80,12 +80,12 @@ func (u *Union) addText(text string) {
 	u.text.add([]byte(text))
 }
 
-// Doubt returns any doubt about the type that was guessed from the CSV fields.
-func (u *Union) Doubt() Doubt {
+// Ambiguity returns any ambiguity in the type that was guessed from the CSV fields.
+func (u *Union) Ambiguity() Ambiguity {
 	if !u.hasFields {
-		return Doubt{}
+		return Ambiguity{}
 	}
-	return u.text.doubt()
+	return u.text.ambiguity()
 }
 
 // Type returns a type that holds all values. If scalar values of several kinds are mixed, the type is VARCHAR.
@@ -93,7 +93,7 @@ func (u *Union) Type() string {
 	shape := &u.json.root
 	c := shape.column(Column{})
 	switch isNested := shape.kinds >= isArray; {
-	case isNested && (u.hasFields || c.Doubt.Has != ""):
+	case isNested && (u.hasFields || c.Ambiguity.Has != ""):
 		return "JSON"
 	case isNested:
 		return c.Type

@@ -191,15 +191,15 @@ func losesZero(text string) bool {
 	return strings.HasSuffix(text, "0") && !strings.HasSuffix(text, ".0")
 }
 
-// doubtByName returns a doubt about the type DOUBLE if two things hold: the column's name suggests version
+// ambiguityByName returns an ambiguity of the type DOUBLE if two things hold: the column's name suggests version
 // numbers, and the conversion would change the spelling of one of its values.
-func (d *decimals) doubtByName(column string) Doubt {
+func (d *decimals) ambiguityByName(column string) Ambiguity {
 	name := strings.ToLower(column)
 	isNamed := name == "ver" || name == "release" || strings.HasSuffix(name, "version") && !strings.HasSuffix(name, "conversion")
 	if i := slices.IndexFunc(d.texts, losesZero); isNamed && i >= 0 {
-		return Doubt{"versions such as " + d.texts[i], "VARCHAR"}
+		return Ambiguity{"versions such as " + d.texts[i], "VARCHAR"}
 	}
-	return Doubt{}
+	return Ambiguity{}
 }
 
 // versions detects values outside the sample that are different spellings of a number in Column.Versions, such as

@@ -20,7 +20,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// recordOf returns the schema of a record. The arguments alternate between field names and types.
+// intentOf returns the schema of a record. The arguments alternate between field names and types.
 func recordOf(fields ...string) string {
 	var list []string
 	for i := 0; i < len(fields); i += 2 {

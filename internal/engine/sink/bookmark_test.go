@@ -249,9 +249,9 @@ func TestOneOfTwoStoresCommits(t *testing.T) {
 			data, unread := store.ReadAll(s.Context(), s.store, o.Name, 0, -1)
 			must(s.T, cmp.Or(err, unread, other.store.Create(s.Context(), o.Name, bytes.NewReader(data))))
 		}
-		rival, err := other.stage("a b c")
+		conflictingJob, err := other.stage("a b c")
 		must(s.T, err)
-		return func() { _ = rival(func() {}) }, func(error) {
+		return func() { _ = conflictingJob(func() {}) }, func(error) {
 			if one, two := s.run("a b c d"), other.run("a b c d"); (one == nil) == (two == nil) {
 				s.Fatalf("exactly one store must continue: %v; %v", one, two)
 			}

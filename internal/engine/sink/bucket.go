@@ -123,7 +123,7 @@ func (f *bucketFolder) Mark(ctx context.Context) (string, error) {
 	if _, err := f.propose(ctx, emptyName, ""); err != nil {
 		return "", err
 	}
-	return f.propose(ctx, markerName, strings.ToLower(rand.Text())+f.rivalSuffix())
+	return f.propose(ctx, markerName, strings.ToLower(rand.Text())+f.conflictSuffix())
 }
 
 // propose creates a staged object that contains word, unless another process has already created the object. It

@@ -40,7 +40,7 @@ func (c *bucketCommit) place(ctx context.Context) error {
 		}
 	}
 	if err := c.removeStaging(ctx); err != nil { // don't fail the commit: the cleanup at the job's end tries again
-		err = errors.Join(err, c.emptyRecord(ctx))
+		err = errors.Join(err, c.emptyIntent(ctx))
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.job, "error", err)
 	}
 	return nil
@@ -125,7 +125,7 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 		}
 		c.deletedMark = true
 	}
-	if err := c.writeRecord(ctx, c.list); err != nil {
+	if err := c.writeIntent(ctx, c.list); err != nil {
 		return err
 	}
 	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.placeFile(ctx, file) })

@@ -149,7 +149,7 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 
 // keep finishes a commit that stopped after its verdict, by removing the remaining previous files.
 func (f *bucketFolder) keep(ctx context.Context) error {
-	commit, err := f.readRecord(ctx)
+	commit, err := f.readIntent(ctx)
 	if err != nil || commit.onlyAdds() {
 		return err
 	}

@@ -93,7 +93,7 @@ func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
 		}
 		return false, missingIsNil(err)
 	}
-	commit, list, err := other.readRecord(staging)
+	commit, list, err := other.readIntent(staging)
 	if err != nil {
 		return false, missingIsNil(err)
 	}
@@ -115,7 +115,7 @@ func (f *bucketFolder) stagedJobs(ctx context.Context) ([]string, error) {
 
 func (f *bucketFolder) finish(ctx context.Context, job string) (bool, error) {
 	other := &bucketFolder{layout: layout{path: f.path, job: job}, bucket: f.bucket, prefix: f.prefix}
-	commit, err := other.readRecord(ctx)
+	commit, err := other.readIntent(ctx)
 	if err != nil {
 		return false, missingIsNil(err)
 	}

@@ -170,7 +170,7 @@ func TestAPlantedCommitStaysInItsFolder(t *testing.T) {
 		must(t, os.Symlink(outside, filepath.Join(around, link)))
 		f := &Folder{layout: layout{mode: appends, marker: "m"}, roots: (*roots.Roots)(nil)}
 		list := &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: "a", Name: "k/evil"}}, Remove: [][]byte{[]byte("secret"), []byte("old")}}
-		must(t, f.writeRecord(filepath.Join(around, inside), list))
+		must(t, f.writeIntent(filepath.Join(around, inside), list))
 		before := tree(t, outside)
 		var during string
 		f.path, f.roots = around+"/out", hookedFiles{f.roots, func() error { during += strings.TrimPrefix(tree(t, outside), before); return nil }}
@@ -216,7 +216,7 @@ func TestTheAdviceForADamagedRecordWorks(t *testing.T) {
 }
 
 func TestAPlantedMarkerIsRefused(t *testing.T) {
-	if _, _, err := new(layout).decodeRecord([]byte(`{"Marker": "/../../../x"}`), isBelow); !isOf(err, fatal) {
+	if _, _, err := new(layout).decodeIntent([]byte(`{"Marker": "/../../../x"}`), isBelow); !isOf(err, fatal) {
 		t.Error(err)
 	}
 }

@@ -101,9 +101,9 @@ func (f *bucketFolder) stagingOf(ctx context.Context, job string) (Target, strin
 	return other, marker, missingIsNil(err)
 }
 
-// rivalSuffix returns the suffix of the job's staging marker. Jobs that want to replace the same bookmark marker
+// conflictSuffix returns the suffix of the job's staging marker. Jobs that want to replace the same bookmark marker
 // have the same suffix, and can recognize each other by it.
-func (f *layout) rivalSuffix() string {
+func (f *layout) conflictSuffix() string {
 	if f.draft == nil {
 		return f.suffix
 	}
@@ -114,7 +114,7 @@ func (f *layout) rivalSuffix() string {
 // folder, its commit must remove every marker. Otherwise a marker would remain after its rows are gone.
 func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.CommitList) error {
 	if f.draft != nil {
-		if err := f.stopRivals(ctx, in); err != nil {
+		if err := f.stopConflictingJobs(ctx, in); err != nil {
 			return err
 		}
 	} else if f.mode != overwrites {
@@ -133,10 +133,10 @@ func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.Commit
 	return nil
 }
 
-// stopRivals finishes or discards the commits of rivals: other jobs that want to replace the same bookmark marker,
-// possibly with a different store. If two rivals commit at once, at least one of them sees the other's staging
+// stopConflictingJobs finishes or discards the commits of conflicting jobs: other jobs that want to replace the same bookmark marker,
+// possibly with a different store. If two such jobs commit at once, at least one of them sees the other's staging
 // folder or new marker, so at most one succeeds.
-func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
+func (f *layout) stopConflictingJobs(ctx context.Context, in markedFolder) error {
 	jobs, err := in.stagedJobs(ctx)
 	if err != nil {
 		return err
@@ -148,7 +148,7 @@ func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
 	}
 	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == f.job }) {
 		other, marker, err := in.stagingOf(ctx, job)
-		if strings.HasSuffix(marker, f.rivalSuffix()) {
+		if strings.HasSuffix(marker, f.conflictSuffix()) {
 			if _, err = in.finish(ctx, job); err == nil {
 				err = other.Discard(ctx)
 			}

@@ -61,7 +61,7 @@ func (f *Folder) apply(ctx context.Context, staging string, list *workpb.CommitL
 	if err := f.prepare(ctx, staging, list); err != nil {
 		return err
 	}
-	if err := f.writeRecord(staging, list); err != nil {
+	if err := f.writeIntent(staging, list); err != nil {
 		return fmt.Errorf("prepare the commit: %w", err)
 	}
 	inTheWay, rest := f.previous(list)

@@ -60,7 +60,7 @@ func (f *Folder) Mark(context.Context) (string, error) {
 	if err := cmp.Or(f.roots.MkdirAll(staging), f.checkOwn(staging)); err != nil {
 		return "", f.unusable("can't be made", err)
 	}
-	own := strings.ToLower(rand.Text()) + f.rivalSuffix()
+	own := strings.ToLower(rand.Text()) + f.conflictSuffix()
 	entries := []string{freshName, displacedName, removedName}
 	if f.mode == skipsExisting {
 		entries = []string{claimsName}

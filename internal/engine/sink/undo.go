@@ -13,7 +13,7 @@ import (
 // undo removes the files that an interrupted commit has placed, and restores the previous files. Without it,
 // running a failed appending job again would add some records twice. It may run on several workers at once.
 func (f *Folder) undo(staging string) error {
-	commit, list, err := f.readRecord(staging)
+	commit, list, err := f.readIntent(staging)
 	if err != nil {
 		return missingIsNil(err)
 	}

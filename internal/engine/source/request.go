@@ -13,7 +13,7 @@ import (
 )
 
 // RequestFailure converts an error from a bucket or web server request into an attempt's failure. It returns nil
-// for any other error. Such a failure is never blamed on the data, so no batch is halved and no record is set
+// for any other error. Such a failure is never blamed on the data, so no batch is bisected and no record is set
 // aside.
 func RequestFailure(err error) *processor.Failure {
 	switch {

@@ -84,8 +84,8 @@ type progress struct {
 func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
 		// The sink has no mark, so continue from the progress in the replaced job's checkpoint.
-		if k.old != nil {
-			return k.inherit(ctx, &mark{progress: *k.old})
+		if k.replacedProgress != nil {
+			return k.inherit(ctx, &mark{progress: *k.replacedProgress})
 		}
 		return nil
 	}
@@ -103,7 +103,7 @@ func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	case m.After > k.Epoch:
 		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, k.Epoch)
 	default:
-		k.ahead = m
+		k.catchUpTo = m
 	}
 	return nil
 }
@@ -140,7 +140,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	// --since applies only when this job replaces a running job. A job that just continues a bookmark ignores it.
 	restarts := k.plan.Since != nil && k.prepares()
 	if k.first && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
-		k.Sink, k.old = from.head.Sink, from.head
+		k.Sink, k.replacedProgress = from.head.Sink, from.head
 		return nil
 	}
 	k.progress = *from.head
@@ -187,7 +187,7 @@ const forgetAfter = 24 * time.Hour
 // forgetDeleted drops the positions of files that have been gone for forgetAfter.
 func (k *keeper) forgetDeleted(now time.Time) {
 	deleted, known := k.buffer.Deleted(k.Positions)
-	if !known || k.ahead != nil {
+	if !known || k.catchUpTo != nil {
 		return
 	}
 	missing := map[string]int64{}

@@ -100,7 +100,7 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 		return false
 	}
 	t := &task{cut: now, bytes: sizeOf(pieces)}
-	entry := l.crew.queue.Cut(t, t.bytes, l.usual.expect(t.bytes))
+	entry := l.crew.queue.Cut(t, t.bytes, l.typicalSlice.expect(t.bytes))
 	t.slice = &slice{
 		pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
 		maySkip: l.a.MaySkip, again: l.blamesRecords(), proven: l.worked.Load(),
@@ -121,13 +121,13 @@ func (k *keeper) passEmpty() {
 func (k *keeper) learn(bytes int64, took time.Duration) {
 	k.slices.Learn(bytes, took)
 	k.scaler.answered(bytes, took)
-	k.usual.learn(bytes, took)
+	k.typicalSlice.learn(bytes, took)
 }
 
-// usualSlice is the moving average of the size and duration of recent slices.
-type usualSlice struct{ bytes, seconds float64 }
+// typicalSlice is the moving average of the size and duration of recent slices.
+type typicalSlice struct{ bytes, seconds float64 }
 
-func (u *usualSlice) learn(bytes int64, took time.Duration) {
+func (u *typicalSlice) learn(bytes int64, took time.Duration) {
 	weight := 0.2
 	if u.bytes == 0 {
 		weight = 1
@@ -138,7 +138,7 @@ func (u *usualSlice) learn(bytes int64, took time.Duration) {
 
 // expect estimates the time from sending a slice until its answer arrives. It prefers to overestimate, because a
 // slice that seems to be a straggler is run a second time.
-func (u *usualSlice) expect(bytes int64) time.Duration {
+func (u *typicalSlice) expect(bytes int64) time.Duration {
 	const unknown, transport = time.Second, 20 * time.Millisecond
 	if u.bytes == 0 {
 		return unknown

@@ -37,7 +37,7 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 			made.Records = openHops(made.Records, max(l.Ended, l.Since))
 		}
 		return l.kept.add(l.ctx, made.Records)
-	case l.ahead != nil:
+	case l.catchUpTo != nil:
 		return nil
 	}
 	return l.afterDistinct(first.Records, &l.results)

@@ -116,7 +116,7 @@ func (e *execution) process(pieces []sources.Piece) error {
 		return err
 	case isCall && empty:
 		return nil
-	case !isCall && (!e.maySkip || empty || e.hopeless()):
+	case !isCall && (!e.maySkip || empty || e.pastBadRecordCutoff()):
 		return err
 	}
 	first, second := halves(pieces, e.dialect)
@@ -180,7 +180,7 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 	}
 	p := pieces[0]
 	if len(p.Ends) > 0 {
-		return halveMessages(p)
+		return bisectMessages(p)
 	}
 	next := func(from int) int { return from + dialect.End(p.Text[from:], true) }
 	at := next(0)

@@ -124,7 +124,7 @@ func (l *lease) wait(now time.Time, times ...time.Time) error {
 	if !l.crew.queue.Room(now) {
 		records = nil
 	}
-	if !l.stopAt.IsZero() || l.ahead != nil {
+	if !l.stopAt.IsZero() || l.catchUpTo != nil {
 		halt = nil
 	}
 	select {
@@ -292,7 +292,7 @@ func (l *lease) conclude(e *epoch) error {
 	}
 	l.count(e)
 	done := time.Now()
-	l.age, l.came = done.Sub(e.came), l.came+e.records
+	l.age, l.appliedSinceStatus = done.Sub(e.came), l.appliedSinceStatus+e.records
 	l.slices.Committed(done.Sub(l.applied))
 	l.recent.addEpoch(e.records, e.cut, done, l.age)
 	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})

@@ -37,12 +37,12 @@ type keeper struct {
 	planned  *workpb.StreamStep // the coordinator's original plan, before any columns were added
 	outgrown bool               // columns were added, so the next lease needs a new keeper; see grow
 
-	crew   *crew
-	own    *ownExecutor
-	slices pace.Slices
-	scaler scaler
-	usual  usualSlice
-	notice waitNotice
+	crew         *crew
+	own          *ownExecutor
+	slices       pace.Slices
+	scaler       scaler
+	typicalSlice typicalSlice
+	notice       waitNotice
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
@@ -60,11 +60,11 @@ type keeper struct {
 	pace    pace.Pace
 	delay   time.Duration // how old a record must be before it is processed
 
-	statusAt time.Time     // when the status was last set
-	came     int64         // the number of records applied since statusAt
-	rate     float64       // records per second
-	age      time.Duration // the age of the last epoch's oldest record
-	waiting  sink.Results  // results that wait for the next checkpoint, if the sink gathers them
+	statusAt           time.Time     // when the status was last set
+	appliedSinceStatus int64         // the number of records applied since statusAt
+	rate               float64       // records per second
+	age                time.Duration // the age of the last epoch's oldest record
+	waiting            sink.Results  // results that wait for the next checkpoint, if the sink gathers them
 
 	recent     recent
 	losses     losses
@@ -81,15 +81,15 @@ type keeper struct {
 	moved   sources.Positions // the positions of the fragments that have advanced since windows last closed
 	missing map[string]int64  // see progress.Missing
 
-	ends         []end         // the history of window closes after the epoch k.since, for replays
-	since, saved uint64        // the epochs of an older and a newer checkpoint; see forgetEnds
-	savedAt      time.Time     // when the checkpoint at epoch k.saved was written
-	every        time.Duration // the usual length of a lease
-	queued       end           // the last window close that a replay has queued
-	ahead        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
-	dryRun       bool          // see Deps.DryRun
-	first        bool          // the keeper was created in the job's first lease
-	old          *progress     // the replaced job's progress, if its state can't be reused
+	ends             []end         // the history of window closes after the epoch k.since, for replays
+	since, saved     uint64        // the epochs of an older and a newer checkpoint; see forgetEnds
+	savedAt          time.Time     // when the checkpoint at epoch k.saved was written
+	every            time.Duration // the usual length of a lease
+	queued           end           // the last window close that a replay has queued
+	catchUpTo        *mark         // the sink's mark, while the state must catch up with it; otherwise nil
+	dryRun           bool          // see Deps.DryRun
+	first            bool          // the keeper was created in the job's first lease
+	replacedProgress *progress     // the replaced job's progress, if its state can't be reused
 }
 
 // delayedBytes is the size of the input buffer for a job that uses --delay.
@@ -147,8 +147,8 @@ func (k *keeper) read(input sources.Source) {
 	ctx, stop := context.WithCancel(context.Background())
 	k.stop, k.done, k.began = stop, make(chan struct{}), time.Now()
 	from, known := maps.Clone(k.Positions), k.Known
-	if k.ahead != nil {
-		known = k.ahead.Known
+	if k.catchUpTo != nil {
+		known = k.catchUpTo.Known
 	}
 	k.buffer.Recall(known)
 	go func() {
@@ -283,7 +283,7 @@ func (l *lease) process() (ended bool, err error) {
 	if err = l.reportPostponed(); err == nil {
 		err = l.catchUp()
 	}
-	if err != nil || l.ahead != nil || l.prepares() {
+	if err != nil || l.catchUpTo != nil || l.prepares() {
 		return false, err
 	}
 	if err = l.takeOver(); err != nil || l.savesFirst() {

@@ -35,9 +35,9 @@ func messagePart(p sources.Piece, of *pb.Source) processor.Part {
 	}
 }
 
-// halveMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
+// bisectMessages cuts a piece of messages in two, like halves. If the piece is a single message, it sets the piece's
 // start to that message's offset.
-func halveMessages(p sources.Piece) (first, second []sources.Piece) {
+func bisectMessages(p sources.Piece) (first, second []sources.Piece) {
 	size := 0
 	for _, end := range p.Ends[:len(p.Ends)/2] {
 		size += end.Bytes

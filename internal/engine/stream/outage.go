@@ -35,7 +35,7 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	before, rest := splitPieces(t.slice.pieces, failed.after)
 	record, rest := splitPieces(rest, failed.bytes)
 	parts := []queue.Part[*task]{t.part(record)}
-	// Halve the remaining records, so that the next probe can use the second half and get past a series of bad
+	// Bisect the remaining records, so that the next probe can use the second half and get past a series of bad
 	// records.
 	if len(rest) > 0 && e.Try == queue.Probe {
 		first, second := halves(rest, c.dialect)
@@ -59,19 +59,19 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	o := l.crew.queue.Outage()
 	waited, several := now.Sub(o.Since), o.InARow >= queue.Several
-	hopeless := false
+	pastBadRecordCutoff := false
 	switch {
 	case o.Records == 0:
-	case l.ahead != nil: // a replay stops at the sink's mark, so no later records will come
-		hopeless = o.Exhausted && blocksInVain(o, now)
+	case l.catchUpTo != nil: // a replay stops at the sink's mark, so no later records will come
+		pastBadRecordCutoff = o.Exhausted && blocksInVain(o, now)
 	case o.Full:
-		hopeless = o.Exhausted && !several && waited >= longestWait
+		pastBadRecordCutoff = o.Exhausted && !several && waited >= longestWait
 	case inputEnded && several && !o.Proven:
-		hopeless = waited >= unprovenWait
+		pastBadRecordCutoff = waited >= unprovenWait
 	case inputEnded:
-		hopeless = o.Exhausted && (!several || waited >= longestWait)
+		pastBadRecordCutoff = o.Exhausted && (!several || waited >= longestWait)
 	}
-	if hopeless {
+	if pastBadRecordCutoff {
 		l.crew.queue.GiveUp()
 	}
 }

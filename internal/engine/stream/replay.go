@@ -18,11 +18,11 @@ const patience = time.Minute
 // the same positions as the first run did, so that the same records are late. If the lease ends first, the next lease
 // continues the replay.
 func (l *lease) catchUp() error {
-	if l.ahead == nil {
+	if l.catchUpTo == nil {
 		return nil
 	}
-	ends := append(slices.Clip(l.ahead.Ends), end{Epoch: l.ahead.Epoch, Positions: l.ahead.Positions, Ended: l.ahead.Ended})
-	for l.Epoch < l.ahead.Epoch {
+	ends := append(slices.Clip(l.catchUpTo.Ends), end{Epoch: l.catchUpTo.Epoch, Positions: l.catchUpTo.Positions, Ended: l.catchUpTo.Ended})
+	for l.Epoch < l.catchUpTo.Epoch {
 		_, _, ended, err := l.buffer.Waiting()
 		if err != nil {
 			return err
@@ -54,15 +54,15 @@ func (l *lease) catchUp() error {
 			return err
 		}
 	}
-	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
-	l.kept.pending = l.kept.pending && l.ahead.Pending
-	l.ahead = nil
+	l.progress, l.ends, l.since = l.catchUpTo.progress, l.catchUpTo.Ends, l.catchUpTo.After
+	l.kept.pending = l.kept.pending && l.catchUpTo.Pending
+	l.catchUpTo = nil
 	return nil
 }
 
 // rebuilds reports whether the keeper is rebuilding the state of an earlier job. This happens only in a job's
 // first lease.
-func (k *keeper) rebuilds() bool { return k.prepares() || k.old != nil }
+func (k *keeper) rebuilds() bool { return k.prepares() || k.replacedProgress != nil }
 
 // feedReplay queues the slices of a replay and the window closes that the first run recorded, as long as executors
 // have room. If the source has not delivered enough records yet, it returns the positions that the source must

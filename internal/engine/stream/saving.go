@@ -81,7 +81,7 @@ func (k *kept) size() int64 {
 // holdsResultsUp reports whether the state is so large that writing a checkpoint would delay the results. The
 // checkpoint is then written in the background, while the stream continues.
 func (l *lease) holdsResultsUp() bool {
-	live := l.ahead == nil && !l.prepares() && !l.dryRun
+	live := l.catchUpTo == nil && !l.prepares() && !l.dryRun
 	mustWait := l.gathers() || l.savesFirst()
 	return live && !mustWait && l.kept.size() >= largeRows
 }

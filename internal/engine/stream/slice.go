@@ -162,9 +162,9 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 	return e
 }
 
-// hopeless reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
+// pastBadRecordCutoff reports whether it is pointless to keep searching for bad records. That is the case if the steps fail
 // for every record, or if this slice alone has more bad records than the job allows.
-func (e *execution) hopeless() bool {
+func (e *execution) pastBadRecordCutoff() bool {
 	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok && uint64(len(e.bad)) > most.Records {
 		return true
 	}

@@ -70,12 +70,12 @@ func (l *lease) noteLostState() {
 // measure updates the rate of records per second.
 func (k *keeper) measure(now time.Time) {
 	took := max(now.Sub(k.statusAt), time.Millisecond).Seconds()
-	came := float64(k.came) / took
+	came := float64(k.appliedSinceStatus) / took
 	if k.rate == 0 {
 		k.rate = came
 	}
 	k.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - k.rate)
-	k.came = 0
+	k.appliedSinceStatus = 0
 }
 
 // status returns the stream's status line. It describes the latency, the cores that this latency costs, the
@@ -84,7 +84,7 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
 	case k.notice.status != "":
 		return k.notice.status
-	case k.ahead != nil:
+	case k.catchUpTo != nil:
 		return "it reads records again, to rebuild its groups"
 	case k.age == 0 && k.crew.queue.Len() > 0:
 		return "the first records are in the steps"

@@ -115,7 +115,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		k.progress = next
 		return nil
 	}
-	k.ahead = &mark{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
+	k.catchUpTo = &mark{progress: next, Ends: []end{to}, After: k.Epoch, Pending: m.Pending}
 	return nil
 }
 

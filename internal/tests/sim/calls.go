@@ -119,7 +119,7 @@ func (a *attempt) positionOf(w *world, record int) int64 {
 func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	d, mayStop := a.def, a.calls().MayStop
 	from, to := a.records(k.w)
-	for r := from; r < to && a.stop == nil && a.releases == 0; r++ {
+	for r := from; r < to && a.stop == nil && a.returnsFrom == 0; r++ {
 		if a.CallFor != nil && took > a.CallFor.AsDuration() {
 			k.w.note("hand back")
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r)}
@@ -128,8 +128,8 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
 		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
 		if late := a.CallFor.AsDuration() + lateAfter; a.MayRelease && took > late && next < int64(a.Range.To) {
-			a.releases = next
-			k.later(late, func() { k.release(a) })
+			a.returnsFrom = next
+			k.later(late, func() { k.returnRecords(a) })
 		}
 		bad, outage := d.calls.bad[r] && !d.fixed, k.w.down && d.remote
 		retry := k.postponed(a, r, bad || outage)
@@ -147,11 +147,11 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 // the records that follow the slow call.
 const lateAfter = 100 * time.Millisecond
 
-// release gives up the records that follow an attempt's slow call.
-func (k *worker) release(a *attempt) {
+// returnRecords gives up the records that follow an attempt's slow call.
+func (k *worker) returnRecords(a *attempt) {
 	if slices.Contains(k.attempts, a) {
 		k.w.note("release")
-		k.released[a.Fence] = a.releases
+		k.returnedFrom[a.Fence] = a.returnsFrom
 		k.step(session.Progressed{})
 	}
 }

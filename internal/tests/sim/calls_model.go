@@ -43,9 +43,9 @@ func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	}
 }
 
-// checkRace checks that a range has two leases only if its job allows that. By default, only stages without user
+// checkSpeculation checks that a range has two leases only if its job allows that. By default, only stages without user
 // code allow it.
-func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
+func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	byDefault := j.Settings.Speculate == nil && len(j.StagePlan(r.Stage).GetRequires()) == 0
 	if byDefault || j.Settings.GetSpeculate() {
@@ -54,7 +54,7 @@ func (b *checker) checkRace(l *leader, j *state.Job, g ledger.Grant) {
 	for _, x := range l.ledger.Leases(j.ID, math.MaxInt, 0) {
 		overlaps := x.Range.Stage == r.Stage && x.Range.From < r.To && r.From < x.Range.To
 		if x.Age > 0 && overlaps && x.Kind != plan.KindExecute {
-			b.fail("%v is raced without its job's consent", r)
+			b.fail("%v is run speculatively without its job's consent", r)
 		}
 	}
 }
@@ -105,12 +105,12 @@ type place struct {
 	stage  uint32
 }
 
-// anchors holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
+// slotOwners holds the leases that occupy a slot. A lease is added when the leader learns of it, and removed when the
 // leader gets its outcome.
-type anchors map[plan.Fence]place
+type slotOwners map[plan.Fence]place
 
 // note updates h for an event in which a worker reports its leases.
-func (h anchors) note(e ledger.Event) {
+func (h slotOwners) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
@@ -125,19 +125,19 @@ func (h anchors) note(e ledger.Event) {
 	}
 }
 
-// checkGuest checks the grant of a guest, which is a lease without a slot. The same worker must have an anchor (a
+// checkSlotSharer checks the grant of a slot sharer, which is a lease without a slot. The same worker must have a slot owner (a
 // lease with a slot) for the same stage.
-func (b *checker) checkGuest(h anchors, g ledger.Grant, calls *workpb.Calls) {
+func (b *checker) checkSlotSharer(h slotOwners, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.Guest {
 		h[plan.FenceOf(g.Lease.Fence)] = at
 		return
 	}
-	b.w.note("guest")
-	for _, anchor := range h {
-		if anchor == at && calls.GetShared() {
+	b.w.note("slot sharer")
+	for _, slotOwner := range h {
+		if slotOwner == at && calls.GetShared() {
 			return
 		}
 	}
-	b.fail("%v is a guest on %s, which has no anchor", g.Lease.Range, g.Worker)
+	b.fail("%v is a slot sharer on %s, which has no slot owner", g.Lease.Range, g.Worker)
 }

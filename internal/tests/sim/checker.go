@@ -78,9 +78,9 @@ type jobModel struct {
 
 // grant is a lease that a leader has sent.
 type grant struct {
-	at    moment
-	user  string
-	basis uint64 // the number of facts at the job's last retry or restart
+	at            moment
+	user          string
+	requiredFacts uint64 // the number of facts at the job's last retry or restart
 }
 
 // run is an attempt that has started.
@@ -264,7 +264,7 @@ func (b *checker) checkReopened(id plan.JobID, f *facts.JobReopened) {
 		b.jobs[id].stages[i].earlier = len(t.done)
 	}
 	b.jobs[id].crashes = 0
-	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
 }
 
 // restore undoes a retry of dead letters.
@@ -470,7 +470,7 @@ func (b *checker) checkEnd(id plan.JobID) {
 			b.fail("job %d fails for no reason: %+v", id, job.Fault)
 		}
 	case state.PhaseCancelled:
-		if j.def.cancelAt == 0 && !b.replaced(id) && !b.w.params.ledger.LoneWorker {
+		if j.def.cancelAt == 0 && !b.replaced(id) && !b.w.params.ledger.InProcessWorker {
 			b.fail("job %d is cancelled without a request", id)
 		}
 	}
@@ -493,7 +493,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if job.Fault.Class == plan.ClassCrashed {
 		return j.crashes >= 3
 	}
-	if job.Fault.Class == plan.ClassNoRoom && b.w.lone != nil {
+	if job.Fault.Class == plan.ClassNoRoom && b.w.inProcess != nil {
 		// `run` fails instead of waiting for room. checkUnrunnable has already checked that no other host has
 		// room.
 		return true
@@ -552,7 +552,7 @@ func (b *checker) validRuns(job plan.JobID) []*run {
 // void reports whether a failover has invalidated a lease. This happens if the lease depends on facts that were
 // not durable when a later term began.
 func (b *checker) void(f plan.Fence) bool {
-	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
+	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.RequiredFacts })
 }
 
 // spent returns how many attempts the most often tried position has used. It counts failed attempts. It counts

@@ -26,8 +26,8 @@ func (a *attempt) records(w *world) (from, to int) {
 	end := a.Range.To
 	if a.stop != nil {
 		end = plan.Position(a.stop.At)
-	} else if a.releases > 0 {
-		end = plan.Position(a.releases)
+	} else if a.returnsFrom > 0 {
+		end = plan.Position(a.returnsFrom)
 	}
 	switch {
 	case !overRecords(a.plan, a.Range.Stage):
@@ -92,10 +92,10 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableHolders: missed}
 	case a.Kind == plan.KindExecute:
 		return k.execute()
-	case (a.Kind == plan.KindHalve || a.Kind == plan.KindSetAside) && k.w.fails(0.2):
+	case (a.Kind == plan.KindBisect || a.Kind == plan.KindSetAside) && k.w.fails(0.2):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
-	case a.Kind == plan.KindHalve:
-		return k.halve(a)
+	case a.Kind == plan.KindBisect:
+		return k.bisect(a)
 	case a.Kind == plan.KindSetAside:
 		return k.setAside(a)
 	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
@@ -125,8 +125,8 @@ func failure(class plan.Class, message string) *workpb.Outcome {
 	return &workpb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
-// halve finds where to split a batch: around the flawed record if it is known, or in the middle.
-func (k *worker) halve(a *attempt) *workpb.Outcome {
+// bisect finds where to split a batch: around the flawed record if it is known, or in the middle.
+func (k *worker) bisect(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}

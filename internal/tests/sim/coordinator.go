@@ -42,7 +42,7 @@ func (c *coordinator) start() {
 	c.log = consensus.New(config)
 	c.stepLog(nil)
 	c.watch()
-	if c.w.lone != nil {
+	if c.w.inProcess != nil {
 		c.opinions = nil
 		c.w.startLocalWorkers()
 	}
@@ -52,7 +52,7 @@ func (c *coordinator) start() {
 func (c *coordinator) kill() {
 	c.end()
 	c.resign()
-	if c.w.lone != nil {
+	if c.w.inProcess != nil {
 		c.w.endLocalWorkers()
 	}
 }

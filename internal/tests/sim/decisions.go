@@ -119,7 +119,7 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 		b.fail("job %d restarts, but is not allowed to", id)
 	}
 	j.restarted, j.stages = j.restarted || f.LostHolder == "", nil
-	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
 }
 
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
@@ -202,10 +202,10 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
-	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
+	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
 	if g.Lease.Kind == plan.KindProcess {
 		b.checkHandover(l, r)
-		b.checkRace(l, j, g)
+		b.checkSpeculation(l, j, g)
 	}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
@@ -225,7 +225,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	} else if stepOf(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
 		running -= int64(l.leasesOfStage(plan.Range{Job: r.Job, Stage: 1}))
 	}
-	b.checkGuest(l.anchors, g, calls)
+	b.checkSlotSharer(l.slotOwners, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
 		limit = jobspec.DefaultSharedCalls
 	}
@@ -243,7 +243,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
-	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet, so the log's done ranges are stale
+	case j.RequiredFacts > b.durable.Facts: // the job's restart is not in the log yet, so the log's done ranges are stale
 	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is leased again after it is done", r)
 	}
@@ -257,7 +257,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 		switch {
 		case b.ran[m.Fence]:
 			b.fail("lease %v is granted twice", m.Fence)
-		case !g.Guest && k.machine.Attached() && k.machine.Unspent() == 0:
+		case !g.SlotSharer && k.machine.Attached() && k.machine.Unspent() == 0:
 			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
@@ -267,7 +267,7 @@ func (b *checker) checkResponse(k *worker, r session.Response) {
 	for _, a := range r.Acks {
 		o := b.reports[a.Fence]
 		hasResults := o != nil && o.Kind != plan.KindExecute && (o.Stop == nil || o.Stop.At > o.Range.From)
-		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
+		if hasResults && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindBisect && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).RequiredFacts {
 			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -287,7 +287,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
-	before := logged != nil && a.Fence.Basis < logged.Basis
+	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
 	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
 		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
@@ -296,7 +296,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable
 		// The job was retried since the earlier attempt. Compare with the grant, because the retry may not be in
 		// the log yet.
-		retried := r.fence.Basis < b.grants[a.Fence].basis
+		retried := r.fence.RequiredFacts < b.grants[a.Fence].requiredFacts
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	lastCall := a.LastCall && !a.hasRuns()
@@ -312,7 +312,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	// leader may have granted r.
 	rerun := func(r *run) bool {
 		started := r.class != plan.ClassInputGone && r.class != plan.ClassUnable
-		return again(r) && r.fence.Basis >= logged.Basis && started
+		return again(r) && r.fence.RequiredFacts >= logged.RequiredFacts && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
 	if a.def.runsOnce() && usersCode && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
@@ -323,8 +323,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.stop != nil {
 		a.run.To, a.run.retry = plan.Position(max(a.stop.At, a.stop.FailedTo)), a.stop.Postponed
-	} else if a.releases > 0 {
-		a.run.To = plan.Position(a.releases)
+	} else if a.returnsFrom > 0 {
+		a.run.To = plan.Position(a.returnsFrom)
 	}
 	b.runs[job] = append(b.runs[job], a.run)
 }
@@ -345,7 +345,7 @@ func (d *jobDef) runsUsersCode() bool {
 // obsolete.
 func (b *checker) checkMissingInput(a *attempt, object string) {
 	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.Term() && !b.void(a.Fence) && b.durable.WhyObsolete(a.Kind, a.Range) == "" &&
-		a.Fence.Basis >= b.durable.Job(a.Range.Job).Basis {
+		a.Fence.RequiredFacts >= b.durable.Job(a.Range.Job).RequiredFacts {
 		b.fail("%s is deleted, but %v needs it", object, a.Range)
 	}
 }

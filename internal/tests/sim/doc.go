@@ -12,7 +12,7 @@
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
 //   - without faults, no record is called twice or counted as repeated, however slow it is, except
-//     for the last call of a failed record; a guest is granted only beside an anchor;
+//     for the last call of a failed record; a slot sharer is granted only beside a slot owner;
 //   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
 //   - a job that crashes workers fails, and costs the other jobs no attempt;
 //   - a live worker keeps its name, and each request gets an answer;
@@ -26,7 +26,7 @@
 //   - no worker idles while it could run waiting work, and every wait has a reason;
 //   - a stream's real queue and clock write each record once and in order, and close only whole windows;
 //   - a stream keeps its slot, and gets no more executors than it wants;
-//   - with hosts, only the lone worker plans and commits; in `run`, queries stay within the cores;
+//   - with hosts, only the in-process worker plans and commits; in `run`, queries stay within the cores;
 //   - pauses, delays, limits, cordons, drains and labels are respected.
 //
 // Faults stop after a while. Then every job must end, every result must be read, and every worker

@@ -34,7 +34,7 @@ func (w *world) begin() {
 		}
 	})
 	w.repeat(l.crashes, func() {
-		if k := one(w, w.workers); k == w.lone {
+		if k := one(w, w.workers); k == w.inProcess {
 			w.killLeader()
 		} else if k.alive && w.chance(0.3) {
 			k.crash()

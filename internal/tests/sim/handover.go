@@ -24,7 +24,7 @@ type handover struct {
 
 func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
 	// In `run`, all leases end with the previous process, so there is nothing to wait for.
-	if c.LoneWorker {
+	if c.InProcessWorker {
 		return handover{}
 	}
 	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
@@ -47,7 +47,7 @@ func (h *handover) note(e ledger.Event) {
 // checkGathering checks that only inherited jobs wait for the previous leader's workers. A job must not wait if
 // the current leader has added or retried it.
 func (b *checker) checkGathering(l *leader, j *state.Job, reasons []why.Reason) {
-	inherited := j.ID <= l.handover.lastJob && j.Basis <= l.handover.facts
+	inherited := j.ID <= l.handover.lastJob && j.RequiredFacts <= l.handover.facts
 	if !inherited && slices.ContainsFunc(reasons, func(r why.Reason) bool { return r.Kind == why.Gathering }) {
 		b.fail("job %d waits for the workers of a leader that never ran it", j.ID)
 	}
@@ -73,7 +73,7 @@ func (b *checker) checkHandover(l *leader, r plan.Range) {
 		if a.Kind != plan.KindProcess || !overlaps(a.Range) || a.Fence.Term >= l.term {
 			return false
 		}
-		return s.BasisIntact(a.Fence) && a.Fence.Basis >= s.Job(r.Job).Basis
+		return s.HasRequiredFacts(a.Fence) && a.Fence.RequiredFacts >= s.Job(r.Job).RequiredFacts
 	}
 	for _, k := range b.w.workers {
 		if slices.Contains(l.handover.missing, k.id) && slices.ContainsFunc(k.attempts, runsIt) {

@@ -28,7 +28,7 @@ type holding struct {
 // makeHolders replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
 func (w *world) makeHolders() {
 	w.params.large = 1
-	w.params.ledger.LoneBytes = 0
+	w.params.ledger.LargeStageBytes = 0
 	for n, c := range w.clients {
 		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, plan.Keyed) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)

@@ -25,7 +25,7 @@ type leader struct {
 	renewed    map[plan.WorkerID]plan.Time // the time of each worker's last attach, heartbeat or grant
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
-	anchors    anchors
+	slotOwners slotOwners
 	wakes      int // the number of timers set so far; only the latest timer fires
 
 	began         plan.Time
@@ -42,7 +42,7 @@ func (c *coordinator) lead(term plan.Term) {
 	durable := c.replica.State.Facts
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
-	l.renewed, l.handover, l.anchors = map[plan.WorkerID]plan.Time{}, inherited, anchors{}
+	l.renewed, l.handover, l.slotOwners = map[plan.WorkerID]plan.Time{}, inherited, slotOwners{}
 	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[jobStep]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
@@ -62,7 +62,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	}
 	l.noteRenewals(d.Orders)
 	l.handover.note(e)
-	l.anchors.note(e)
+	l.slotOwners.note(e)
 	l.w.checker.checkDecision(l, &d)
 	l.w.checker.checkStreamLeases(l, keepers, e, &d)
 	for _, o := range d.Orders {
@@ -156,13 +156,13 @@ func (l *leader) Do(o ledger.Order) {
 func (l *leader) doInStore(o ledger.Order) {
 	s := l.w.store
 	switch o := o.(type) {
-	case ledger.Pack:
-		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Pack"])
+	case ledger.Spill:
+		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Spill"])
 		data := bytes.Clone(o.Data)
 		l.later(l.w.between(0, l.w.params.storeLatency), func() {
 			if l.leader == l {
 				s.outputs[name] = data
-				l.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
+				l.step(ledger.OutputSpilled{Range: o.Range, Object: name, Data: data})
 			}
 		})
 	case ledger.DropStage:
@@ -203,7 +203,7 @@ func (l *leader) grant(g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	j := l.ledger.State().Job(r.Job)
 	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
-	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), Guest: m.Guest, Work: m}}})
+	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), SlotSharer: m.Guest, Work: m}}})
 }
 
 func fence(f plan.Fence) session.Fence {

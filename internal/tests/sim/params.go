@@ -49,7 +49,7 @@ func (w *world) drawParams() params {
 		return l
 	}
 	if l.steady = w.chance(0.28); l.steady {
-		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race = time.Minute, time.Minute, 100*time.Millisecond, 0
+		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.SpeculationFactor = time.Minute, time.Minute, 100*time.Millisecond, 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
 		case 0:
@@ -96,9 +96,9 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c.StandStill = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck = w.between(2*time.Second, 20*time.Second)
-	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
+	c.SpeculationFactor, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
 	c.PreemptAfter = c.Stuck / 2
-	c.LoneBytes = int64(w.pick(0, 1000)) * recordWidth
+	c.LargeStageBytes = int64(w.pick(0, 1000)) * recordWidth
 	c.MergeFanIn, c.MergeBytes, c.InlineBytes = w.pick(2, 8), int64(w.pick(0, 2000)), w.pick(0, 2000)
 	if w.chance(0.4) {
 		c.Quotas, c.DefaultQuota = map[string]int{"ann": w.pick(1, 4)}, w.pick(0, 5)

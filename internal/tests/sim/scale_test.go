@@ -42,21 +42,21 @@ func (c *largeFleet) step(e ledger.Event) {
 	c.now++
 	c.dice = dice(c.dice)
 	d := c.ledger.Step(c.now, c.dice, e)
-	var packs []ledger.Pack
+	var spills []ledger.Spill
 	for _, o := range d.Orders {
 		switch o := o.(type) {
 		case ledger.Grant:
 			c.granted = append(c.granted, o)
-		case ledger.Pack:
-			packs = append(packs, o)
+		case ledger.Spill:
+			spills = append(spills, o)
 		}
 	}
 	for _, o := range d.Promises {
 		_, ended := o.(ledger.JobEnded)
 		c.over = c.over || ended
 	}
-	for _, p := range packs {
-		c.step(ledger.OutputPacked{Range: p.Range, Object: fmt.Sprint("pack-", p.Range.From), Data: p.Data})
+	for _, p := range spills {
+		c.step(ledger.OutputSpilled{Range: p.Range, Object: fmt.Sprint("pack-", p.Range.From), Data: p.Data})
 	}
 }
 
@@ -114,7 +114,7 @@ func TestScale(t *testing.T) {
 		}
 	}
 	t.Logf("%d batches; largest snapshot %d bytes, last %d", c.done, most, c.snapshotBytes())
-	if limit := 3*state.FullPile + 150*(fleetSize*workerSlots+fragments); most > limit {
+	if limit := 3*state.FullInlineGroup + 150*(fleetSize*workerSlots+fragments); most > limit {
 		t.Errorf("a snapshot has %d bytes, want at most %d", most, limit)
 	}
 }

@@ -17,7 +17,7 @@ type Setup string
 const (
 	// Cluster has coordinators and workers that fail independently.
 	Cluster Setup = "cluster"
-	// Local is `millrace run`: one process has the coordinator and a single worker, called the lone worker. After
+	// Local is `millrace run`: one process has the coordinator and a single worker, called the in-process worker. After
 	// a crash, the next process continues from the store.
 	Local Setup = "run"
 	// SSH is `millrace run --ssh`. The worker in the coordinator's process only plans and commits. The other
@@ -34,18 +34,18 @@ const (
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.
 func (w *world) makeLocal(setup Setup) {
 	p := &w.params
-	w.coordinators, w.lone = w.coordinators[:1], w.drawWorker(0)
-	w.lone.name, w.lone.id = "lone", "lone"
-	p.ledger.LoneWorker = true
+	w.coordinators, w.inProcess = w.coordinators[:1], w.drawWorker(0)
+	w.inProcess.name, w.inProcess.id = "lone", "lone"
+	p.ledger.InProcessWorker = true
 	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes is not steady.
 	p.steady = p.steady && p.leaderCrashes == 0
 	if setup == SSH {
-		p.ledger.Planner = w.lone.name
-		w.workers = append(w.workers, w.lone)
+		p.ledger.Planner = w.inProcess.name
+		w.workers = append(w.workers, w.inProcess)
 		return
 	}
-	w.workers = []*worker{w.lone}
-	p.ledger.Cores = w.maybeNumber(0.5, 1, w.lone.slots)
+	w.workers = []*worker{w.inProcess}
+	p.ledger.Cores = w.maybeNumber(0.5, 1, w.inProcess.slots)
 	p.drains, p.cordons = 0, 0
 	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
 	// never be counted.
@@ -56,13 +56,13 @@ func (w *world) makeLocal(setup Setup) {
 
 // separateWorkers returns the workers that have their own processes.
 func (w *world) separateWorkers() []*worker {
-	return slices.DeleteFunc(slices.Clone(w.workers), func(k *worker) bool { return k == w.lone })
+	return slices.DeleteFunc(slices.Clone(w.workers), func(k *worker) bool { return k == w.inProcess })
 }
 
 // startLocalWorkers starts the workers of a new process of `run`. Hosts take longer to start than the worker
 // inside that process.
 func (w *world) startLocalWorkers() {
-	w.lone.revive()
+	w.inProcess.revive()
 	for _, k := range w.separateWorkers() {
 		w.after(w.between(0, startWithin), k.revive)
 	}
@@ -80,7 +80,7 @@ func (w *world) endLocalWorkers() {
 // mayRun reports whether the setup lets a worker run a stage. A nil stage means planning.
 func (k *worker) mayRun(s *workpb.StagePlan) bool {
 	needsOrigin := s == nil || s.Replans || s.Commits
-	return k.w.params.ledger.Planner == "" || needsOrigin == (k == k.w.lone)
+	return k.w.params.ledger.Planner == "" || needsOrigin == (k == k.w.inProcess)
 }
 
 // checkSetup checks that a grant goes to the right machine, and that queries don't outnumber the cores.
@@ -88,7 +88,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	r := plan.RangeOf(g.Lease.Range)
 	s := l.ledger.State().Job(r.Job).StagePlan(r.Stage)
 	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
-		b.fail("%v is leased to %s, but hosts run all batches, and only the lone worker plans and commits", r, g.Worker)
+		b.fail("%v is leased to %s, but hosts run all batches, and only the in-process worker plans and commits", r, g.Worker)
 	}
 	cores := b.w.params.ledger.Cores
 	if cores == 0 || s == nil || plan.RunsUsersCode(s) {
@@ -106,12 +106,12 @@ func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why
 		return
 	}
 	planning := j.IsOpen(0)
-	if !planning && slices.ContainsFunc(j.Plan.Stages, b.w.lone.mayRun) {
+	if !planning && slices.ContainsFunc(j.Plan.Stages, b.w.inProcess.mayRun) {
 		return
 	}
 	allowed := 0
 	for _, k := range workers {
-		if k.Attached && planning == (k.Worker.Worker == b.w.lone.id) {
+		if k.Attached && planning == (k.Worker.Worker == b.w.inProcess.id) {
 			allowed++
 		}
 	}

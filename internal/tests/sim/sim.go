@@ -66,7 +66,7 @@ func emptyWorld(seed uint64) *world {
 }
 
 // hangTime returns how long hanging and slow records may block a single slot. Such a record can time out once in
-// each attempt at its batch, once each time the batch is halved, and twice more when it is alone in a batch. The
+// each attempt at its batch, once each time the batch is bisected, and twice more when it is alone in a batch. The
 // total is doubled, because a client may retry its job once. The result is computed before the run, so endless
 // retries still exceed it.
 func (w *world) hangTime() (total time.Duration) {

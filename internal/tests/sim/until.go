@@ -14,7 +14,7 @@ import (
 // drawUntil draws the time at which a new process's allocation ends; 0 means never. Allocations end only in
 // clusters with drains, and only while faults are still injected.
 func (k *worker) drawUntil() session.Time {
-	if k.w.params.drains == 0 || k.w.lone != nil || !k.w.fails(0.5) {
+	if k.w.params.drains == 0 || k.w.inProcess != nil || !k.w.fails(0.5) {
 		return 0
 	}
 	life := session.DrainBefore + k.w.between(0, 15*time.Second)

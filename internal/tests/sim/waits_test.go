@@ -10,7 +10,7 @@ import (
 // Random worlds rarely lose their leader at such a moment. So this test builds worlds in which these events are
 // frequent while leaders die.
 func TestFailoversRepeatNoCall(t *testing.T) {
-	releases, retries := 0, 0
+	returnsFrom, retries := 0, 0
 	for seed, left := *firstSeed, cmp.Or(*seedCount, 20); left > 0; seed++ {
 		w := newWorld(seed)
 		if !w.params.steady || w.params.leaderCrashes == 0 || !w.addWaits() {
@@ -21,10 +21,10 @@ func TestFailoversRepeatNoCall(t *testing.T) {
 		if !w.run(w.params.faultsEnd+settleTime+w.hangTime(), w.settled) || w.checker.fault != nil {
 			t.Errorf("seed %d doesn't settle: %v", seed, w.checker.fault)
 		}
-		releases, retries = releases+w.seen["release"], retries+w.seen["postponed retry"]
+		returnsFrom, retries = returnsFrom+w.seen["release"], retries+w.seen["postponed retry"]
 	}
-	if releases == 0 || retries == 0 {
-		t.Errorf("the worlds have %d releases and %d postponed retries", releases, retries)
+	if returnsFrom == 0 || retries == 0 {
+		t.Errorf("the worlds have %d releases and %d postponed retries", returnsFrom, retries)
 	}
 }
 

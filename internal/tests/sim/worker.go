@@ -38,12 +38,12 @@ type worker struct {
 	supervisor uint64 // the supervisor's ID; 0 while no supervisor runs
 	crashes    uint32 // the number of crashes under the current supervisor
 
-	incarnation uint64
-	machine     *session.Machine
-	link        *link
-	attempts    []*attempt           // the running attempts
-	released    map[plan.Fence]int64 // the position from which each lease has given up its range
-	wakes       int                  // the number of timers set so far; only the latest timer fires
+	incarnation  uint64
+	machine      *session.Machine
+	link         *link
+	attempts     []*attempt           // the running attempts
+	returnedFrom map[plan.Fence]int64 // the position from which each lease has given up its range
+	wakes        int                  // the number of timers set so far; only the latest timer fires
 }
 
 // attempt is a running lease.
@@ -52,13 +52,13 @@ type attempt struct {
 	killed  bool
 	revoked bool         // it is about to be killed
 	stop    *workpb.Stop // set if its calls end early
-	// releases is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
-	releases int64
-	run      *run
-	keeper   *keeper // set in a batch of a serial stage
-	began    moment
-	lasts    time.Duration // how long the attempt takes to read its input
-	reads    int64         // the bytes that the attempt reads in total
+	// returnsFrom is the position from which the attempt gives up its range once a slow call makes it overdue, or 0.
+	returnsFrom int64
+	run         *run
+	keeper      *keeper // set in a batch of a serial stage
+	began       moment
+	lasts       time.Duration // how long the attempt takes to read its input
+	reads       int64         // the bytes that the attempt reads in total
 }
 
 // read returns how many bytes an attempt has read.
@@ -78,7 +78,7 @@ func (k *worker) start() {
 		k.supervisor, k.crashes = k.incarnation<<8|uint64(k.index), 0
 	}
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
-	k.link, k.attempts, k.released = nil, nil, map[plan.Fence]int64{}
+	k.link, k.attempts, k.returnedFrom = nil, nil, map[plan.Fence]int64{}
 	k.files, k.handedOver = map[string]bool{}, map[plan.JobID]bool{}
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
@@ -121,7 +121,7 @@ func (k *worker) stop(opinion pb.GossipOpinion) {
 }
 
 func (k *worker) revive() {
-	runIsDown := k.w.lone != nil && !k.w.coordinators[0].alive
+	runIsDown := k.w.inProcess != nil && !k.w.coordinators[0].alive
 	if !k.alive && !k.lost && !runIsDown {
 		k.start()
 	}
@@ -190,7 +190,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status(), ReleasedFrom: k.released[a.Fence]})
+			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status(), ReleasedFrom: k.returnedFrom[a.Fence]})
 		}
 	}
 	l := k.link
@@ -212,7 +212,7 @@ func (l *link) receive(m session.Message) {
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
 			hello.Leases = append(hello.Leases, &workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started,
-				ReleasedFrom: k.released[x.Fence]})
+				ReleasedFrom: k.returnedFrom[x.Fence]})
 		}
 		c.step(hello)
 	}
@@ -260,7 +260,7 @@ func (k *worker) launch(a *attempt) {
 		default:
 			o := k.compute(a)
 			if plan.Succeeded(o.Class) {
-				o.Stop, k.released[a.Fence] = a.stop, a.releases
+				o.Stop, k.returnedFrom[a.Fence] = a.stop, a.returnsFrom
 			}
 			o.Elapsed = durationpb.New(k.w.now - a.began)
 			a.def.slotTime += (k.w.now - a.began) * time.Duration(a.Slots)
@@ -290,7 +290,7 @@ func (k *worker) kill(e session.Kill) {
 
 func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
-	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.released[a.Fence]
+	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.returnedFrom[a.Fence]
 	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
 	// Set the class only if it is still unknown. The leader may have timed the attempt out already.
 	if a.run.class == plan.ClassExpired {
@@ -301,7 +301,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)
 	}
 	if o.Stop != nil {
-		k.released[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)
+		k.returnedFrom[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)
 	}
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
@@ -309,7 +309,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 // gossip spreads an opinion of the worker, such as ALIVE or DEAD. It does nothing for the worker inside the
 // process of `run`.
 func (k *worker) gossip(o pb.GossipOpinion) {
-	if k == k.w.lone {
+	if k == k.w.inProcess {
 		return
 	}
 	k.opinion = o

@@ -27,7 +27,7 @@ type world struct {
 	store        *store
 	coordinators []*coordinator
 	workers      []*worker
-	lone         *worker // the worker in the coordinator's process; nil in a cluster
+	inProcess    *worker // the worker in the coordinator's process; nil in a cluster
 	clients      []*client
 	checker      *checker
 	lists        map[string][]*workpb.Fragment // the content of file lists, by object

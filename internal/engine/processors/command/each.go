@@ -139,7 +139,7 @@ type failedRun struct{ *processor.Failure }
 func (r *runs) runItem(ctx context.Context, it item) error {
 	a := r.attempt
 	a.Calls.Begin()
-	if a.Calls.Released(r.index) {
+	if a.Calls.Returned(r.index) {
 		return processor.ErrStopped
 	}
 	if isSecondItem := a.Single != nil && r.finished && !r.step.GetGetsFiles(); isSecondItem {
@@ -154,7 +154,7 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	}
 	record := it.record()
 	shown, at := a.Calls.Item(format.ReportOf(record)), r.mark(record)
-	stop := a.Calls.WhenLate(func() { a.Calls.Release(at) })
+	stop := a.Calls.WhenLate(func() { a.Calls.ReturnRecords(at) })
 	err := r.runWithRetries(ctx, it, shown)
 	stop()
 	switch failed, ok := errors.AsType[failedRun](err); {

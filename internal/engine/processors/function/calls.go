@@ -37,7 +37,7 @@ type caller[R any] struct {
 	mu       sync.Mutex
 	watching bool // a call is running, so the current record doesn't change
 
-	// moving is locked except during an open call (see openCalls), so that release can safely read the current
+	// moving is locked except during an open call (see openCalls), so that returnRecords can safely read the current
 	// record.
 	moving   sync.Mutex
 	ended    bool
@@ -57,7 +57,7 @@ func callEach[R any](ctx context.Context, e *env, read reader[R], results result
 	return nil
 }
 
-// end waits for any running call of release, and makes later calls of release do nothing.
+// end waits for any running call of returnRecords, and makes later calls of returnRecords do nothing.
 func (c *caller[R]) end() {
 	c.ended = true
 	c.moving.Unlock()
@@ -66,19 +66,19 @@ func (c *caller[R]) end() {
 	}
 }
 
-// release gives up all records after the one that the function is working on, so that other batches can take them.
-func (c *caller[R]) release() {
+// returnRecords gives up all records after the one that the function is working on, so that other batches can take them.
+func (c *caller[R]) returnRecords() {
 	c.moving.Lock()
 	defer c.moving.Unlock()
 	if !c.ended {
-		c.Calls.Release(c.mark())
-		c.isLast = c.Calls.Released(c.index + 1)
+		c.Calls.ReturnRecords(c.mark())
+		c.isLast = c.Calls.Returned(c.index + 1)
 	}
 }
 
 func (c *caller[R]) call(record R) error {
 	if c.stopLate == nil {
-		c.stopLate, c.isRetry = c.Calls.WhenLate(c.release), c.Calls.Rules().FirstRetry > 0
+		c.stopLate, c.isRetry = c.Calls.WhenLate(c.returnRecords), c.Calls.Rules().FirstRetry > 0
 	}
 	c.sincePulse++
 	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() && c.Calls.HandBack(c.mark()) {

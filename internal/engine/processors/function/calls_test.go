@@ -86,7 +86,7 @@ func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
 	}
 }
 
-func TestSlowCallReleasesLaterRecords(t *testing.T) {
+func TestSlowCallReturnsLaterRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const fast = 2 * carefulCalls
 		released, calls := make(chan processor.Mark), 0
@@ -97,7 +97,7 @@ func TestSlowCallReleasesLaterRecords(t *testing.T) {
 			}
 			return nil
 		})
-		rules := processor.NewCalls(processor.CallRules{MayStop: true, For: pulse, Release: func(m processor.Mark) bool { released <- m; return true }})
+		rules := processor.NewCalls(processor.CallRules{MayStop: true, For: pulse, ReturnRecords: func(m processor.Mark) bool { released <- m; return true }})
 		_, err := runCalls(t, f, rules, strings.Repeat("a\n", fast)+"slow\nz\n")
 		if err != nil || last.Index != fast || calls != fast+1 {
 			t.Errorf("got %v after %d calls, and a release after %+v", err, calls, last)

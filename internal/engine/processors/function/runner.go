@@ -72,7 +72,7 @@ type env struct {
 	each bool
 	// careful is true if the current call is timed, and its output can be undone. See carefulCalls.
 	careful bool
-	// isLast is true if the batch must stop after the current record, because the later records were released to
+	// isLast is true if the batch must stop after the current record, because the later records were returned for
 	// other batches.
 	isLast bool
 	// index is the number of finished records, and sincePulse is the number of calls since the last pulse.

@@ -54,5 +54,5 @@ func (l *lateRequest) look(t *talk, b *block, end int) {
 			at.Index++
 		}
 	}
-	t.attempt.Calls.Release(at)
+	t.attempt.Calls.ReturnRecords(at)
 }

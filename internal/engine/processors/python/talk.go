@@ -125,7 +125,7 @@ func (t *talk) finish(b *block, n int) error {
 	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
 	b.next, t.finished = b.next+n, t.finished+int64(n)
 	for ; len(b.unfit) > 0 && b.unfit[0].before <= b.next; b.unfit = b.unfit[1:] {
-		if t.attempt.Calls.Released(t.finished) {
+		if t.attempt.Calls.Returned(t.finished) {
 			return processor.ErrStopped
 		}
 		t.finished++
@@ -208,7 +208,7 @@ func (t *talk) callBatch(b *block, end int) error {
 func (t *talk) settle(b *block, f *fault) error {
 	// The process failed between two calls, and the next record was already released to another batch. Stop
 	// without blaming that record.
-	if t.attempt.Calls.Released(t.finished) {
+	if t.attempt.Calls.Returned(t.finished) {
 		return processor.ErrStopped
 	}
 	t.retried = t.attempt.Calls.Item(format.ReportOf(b.bad(b.next, ""))).Called(f.took, f.reason)

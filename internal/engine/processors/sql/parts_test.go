@@ -52,7 +52,7 @@ func TestHalvesAreTheWhole(t *testing.T) {
 		want := rowsOfSplit(t, reader, all)
 		var got []string
 		for rest, pieces := all, 0; ; pieces++ {
-			cuts, err := reader.Halve(t.Context(), []*workpb.Split{rest}, nil)
+			cuts, err := reader.Bisect(t.Context(), []*workpb.Split{rest}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -162,23 +162,23 @@ func (s *session) describeInMarker(ctx context.Context, m *workpb.BookmarkMarker
 	return err
 }
 
-// rivalPrefix returns the prefix of the staging table's marker. All jobs that plan the same commit of a bookmark
+// conflictPrefix returns the prefix of the staging table's marker. All jobs that plan the same commit of a bookmark
 // share this prefix.
-func (t *Table) rivalPrefix() string {
+func (t *Table) conflictPrefix() string {
 	if t.draft == nil {
 		return ""
 	}
 	return fmt.Sprintf("%.8x-", sha256.Sum256(fmt.Appendln(nil, t.draft.GetMarker().GetId(), t.draft.GetBaseTag(), t.to.GetTable())))
 }
 
-// rivals lists the staging tables of jobs that plan the same bookmark commit as this job; see rivalPrefix. Once
+// conflictingJobs lists the staging tables of jobs that plan the same bookmark commit as this job; see conflictPrefix. Once
 // this job has committed, those jobs can no longer commit.
-func (t *Table) rivals(ctx context.Context, s *session) ([]string, error) {
+func (t *Table) conflictingJobs(ctx context.Context, s *session) ([]string, error) {
 	if t.draft == nil {
 		return nil, nil
 	}
 	rows, _ := s.conn.Query(ctx, "SELECT relname FROM pg_class WHERE starts_with(relname, $1) AND starts_with(obj_description(oid, 'pg_class'), $2)",
-		stagingPrefix, t.rivalPrefix()) // CollectRows reports any error
+		stagingPrefix, t.conflictPrefix()) // CollectRows reports any error
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }
 

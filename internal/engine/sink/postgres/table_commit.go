@@ -18,14 +18,14 @@ func (t *Table) List(_ context.Context, files []*workpb.OutputFile) (*workpb.Com
 // committed. Then it drops the staging table.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
-		rivals, err := t.rivals(ctx, s)
+		conflictingJobs, err := t.conflictingJobs(ctx, s)
 		if err == nil {
 			err = s.locked(ctx, s.table(), func() error { return t.moveOnce(ctx, s, list.GetFiles()) })
 		}
 		if err != nil {
 			return err
 		}
-		for _, staging := range append(rivals, t.staging) {
+		for _, staging := range append(conflictingJobs, t.staging) {
 			// Ignore the error: the rows are committed, so the job must succeed. Discard tries to drop the table
 			// again.
 			_ = s.drop(ctx, staging)

@@ -19,7 +19,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// recordOf returns a batch with the given columns and one row, which is written as a JSON object.
+// intentOf returns a batch with the given columns and one row, which is written as a JSON object.
 func recordOf(t *testing.T, row string, fields ...arrow.Field) arrow.RecordBatch {
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema(fields, nil), strings.NewReader("["+row+"]"))
 	check(t, err)

@@ -27,21 +27,21 @@ import (
 )
 
 // A job's files may be removed only when no commit can add them to the table any more. Place and Discard ensure
-// this by the order of their steps. Place stages a record of its commit, and then checks the staging folder's
-// marker. Discard removes the marker, and then looks for the record. So if Discard finds no record, no Place will
-// commit. If Discard finds a record, a Place may still be running, so Discard tries to preempt it with an empty
+// this by the order of their steps. Place stages an intent of its commit, and then checks the staging folder's
+// marker. Discard removes the marker, and then looks for the intent. So if Discard finds no intent, no Place will
+// commit. If Discard finds an intent, a Place may still be running, so Discard tries to preempt it with an empty
 // commit.
 
 const (
-	// recordName is the name of the commit record's file in the staging folder.
-	recordName = "record"
-	// maxRecordBytes is the maximum number of bytes read from a commit record.
-	maxRecordBytes = 1 << 30
+	// intentName is the name of the commit intent's file in the staging folder.
+	intentName = "record"
+	// maxIntentBytes is the maximum number of bytes read from a commit intent.
+	maxIntentBytes = 1 << 30
 )
 
-// record describes a commit that has begun. Discard gets its information from the record, because Discard may run
+// commitIntent describes a commit that has begun. Discard gets its information from the intent, because Discard may run
 // without the job's plan.
-type record struct {
+type commitIntent struct {
 	claim
 	Files []*workpb.OutputFile
 	// Marker is the marker file of the commit's bookmark. Ended lists the marker files that this commit
@@ -62,49 +62,49 @@ func (t *Table) Mark(ctx context.Context) (string, error) {
 	return t.data().Mark(ctx, "_"+strconv.FormatInt(after, 10))
 }
 
-// recordOf returns the commit record for a commit list. It validates the list, which comes from another worker.
-func (t *Table) recordOf(list *workpb.CommitList) (*record, error) {
+// intentOf returns the commit intent for a commit list. It validates the list, which comes from another worker.
+func (t *Table) intentOf(list *workpb.CommitList) (*commitIntent, error) {
 	_, text, _ := strings.Cut(t.job.GetPlan().GetSinkMarker(), "_")
 	after, err := strconv.ParseInt(text, 10, 64)
 	if err != nil {
 		return nil, processor.Fatal("the plan has no marker for the table %s: run the job again", t.name)
 	}
-	r := &record{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetry() + 1}}
+	intent := &commitIntent{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetry() + 1}}
 	if m := t.draft().GetMarker(); m != nil {
-		r.Stamp, r.Marker = markerStamp(m), markerName(m)
+		intent.Stamp, intent.Marker = markerStamp(m), markerName(m)
 	}
 	for _, file := range list.GetFiles() {
-		r.Files = append(r.Files, &workpb.OutputFile{Aside: file.GetAside(), Name: file.GetName()})
+		intent.Files = append(intent.Files, &workpb.OutputFile{Aside: file.GetAside(), Name: file.GetName()})
 	}
 	for _, name := range list.GetRemove() {
-		r.Ended = append(r.Ended, string(name))
+		intent.Ended = append(intent.Ended, string(name))
 	}
-	return r, cmp.Or(t.checkMarkerNames(r), t.data().Verify(list.GetFiles()))
+	return intent, cmp.Or(t.checkMarkerNames(intent), t.data().Verify(list.GetFiles()))
 }
 
 // Place implements sink.Target.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
-	r, err := t.recordOf(list)
+	intent, err := t.intentOf(list)
 	if err != nil {
 		return err
 	}
 	if t.changesNothing(list) {
 		return t.Discard(ctx)
 	}
-	if err := t.stage(ctx, r); err != nil {
+	if err := t.stage(ctx, intent); err != nil {
 		return err
 	}
-	failed := t.commit(ctx, r, list.GetFiles())
+	failed := t.commit(ctx, intent, list.GetFiles())
 	// Read the outcome even if the commit failed, because another try may have succeeded.
-	last, err := t.lastEpoch(ctx, r.Writer)
+	last, err := t.lastEpoch(ctx, intent.Writer)
 	if err != nil {
-		return t.inDoubt(cmp.Or(failed, err), r)
+		return t.inDoubt(cmp.Or(failed, err), intent)
 	}
-	outcome := r.outcome(last)
+	outcome := intent.outcome(last)
 	if outcome == open {
 		return cmp.Or(failed, fmt.Errorf("the table %s doesn't show the commit that it has taken", t.name))
 	}
-	if err := cmp.Or(t.data().Unmark(ctx), t.clear(ctx, t.data(), r, outcome)); err != nil || outcome == won {
+	if err := cmp.Or(t.data().Unmark(ctx), t.clear(ctx, t.data(), intent, outcome)); err != nil || outcome == won {
 		return err
 	}
 	if t.draft() != nil {
@@ -115,11 +115,11 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 
 // inDoubt adds advice to the error of a commit whose outcome can't be read. A job with a bookmark needs no advice,
 // because the next job finds out the outcome.
-func (t *Table) inDoubt(err error, r *record) error {
-	if t.draft() != nil || len(r.Files) == 0 {
+func (t *Table) inDoubt(err error, intent *commitIntent) error {
+	if t.draft() != nil || len(intent.Files) == 0 {
 		return err
 	}
-	text := fmt.Sprintf("the table may have the job's rows: before you run it again, see whether the table reads the file %s", path.Base(r.Files[0].GetName()))
+	text := fmt.Sprintf("the table may have the job's rows: before you run it again, see whether the table reads the file %s", path.Base(intent.Files[0].GetName()))
 	if failed, ok := errors.AsType[*processor.Failure](err); ok {
 		return processor.Fail(failed.Class, "%v; %s", err, text)
 	}
@@ -132,11 +132,11 @@ func (t *Table) changesNothing(list *workpb.CommitList) bool {
 	return len(list.GetFiles()) == 0 && t.planned.GetId() != "" && t.draft() == nil && !replaces
 }
 
-// stage writes a commit's record to the staging folder. An existing record is never replaced, because its commit
+// stage writes a commit's intent to the staging folder. An existing intent is never replaced, because its commit
 // may still be under way.
-func (t *Table) stage(ctx context.Context, r *record) error {
-	text, _ := json.Marshal(r) // can't fail: the record has only plain values
-	path := t.data().Staged(recordName)
+func (t *Table) stage(ctx context.Context, intent *commitIntent) error {
+	text, _ := json.Marshal(intent) // can't fail: the intent has only plain values
+	path := t.data().Staged(intentName)
 	err := lake.In(t.roots).Create(ctx, path, text)
 	if !errors.Is(err, fs.ErrExist) {
 		return err
@@ -153,12 +153,12 @@ func (t *Table) read(ctx context.Context, path string) ([]byte, error) {
 		return nil, err
 	}
 	defer file.Close()
-	return io.ReadAll(io.NewSectionReader(file, 0, min(file.Size(), maxRecordBytes)))
+	return io.ReadAll(io.NewSectionReader(file, 0, min(file.Size(), maxIntentBytes)))
 }
 
-// commit gives the files of a staged commit record their final names, and then tries to add them to the table's
+// commit gives the files of a staged commit intent their final names, and then tries to add them to the table's
 // log.
-func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFile) error {
+func (t *Table) commit(ctx context.Context, intent *commitIntent, files []*workpb.OutputFile) error {
 	if err := t.data().Publish(ctx, files); err != nil {
 		return err
 	}
@@ -170,7 +170,7 @@ func (t *Table) commit(ctx context.Context, r *record, files []*workpb.OutputFil
 	if err != nil {
 		return err
 	}
-	change.Writer, change.After, change.Epoch = r.Writer, &r.After, r.epoch()
+	change.Writer, change.After, change.Epoch = intent.Writer, &intent.After, intent.epoch()
 	if err := cmp.Or(t.checkEmpty(ctx, change.Base), t.chooseReplaced(ctx, change)); err != nil {
 		return err
 	}
@@ -241,19 +241,19 @@ func (t *Table) Discard(ctx context.Context) error {
 	if err := data.Unmark(ctx); err != nil {
 		return fmt.Errorf("stop the commit: %w", err)
 	}
-	text, err := t.read(ctx, data.Staged(recordName))
+	text, err := t.read(ctx, data.Staged(intentName))
 	if isAbsent(err) {
 		return data.Clear(ctx, nil, false)
 	}
-	r := &record{}
-	if err := cmp.Or(err, json.Unmarshal(text, r), t.checkMarkerNames(r)); err != nil {
+	intent := &commitIntent{}
+	if err := cmp.Or(err, json.Unmarshal(text, intent), t.checkMarkerNames(intent)); err != nil {
 		return fmt.Errorf("read the record of the commit to %s: %w", t.name, err)
 	}
-	outcome, err := t.decide(ctx, r.claim)
+	outcome, err := t.decide(ctx, intent.claim)
 	if err != nil {
 		return fmt.Errorf("stop the commit: %w", err)
 	}
-	return t.clear(ctx, data, r, outcome)
+	return t.clear(ctx, data, intent, outcome)
 }
 
 // isAbsent reports whether err means that a path doesn't exist or lies outside the worker's roots. In both cases,
@@ -293,14 +293,14 @@ func (t *Table) decide(ctx context.Context, c claim) (outcome, error) {
 
 // clear removes the staging folder of a commit that has begun. It also removes the files that, given the commit's
 // outcome, the table can't need.
-func (t *Table) clear(ctx context.Context, data sink.TableFolder, r *record, o outcome) (err error) {
+func (t *Table) clear(ctx context.Context, data sink.TableFolder, intent *commitIntent, o outcome) (err error) {
 	if o == won {
-		err = data.Remove(ctx, r.Ended)
-	} else if o == lost && r.Marker != "" {
-		err = data.Remove(ctx, []string{r.Marker})
+		err = data.Remove(ctx, intent.Ended)
+	} else if o == lost && intent.Marker != "" {
+		err = data.Remove(ctx, []string{intent.Marker})
 	}
 	if err == nil {
-		err = data.Clear(ctx, r.Files, o != lost)
+		err = data.Clear(ctx, intent.Files, o != lost)
 	}
 	if err != nil {
 		return fmt.Errorf("remove the files of attempts: %w", err)

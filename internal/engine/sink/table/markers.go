@@ -43,10 +43,10 @@ func (t *Table) isOwnMarker(m *workpb.BookmarkMarker) bool {
 	return proto.Equal(m, t.draft().GetMarker())
 }
 
-// checkMarkerNames fails unless every marker name in a commit record is the name of a marker file. The check is
+// checkMarkerNames fails unless every marker name in a commit intent is the name of a marker file. The check is
 // needed because the commit may remove the named files.
-func (t *Table) checkMarkerNames(r *record) error {
-	for _, name := range append(slices.Clone(r.Ended), r.Marker) {
+func (t *Table) checkMarkerNames(intent *commitIntent) error {
+	for _, name := range append(slices.Clone(intent.Ended), intent.Marker) {
 		if text, ok := strings.CutPrefix(name, markersFolder+"/"); name != "" && (!ok || bookmark.ParseMarker(text) == nil) {
 			return processor.Fatal("the commit to %s may not touch %q: tell the operator, because a worker may be compromised", t.name, name)
 		}

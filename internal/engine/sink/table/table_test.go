@@ -261,9 +261,9 @@ func TestTheLogDecidesOnBookmarks(t *testing.T) {
 			}
 		}
 		job, list := begin(own, 1)
-		rival, rivalsList := begin(other, 2)
+		conflictingJob, conflictingList := begin(other, 2)
 		l.check(sinktest.Commit(ctx, own, job, list))
-		l.fails(sinktest.Commit(ctx, other, rival, rivalsList), "")
+		l.fails(sinktest.Commit(ctx, other, conflictingJob, conflictingList), "")
 		l.want(0, 1)
 		wantNext(own, "2")
 		wantNext(other, "bookmark_lost")

@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"cmp"
@@ -26,7 +26,7 @@ type stage struct {
 	histories   histories
 }
 
-func (c *Chronicle) stage(n int) *stage {
+func (c *History) stage(n int) *stage {
 	for len(c.stages) <= n {
 		// A new entry starts with the slot time that the stage has used under earlier leaders.
 		c.stages = append(c.stages, stage{slotTime: c.job.Stages[len(c.stages)].Total().Elapsed})
@@ -35,7 +35,7 @@ func (c *Chronicle) stage(n int) *stage {
 }
 
 // peek returns a copy of a stage's history.
-func (c *Chronicle) peek(n int) stage {
+func (c *History) peek(n int) stage {
 	if n < len(c.stages) {
 		return c.stages[n]
 	}
@@ -53,7 +53,7 @@ func (s *stage) addSteps(p *workpb.StagePlan, o *workpb.Outcome) {
 
 // shownStages returns the indexes of the stages to show, in ascending order. If there are more than maxStages, it
 // prefers the open stages, and then the slowest stages.
-func (c *Chronicle) shownStages() []int {
+func (c *History) shownStages() []int {
 	var first, others []int
 	open := c.job.Open()
 	for n := 1; n < len(c.job.Stages); n++ {
@@ -68,7 +68,7 @@ func (c *Chronicle) shownStages() []int {
 	return slices.Sorted(slices.Values(all[:min(len(all), maxStages)]))
 }
 
-func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
+func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageStats) {
 	for _, n := range c.shownStages() {
 		g, s := c.job.Stages[n], c.peek(n)
 		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}

@@ -6,9 +6,9 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// Release ends a job for good, and forgets its finished batches. The job's dead letters stay. Release is not a
-// logged fact, so a released job may appear only in the last snapshot of a stopped coordinator.
-func (job *Job) Release(keepsResult bool) {
+// ForgetBatches ends a job for good, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a
+// logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
+func (job *Job) ForgetBatches(keepsResult bool) {
 	job.Resumable = false
 	if !job.Phase.Over() {
 		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})

@@ -50,7 +50,7 @@ func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	return list
 }
 
-// Random files are cut repeatedly at the positions that Halve returns. Each record must end up in exactly one
+// Random files are cut repeatedly at the positions that Bisect returns. Each record must end up in exactly one
 // part.
 func TestHalvesHaveEachRecordOnce(t *testing.T) {
 	dir := t.TempDir()
@@ -87,7 +87,7 @@ func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string
 		k := rapid.IntRange(0, len(records)-1).Draw(r, "bad")
 		bad = placeOf(splits, records[k])
 	}
-	cuts, err := reader.Halve(context.Background(), splits, bad)
+	cuts, err := reader.Bisect(context.Background(), splits, bad)
 	if err != nil {
 		r.Fatalf("%v", err)
 	}
@@ -166,7 +166,7 @@ func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n,
 	}
 	steps, first := 0, 0
 	for {
-		cuts, err := r.Halve(t.Context(), splits, nil)
+		cuts, err := r.Bisect(t.Context(), splits, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -189,7 +189,7 @@ func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n,
 	}
 }
 
-// If the failure names the bad record, Halve isolates it at once.
+// If the failure names the bad record, Bisect isolates it at once.
 func TestNamedRecordsAreCutOut(t *testing.T) {
 	dir := t.TempDir()
 	a, b := write(t, filepath.Join(dir, "a.txt"), "1\n22\n333\n"), write(t, filepath.Join(dir, "b.txt.gz"), string(compressions[".gz"]("1\n22\n333\n")))
@@ -204,7 +204,7 @@ func TestNamedRecordsAreCutOut(t *testing.T) {
 		{b, 0, []int64{9, 10}}, {b, 2, []int64{10, 11}}, {b, 5, []int64{11}},
 		{b, 9, []int64{9}}, {"elsewhere", 2, []int64{9}}, {a, -1, []int64{9}},
 	} {
-		got, err := r.Halve(t.Context(), splits, &pb.BadRecord{File: c.file, Offset: c.offset})
+		got, err := r.Bisect(t.Context(), splits, &pb.BadRecord{File: c.file, Offset: c.offset})
 		if err != nil || !slices.Equal(got, c.want) {
 			t.Errorf("%s at %d: cut at %v, %v; want %v", c.file, c.offset, got, err, c.want)
 		}
@@ -220,7 +220,7 @@ func TestFilesAreOneRecord(t *testing.T) {
 		"documents": NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}, Options{}),
 		"by file":   NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_LINES}, Options{}).OfFiles(),
 	} {
-		cuts, err := r.Halve(t.Context(), wholes(fragments), nil)
+		cuts, err := r.Bisect(t.Context(), wholes(fragments), nil)
 		if err != nil || !slices.Equal(cuts, []int64{18}) {
 			t.Errorf("%s: cut at %v, %v", name, cuts, err)
 		}

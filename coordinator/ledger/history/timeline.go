@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"slices"
@@ -59,8 +59,8 @@ func (s sample) then(next sample) sample {
 	}
 }
 
-// halve merges each pair of neighbours, in place.
-func halve[T any](list []T, merge func(a, b T) T) []T {
+// mergePairs merges each pair of neighbours, in place.
+func mergePairs[T any](list []T, merge func(a, b T) T) []T {
 	for i, x := range list {
 		if i%2 == 1 {
 			x = merge(list[i/2], x)
@@ -89,9 +89,9 @@ func (t *timeline) advance(to plan.Time) {
 		return
 	}
 	for to >= t.startOf(t.columns) {
-		t.width, t.samples = 2*t.width, halve(t.samples, sample.then)
+		t.width, t.samples = 2*t.width, mergePairs(t.samples, sample.then)
 		for _, r := range t.rows {
-			r.cells = halve(r.cells, cell.then)
+			r.cells = mergePairs(r.cells, cell.then)
 		}
 	}
 	from := t.now
@@ -128,9 +128,9 @@ func (t *timeline) addBatch(records int64, took time.Duration) {
 	t.lastDone = t.now
 }
 
-// paint draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended, paint
+// drawAttempt draws an attempt in a row, from the attempt's start to the current time. If the attempt has ended, drawAttempt
 // leaves the last column free for the slot's next attempt.
-func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
+func (t *timeline) drawAttempt(r *row, a *Attempt, how pb.SpanOutcome) {
 	from := t.column(a.began)
 	to := max(len(t.samples)-1, from+1)
 	if how == pb.SpanOutcome_SPAN_OUTCOME_RUNNING {
@@ -145,8 +145,8 @@ func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 }
 
 // timeline returns the job's timeline as a message, including the running attempts. It draws them on a copy, so
-// the chronicle doesn't change. It returns nil before the first attempt.
-func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.Timeline {
+// the history doesn't change. It returns nil before the first attempt.
+func (c *History) timeline(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.Timeline {
 	t := c.line
 	if len(t.rows) == 0 {
 		return nil
@@ -154,7 +154,7 @@ func (c *Chronicle) timeline(running []Running, wanted int, at plan.Time, skew t
 	t.samples, t.rows, t.gauges.wanted = slices.Clone(t.samples), t.rows.clone(), float32(wanted)
 	t.advance(at)
 	for _, x := range running {
-		t.paint(t.rows[slices.Index(c.line.rows, x.row.current())], x.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
+		t.drawAttempt(t.rows[slices.Index(c.line.rows, x.row.current())], x.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
 		t.spread(c.unreported(x.Attempt, at), x.counted)
 	}
 	m := &pb.Timeline{Start: timestamp(t.start, skew), Width: durationpb.New(t.width)}
@@ -178,7 +178,7 @@ const stalledAfter = 5 * time.Second
 
 // unreported estimates the records that an attempt has read since its last report. Without this estimate, every
 // running job would seem to have just slowed down.
-func (c *Chronicle) unreported(a *Attempt, at plan.Time) float64 {
+func (c *History) unreported(a *Attempt, at plan.Time) float64 {
 	records, took, since := a.records, at.Sub(a.began), at.Sub(a.counted)
 	// The attempt has reported nothing yet, so use the stage's average speed.
 	if g := c.job.Stages[a.stage]; a.counted == a.began {

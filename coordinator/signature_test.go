@@ -33,26 +33,26 @@ func (w *world) attachHolding(name string, held ...*workpb.HeldLease) *fakeWorke
 	return f
 }
 
-func TestTheSealCoversEveryField(t *testing.T) {
-	s := sealer{keysOf("key"), "cert", "w1"}
-	lease := s.seal(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
+func TestTheSignatureCoversEveryField(t *testing.T) {
+	s := leaseSigner{keysOf("key"), "cert", "w1"}
+	lease := s.sign(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
 	for i, change := range []*workpb.Lease{
 		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{Basis: 1}},
 		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
 		if proto.Merge(change, lease); s.valid(change) {
-			t.Errorf("change %d keeps the seal valid", i)
+			t.Errorf("change %d keeps the signature valid", i)
 		}
 	}
-	for i, other := range []sealer{{keysOf("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
+	for i, other := range []leaseSigner{{keysOf("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
 		if other.valid(lease) {
-			t.Errorf("sealer %d accepts the lease", i)
+			t.Errorf("signer %d accepts the lease", i)
 		}
 	}
 }
 
-// A second worker knows the first worker's leases and their seals, and tries to report outcomes for them. After a
-// failover, the new leader seals leases with a new key.
+// A second worker knows the first worker's leases and their signatures, and tries to report outcomes for them. After a
+// failover, the new leader signs leases with a new key.
 func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net, config := &network{}, lasting(store.NewMemory(), one)

@@ -20,12 +20,12 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// maxRecordBytes limits the size of the record that describes a commit.
-const maxRecordBytes = 1 << 30
+// maxIntentBytes limits the size of the intent that describes a commit.
+const maxIntentBytes = 1 << 30
 
-// record describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
-// refuse the output while it exists. Any process can use the record to finish or undo the commit.
-type record struct {
+// commitIntent describes a commit that has begun to change its folder. It is stored in the staging folder, and readers
+// refuse the output while it exists. Any process can use the intent to finish or undo the commit.
+type commitIntent struct {
 	Mode        mode
 	Marker      string
 	Pattern     string
@@ -35,27 +35,27 @@ type record struct {
 	List        []byte // an encoded CommitList
 }
 
-func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
+func (f *layout) encodeIntent(list *workpb.CommitList) ([]byte, error) {
 	encoded, err := proto.Marshal(list)
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
+	return json.Marshal(commitIntent{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
 }
 
-// decodeRecord parses the record of this job's commit, and returns the commit's layout and list. It fails if
+// decodeIntent parses the intent of this job's commit, and returns the commit's layout and list. It fails if
 // isInside returns false for any name in the list, or if an output file would lie in the staging folder.
-func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
-	var r record
+func (f *layout) decodeIntent(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
+	var intent commitIntent
 	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
 	isOutput := func(name string) bool { return isInside(name) && !liesIn(own, strings.ToLower(filepath.Dir(name))) }
 	list := &workpb.CommitList{}
-	if json.Unmarshal(text, &r) != nil || proto.Unmarshal(r.List, list) != nil {
+	if json.Unmarshal(text, &intent) != nil || proto.Unmarshal(intent.List, list) != nil {
 		return layout{}, nil, processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
 			"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
 	}
-	if strings.ContainsAny(r.Marker, `/\`) { // the marker is used in file names, so it must have no separators
-		return layout{}, nil, f.forged(r.Marker)
+	if strings.ContainsAny(intent.Marker, `/\`) { // the marker is used in file names, so it must have no separators
+		return layout{}, nil, f.forged(intent.Marker)
 	}
 	for _, file := range list.GetFiles() {
 		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isOutput(name) {
@@ -67,15 +67,15 @@ func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, 
 			return layout{}, nil, f.forged(string(name))
 		}
 	}
-	l := layout{path: f.path, job: f.job, mode: r.Mode, marker: r.Marker, pattern: r.Pattern, repair: repair{mayFollow: r.Retriable}, replaceable: r.Replaceable}
-	if m := bookmark.ParseMarker(r.Bookmark); m != nil {
+	l := layout{path: f.path, job: f.job, mode: intent.Mode, marker: intent.Marker, pattern: intent.Pattern, repair: repair{mayFollow: intent.Retriable}, replaceable: intent.Replaceable}
+	if m := bookmark.ParseMarker(intent.Bookmark); m != nil {
 		l.draft = &workpb.BookmarkDraft{Marker: m}
 	}
 	return l, list, nil
 }
 
-func (f *Folder) writeRecord(staging string, list *workpb.CommitList) error {
-	text, err := f.encodeRecord(list)
+func (f *Folder) writeIntent(staging string, list *workpb.CommitList) error {
+	text, err := f.encodeIntent(list)
 	if err != nil {
 		return err
 	}
@@ -91,42 +91,42 @@ func (f *Folder) writeRecord(staging string, list *workpb.CommitList) error {
 	return cmp.Or(f.roots.Rename(path, filepath.Join(staging, source.RecordName)), f.sync(staging))
 }
 
-// readRecord returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
-func (f *Folder) readRecord(staging string) (*Folder, *workpb.CommitList, error) {
+// readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
+func (f *Folder) readIntent(staging string) (*Folder, *workpb.CommitList, error) {
 	from, err := f.roots.Open(filepath.Join(staging, source.RecordName))
 	if err != nil {
 		return nil, nil, err
 	}
 	defer from.Close()
-	text, err := io.ReadAll(io.LimitReader(from, maxRecordBytes))
+	text, err := io.ReadAll(io.LimitReader(from, maxIntentBytes))
 	if err != nil {
 		return nil, nil, err
 	}
-	l, list, err := f.decodeRecord(text, isBelow)
+	l, list, err := f.decodeIntent(text, isBelow)
 	return &Folder{layout: l, roots: f.roots}, list, err
 }
 
-func (f *bucketFolder) writeRecord(ctx context.Context, list *workpb.CommitList) error {
-	text, err := f.encodeRecord(list)
+func (f *bucketFolder) writeIntent(ctx context.Context, list *workpb.CommitList) error {
+	text, err := f.encodeIntent(list)
 	if err != nil {
 		return err
 	}
 	return existingIsNil(f.bucket.Create(ctx, f.staged(source.RecordName), bytes.NewReader(text)))
 }
 
-// readRecord returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
-func (f *bucketFolder) readRecord(ctx context.Context) (_ *bucketCommit, err error) {
-	text, err := f.read(ctx, source.RecordName, maxRecordBytes)
+// readIntent returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
+func (f *bucketFolder) readIntent(ctx context.Context) (_ *bucketCommit, err error) {
+	text, err := f.read(ctx, source.RecordName, maxIntentBytes)
 	if err != nil || text == "" {
 		return nil, cmp.Or(err, fs.ErrNotExist)
 	}
 	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, prefix: f.prefix, resumes: true}}
-	c.layout, c.list, err = f.decodeRecord([]byte(text), func(name string) bool { return name != "" && !hasDots(name) })
+	c.layout, c.list, err = f.decodeIntent([]byte(text), func(name string) bool { return name != "" && !hasDots(name) })
 	return c, err
 }
 
-// emptyRecord ends a commit by overwriting its record with an empty object. It is used when the staging folder
+// emptyIntent ends a commit by overwriting its intent with an empty object. It is used when the staging folder
 // can't be removed, because overwriting needs no permission to delete.
-func (f *bucketFolder) emptyRecord(ctx context.Context) error {
+func (f *bucketFolder) emptyIntent(ctx context.Context) error {
 	return missingIsNil(f.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: f.hidden() + "/" + source.RecordName}))
 }

@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"fmt"
@@ -26,8 +26,8 @@ const (
 
 var query = &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
 
-// ofScan returns the chronicle of a job with one stage.
-func ofScan(width int64) *Chronicle {
+// ofScan returns the history of a job with one stage.
+func ofScan(width int64) *History {
 	return New(&state.Job{
 		Plan:   &workpb.Plan{Stages: []*workpb.StagePlan{{Steps: []*workpb.Step{query}}}},
 		Stages: []*state.Stage{{}, {Width: plan.Position(width), Weight: width}},

@@ -13,11 +13,11 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Halve returns the positions at which to cut a failed batch, in order to isolate the record that makes it fail.
+// Bisect returns the positions at which to cut a failed batch, in order to isolate the record that makes it fail.
 // If the batch contains the given bad record, the cuts lie before and after that record. Otherwise one cut divides
 // the records in half. Positions count from the batch's start. There are no cuts if the records can't be
 // separated.
-func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
+func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
 	var n, first int64               // the number of records, and the position of the first
 	var firsts []place               // the first record of each split except the first split
 	from, to := int64(-1), int64(-1) // the positions of the bad record and of the next record

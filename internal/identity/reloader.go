@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/internal/mtls"
 )
 
-// Keeper holds a process's certificate and CAs. Before each handshake it reloads the files if
+// Reloader holds a process's certificate and CAs. Before each handshake it reloads the files if
 // they have changed. Open connections are not affected. If the new files are invalid, the
-// keeper logs the error and keeps the old certificate.
-type Keeper struct {
+// reloader logs the error and keeps the old certificate.
+type Reloader struct {
 	files Files
 
 	mu     sync.Mutex
@@ -47,73 +47,73 @@ func (s stamps) same(before stamps) bool {
 }
 
 // Open reads and validates the files.
-func Open(f Files) (*Keeper, error) {
+func Open(f Files) (*Reloader, error) {
 	if err := f.Check(); err != nil {
 		return nil, err
 	}
-	k := &Keeper{files: f, log: slog.Default(), stamps: stampsOf(f)}
+	r := &Reloader{files: f, log: slog.Default(), stamps: stampsOf(f)}
 	var err error
-	if k.loaded, err = f.Read(); err != nil {
+	if r.loaded, err = f.Read(); err != nil {
 		return nil, err
 	}
-	return k, nil
+	return r, nil
 }
 
 // LogTo sets the logger for reloads and rejected connections. Until it is called, slog's default logger is used.
 // LogTo also starts the hourly check that warns about the certificate's expiry.
-func (k *Keeper) LogTo(log *slog.Logger) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.log = log
-	k.warnExpiry(time.Now())
+func (r *Reloader) LogTo(log *slog.Logger) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.log = log
+	r.warnExpiry(time.Now())
 }
 
-func (k *Keeper) logger() *slog.Logger {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.log
+func (r *Reloader) logger() *slog.Logger {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.log
 }
 
-// Bans returns the bans that the keeper enforces.
-func (k *Keeper) Bans() *Bans { return &k.bans }
+// Bans returns the bans that the reloader enforces.
+func (r *Reloader) Bans() *Bans { return &r.bans }
 
-// Name returns the common name of the keeper's certificate.
-func (k *Keeper) Name() string { return mtls.PeerOf(k.current().Cert.Leaf).Name }
+// Name returns the common name of the reloader's certificate.
+func (r *Reloader) Name() string { return mtls.PeerOf(r.current().Cert.Leaf).Name }
 
-// Require checks that the keeper's own certificate has a role.
-func (k *Keeper) Require(role Role) error {
-	if own := mtls.PeerOf(k.current().Cert.Leaf); !own.Has(role) {
+// Require checks that the reloader's own certificate has a role.
+func (r *Reloader) Require(role Role) error {
+	if own := mtls.PeerOf(r.current().Cert.Leaf); !own.Has(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace admin certs",
-			k.files.Cert, own.Name, own.DescribeRoles(), role)
+			r.files.Cert, own.Name, own.DescribeRoles(), role)
 	}
 	return nil
 }
 
 // current reloads the files if necessary, and returns their latest valid content.
-func (k *Keeper) current() *mtls.Keys {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.refresh() && k.timer != nil {
-		k.warnExpiry(time.Now())
+func (r *Reloader) current() *mtls.Keys {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.refresh() && r.timer != nil {
+		r.warnExpiry(time.Now())
 	}
-	return k.loaded
+	return r.loaded
 }
 
 // refresh reloads the files if they have changed, and reports whether it loaded new content.
 // The caller holds mu.
-func (k *Keeper) refresh() bool {
-	stamps := stampsOf(k.files)
-	if stamps.same(k.stamps) {
+func (r *Reloader) refresh() bool {
+	stamps := stampsOf(r.files)
+	if stamps.same(r.stamps) {
 		return false
 	}
-	k.stamps = stamps
-	fresh, err := k.files.Read()
+	r.stamps = stamps
+	fresh, err := r.files.Read()
 	if err != nil {
-		k.log.Error("certificate not reloaded: the files do not match", "error", err)
+		r.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
-	k.loaded = fresh
-	k.log.Info("certificate changed", "file", k.files.Cert, "name", fresh.Cert.Leaf.Subject.CommonName, "expires", fresh.Cert.Leaf.NotAfter)
+	r.loaded = fresh
+	r.log.Info("certificate changed", "file", r.files.Cert, "name", fresh.Cert.Leaf.Subject.CommonName, "expires", fresh.Cert.Leaf.NotAfter)
 	return true
 }
 

@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"cmp"
@@ -172,7 +172,7 @@ func (a *Attempt) item(at plan.Time) item {
 
 // Unfinished notes an attempt that has ended without a result. The outcome is nil unless the worker has
 // reported a failure.
-func (c *Chronicle) Unfinished(x Running, o *workpb.Outcome, reason string, at plan.Time) {
+func (c *History) Unfinished(x Running, o *workpb.Outcome, reason string, at plan.Time) {
 	it := x.item(at)
 	if ownsBatch := x.Range.To-x.Range.From == 1 || c.job.Phase.Over(); !ownsBatch || o != nil {
 		it = item{label: label{name: cmp.Or(o.GetInput(), x.input)}, attempts: 1, took: cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began))}
@@ -188,7 +188,7 @@ func (c *Chronicle) Unfinished(x Running, o *workpb.Outcome, reason string, at p
 }
 
 // CallFailed notes the record at which a batch has stopped.
-func (c *Chronicle) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.Stop) {
+func (c *History) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.Stop) {
 	it := item{attempts: 1, err: clip(stop.Failure.GetMessage())}
 	if stop.Call != nil {
 		it = ofCall(stop.Call)
@@ -207,7 +207,7 @@ func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
 }
 
 // itemsSetAside adds a failed item for each dead letter of a batch that was set aside.
-func (c *Chronicle) itemsSetAside(o *workpb.Outcome) {
+func (c *History) itemsSetAside(o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	history := c.stage(r.Stage).histories.take(r, "")
 	for _, bad := range o.Failure.GetBadRecords() {
@@ -220,7 +220,7 @@ func (c *Chronicle) itemsSetAside(o *workpb.Outcome) {
 }
 
 // itemsDone turns the history of a successful batch into finished items.
-func (c *Chronicle) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
+func (c *History) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
 	r, e := plan.RangeOf(o.Range), &c.ended
 	p, history := c.job.StagePlan(r.Stage), c.stage(r.Stage).histories.take(r, worker)
 	fresh := item{stage: r.Stage, worker: worker}

@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"cmp"
@@ -14,7 +14,7 @@ import (
 )
 
 // inheritItems adds the failed items that are in the job's durable state.
-func (c *Chronicle) inheritItems() {
+func (c *History) inheritItems() {
 	j := c.job
 	c.lacksHistory = j.Plan != nil || j.Reopened > 0
 	add := func(records int64, reports []*pb.Failure) {
@@ -45,9 +45,9 @@ func (c *Chronicle) inheritItems() {
 }
 
 // itemTable returns a new message with the job's items.
-func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
+func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	fatal := c.fatalItems()
-	// The job's latest retry failed and was undone. Show the durable state instead of this chronicle, because the
+	// The job's latest retry failed and was undone. Show the durable state instead of this history, because the
 	// records that the retry recovered are set aside again.
 	if c.job.HasEarlierResult() {
 		c, fatal = New(c.job, 0), nil
@@ -85,7 +85,7 @@ func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 }
 
 // fatalItems returns the items that caused the job to fail.
-func (c *Chronicle) fatalItems() (items []item) {
+func (c *History) fatalItems() (items []item) {
 	fault := c.job.Fault
 	r := plan.RangeOf(fault.GetRange())
 	if r.Stage == 0 || r.Stage >= len(c.job.Stages) {
@@ -107,7 +107,7 @@ func (c *Chronicle) fatalItems() (items []item) {
 
 // runningItems returns the items that are being processed, oldest first. The result busy holds the positions of
 // these items, with one set for each stage.
-func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item, busy []cut.Set) {
+func (c *History) runningItems(running []Running, at plan.Time) (items []item, busy []cut.Set) {
 	busy = make([]cut.Set, len(c.job.Stages))
 	for _, x := range running {
 		if !x.HasItems {
@@ -125,7 +125,7 @@ func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item,
 
 // unfinishedItems returns the items that were attempted, and are neither running nor done. It leaves out the item
 // that caused the job to fail.
-func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
+func (c *History) unfinishedItems(busy []cut.Set) (items []item) {
 	fault := plan.RangeOf(c.job.Fault.GetRange())
 	for n, g := range c.job.Stages[:min(len(c.stages), len(c.job.Stages))] {
 		if n == fault.Stage {
@@ -141,7 +141,7 @@ func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
 	return items
 }
 
-func (c *Chronicle) row(it item, state pb.ItemState) *pb.Item {
+func (c *History) row(it item, state pb.ItemState) *pb.Item {
 	switch {
 	case it.file != "" && c.job.Plan.GetFormat() == pb.Format_FORMAT_FILES:
 		// Show the file's name instead of the record. A function's record holds more than just that name.

@@ -1,4 +1,4 @@
-package chronicle
+package history
 
 import (
 	"cmp"
@@ -20,7 +20,7 @@ const maxCells = 400
 const rounding = 1e-9
 
 // MarkBad notes that a range of a scanning stage has bad records.
-func (c *Chronicle) MarkBad(stage int, from, to plan.Position) {
+func (c *History) MarkBad(stage int, from, to plan.Position) {
 	bad := &c.stage(stage).bad
 	// The list is getting long. Widen the range to a whole cell, so that it is more likely to merge with its
 	// neighbours.
@@ -52,7 +52,7 @@ func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32]
 
 // strip returns the cells of the job's progress bar, which shows the scanning stages side by side. Each stage's
 // width is proportional to the size of its input. It returns nil for a stream.
-func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
+func (c *History) strip(running []Running, at plan.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, g := range c.job.Scans() {
 		weight, positions = weight+float64(g.Weight), positions+float64(g.Width)
@@ -84,7 +84,7 @@ func (c *Chronicle) strip(running []Running, at plan.Time) []*pb.StripCell {
 	return s.cells
 }
 
-func (c *Chronicle) drawDone(s section, stage int) {
+func (c *History) drawDone(s section, stage int) {
 	done := c.job.Stages[stage].Done.List
 	for i := 0; i < len(done); i++ {
 		from := done[i].From
@@ -106,7 +106,7 @@ func (s section) drawRunning(x Running, at plan.Time) {
 	}
 }
 
-func (c *Chronicle) drawBad(s section, stage int) {
+func (c *History) drawBad(s section, stage int) {
 	mark := func(from, to plan.Position) {
 		for cell := range s.cover(from, to) {
 			cell.Bad = true
@@ -129,7 +129,7 @@ func (c *Chronicle) drawBad(s section, stage int) {
 
 // drawFiles labels each cell with the name of a file that lies in it. Some cells of a large job get no label,
 // because its plan keeps only some of the names.
-func (c *Chronicle) drawFiles(s section, stage int) {
+func (c *History) drawFiles(s section, stage int) {
 	kept, from := c.job.Plan.Fragments, plan.Position(0)
 	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
 	for _, f := range kept[min(first, len(kept)):min(end, len(kept))] {

@@ -1,10 +1,10 @@
-// Package chronicle records the history of a job: its timeline, the time that each stage took, its errors, and the
+// Package history records the history of a job: its timeline, the time that each stage took, its errors, and the
 // status of its inputs (called items). The package's memory use and its cost per attempt don't depend on the
 // number
 // of batches or workers. The history is only for display: it is not logged, and no decision depends on it.
 //
 // This package is not part of the public API, and makes no compatibility promise.
-package chronicle
+package history
 
 import (
 	"cmp"
@@ -16,15 +16,15 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Chronicle is the history of one job under one leader. The times passed to its methods must not decrease.
-type Chronicle struct {
+// History is the history of one job under one leader. The times passed to its methods must not decrease.
+type History struct {
 	job    *state.Job
 	line   timeline
 	stages []stage // by stage index, up to the last stage that has begun
 	errors errorCounts
 	ended  ended
 
-	// lacksHistory means that the job began before this chronicle was created. See pb.ItemTable.
+	// lacksHistory means that the job began before this history was created. See pb.ItemTable.
 	lacksHistory bool
 }
 
@@ -50,20 +50,20 @@ func (a *Attempt) Begun() bool { return a.row != nil }
 // records don't count toward the rates in the timeline.
 func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counted = records, at }
 
-// New returns a chronicle that starts from the job's durable state. The argument columns is the maximum number of
+// New returns a history that starts from the job's durable state. The argument columns is the maximum number of
 // columns in the timeline.
-func New(j *state.Job, columns int) *Chronicle {
-	c := &Chronicle{job: j, line: timeline{columns: columns}}
+func New(j *state.Job, columns int) *History {
+	c := &History{job: j, line: timeline{columns: columns}}
 	c.errors.inherit(j)
 	c.inheritItems()
 	return c
 }
 
 // Restart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
-func (c *Chronicle) Restart() { c.stages, c.errors, c.ended = nil, nil, ended{} }
+func (c *History) Restart() { c.stages, c.errors, c.ended = nil, nil, ended{} }
 
 // Begin notes that a lease has started to run on a worker, and returns the new attempt.
-func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
+func (c *History) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
 	c.line.advance(at)
 	c.line.busy += slots
 	if s := c.stage(stage); !s.begun {
@@ -73,7 +73,7 @@ func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) 
 }
 
 // Read notes how many records an attempt has read in all.
-func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
+func (c *History) Read(a *Attempt, records int64, at plan.Time) {
 	c.line.advance(at)
 	if records -= a.earlier; records > a.records {
 		c.line.spread(float64(records-a.records), a.counted)
@@ -83,7 +83,7 @@ func (c *Chronicle) Read(a *Attempt, records int64, at plan.Time) {
 
 // Stream notes a stream's status report. For a stream, the timeline shows the size and duration of epochs instead
 // of batches.
-func (c *Chronicle) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
+func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 	c.line.advance(at)
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
 	a.counted = at
@@ -93,24 +93,24 @@ func (c *Chronicle) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 }
 
 // Want notes how many slots the job wants from now on.
-func (c *Chronicle) Want(slots int, at plan.Time) {
+func (c *History) Want(slots int, at plan.Time) {
 	c.line.advance(at)
 	c.line.gauges.wanted = float32(slots)
 }
 
 // End notes the end of an attempt.
-func (c *Chronicle) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
+func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 	c.line.advance(at)
 	c.line.busy -= a.slots
 	r := a.row.current()
 	r.running--
-	c.line.paint(r, a, how)
+	c.line.drawAttempt(r, a, how)
 	s := c.stage(a.stage)
 	s.slotTime, s.last = s.slotTime+at.Sub(a.began)*time.Duration(a.slots), at
 }
 
 // Done notes the outcome of a batch that the ledger has accepted.
-func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
+func (c *History) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
 		c.errors.setAside(bad, reasonsOf(o.Failure), at)
@@ -132,17 +132,17 @@ func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) 
 
 // Failed counts a failed attempt or call. If the failure has no error message, Failed uses fallback as the
 // message.
-func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
+func (c *History) Failed(f *pb.Failure, fallback string, at plan.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
 
 // Retried counts the retried calls of an attempt. All of them are counted under the attempt's latest error.
-func (c *Chronicle) Retried(o *workpb.Outcome, at plan.Time) {
+func (c *History) Retried(o *workpb.Outcome, at plan.Time) {
 	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
 }
 
 // MostFailures returns the most frequent error of attempts and calls, and how often it occurred.
-func (c *Chronicle) MostFailures() (message string, failures int64) {
+func (c *History) MostFailures() (message string, failures int64) {
 	for _, e := range c.errors {
 		if e.failures > failures {
 			message, failures = e.message, e.failures
@@ -162,9 +162,9 @@ type Running struct {
 }
 
 // Detail returns a new message with the job's progress strip, stages, timeline, items and errors. It doesn't
-// change the chronicle. The argument wanted is the number of slots that the job wants now. The argument skew is
+// change the history. The argument wanted is the number of slots that the job wants now. The argument skew is
 // added to the ledger's times to get wall-clock times.
-func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
+func (c *History) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {
 		d.Strip, d.Stages, d.StageCount = c.strip(running, at), c.stageStats(running, at), uint32(len(p.Stages))

@@ -29,7 +29,7 @@ func (s *lockedObjects) Delete(ctx context.Context, name string) error {
 	return errors.Join(ctx.Err(), s.Store.Delete(ctx, name))
 }
 
-func TestADeletionGoesOnAfterALockedObject(t *testing.T) {
+func TestADeletionContinuesAfterALockedObject(t *testing.T) {
 	s := &lockedObjects{Store: store.NewMemory()}
 	if err := s.Create(t.Context(), "other", strings.NewReader("")); err != nil {
 		t.Fatal(err)

@@ -277,7 +277,7 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	}
 }
 
-// detach ends a session. If the worker was draining and has no leases, it has left for good. Otherwise the leader
+// detach ends a session. If the worker was draining and has no leases, it has left permanently. Otherwise the leader
 // probes the worker's address to learn whether its process is still alive.
 func (l *leader) detach(s *session) {
 	if l.sessions[s.worker] != s {
@@ -288,7 +288,7 @@ func (l *leader) detach(s *session) {
 	gone := s.left && v.Running+v.Waiting == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
-	// The worker has left for good, so report its port as closed without probing it.
+	// The worker has left permanently, so report its port as closed without probing it.
 	if gone {
 		l.step(ledger.WorkerPortClosed{Worker: s.worker, Session: s.number})
 	} else {

@@ -161,18 +161,18 @@ func TestAContinuedFunctionIsToldThatItsStateIsGone(t *testing.T) {
 	s.add()
 	p := s.spawn("sh", append([]string{"-c", `exec "$0" "$@" > out.json 2> said`, millrace}, args...)...)
 	s.waitForLines("out.json", 1)
-	if s.stop(p, syscall.SIGINT); strings.Contains(s.read("said"), "anew") {
+	if s.stop(p, syscall.SIGINT); strings.Contains(s.read("said"), "starts over") {
 		t.Errorf("the first run said %s", s.read("said"))
 	}
 	p = s.spawn(millrace, append(args, "--events=events")...)
-	s.waitForLog(p, "f.py:Count starts anew")
+	s.waitForLog(p, "f.py:Count starts over")
 	s.stop(p, syscall.SIGINT)
 	s.wantNote(note.StateLost)
 
 	for _, continues := range []bool{false, true} {
 		s.add()
 		got := s.run("run", "-q", "--incremental", "--key", "i", "-j", "1", "--python", "f.py:Count", "p/in/a.csv")
-		if got.status != 0 || strings.Contains(got.stderr, "starts anew") != continues {
+		if got.status != 0 || strings.Contains(got.stderr, "starts over") != continues {
 			t.Errorf("an incremental run: %+v", got)
 		}
 	}

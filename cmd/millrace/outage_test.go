@@ -105,13 +105,13 @@ func TestStreamsOutlastAnOutage(t *testing.T) {
 	await(".out", "12\n14\n")
 	t.Logf("all streams were past the poison record %.1f s after the outage", time.Since(began).Seconds())
 	await(".out", want)
-	await(".err", "the stream goes on")
+	await(".err", "the stream continues")
 	for name := range steps {
 		if got := w.read(name + ".out"); got != want {
 			t.Errorf("%s wrote %d bytes, want %d", name, len(got), len(want))
 		}
 	}
-	w.eventually("the log says that it goes on", func() bool { return strings.Contains(w.run("logs", job).stdout, "the stream goes on") })
+	w.eventually("the log says that it continues", func() bool { return strings.Contains(w.run("logs", job).stdout, "the stream continues") })
 	all := fmt.Sprintf("n,once\n%d,%[1]d\n", sent-1)
 	w.eventually("the folder has each record once", func() bool {
 		return w.run("run", "SELECT count(*) n, count(DISTINCT line) once FROM input", "out").stdout == all

@@ -65,7 +65,7 @@ func (l *Ledger) awaitRoom(batch *batch) {
 	}
 	switch {
 	case l.cfg.InProcessWorker:
-		l.failForRoom(batch, FailedForGood)
+		l.failForRoom(batch, FailedPermanently)
 	case l.now >= failsAt:
 		l.failForRoom(batch, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))
 	default:

@@ -67,7 +67,7 @@ type hostRecord struct {
 	// failed counts the batches whose first failure was on this host, since the stage last raised a doubt about
 	// it.
 	failed int
-	// unrepeated is true if a batch has failed for good on this host, and has not failed on any other host.
+	// unrepeated is true if a batch has failed permanently on this host, and has not failed on any other host.
 	unrepeated bool
 }
 

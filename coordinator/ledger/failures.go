@@ -205,7 +205,7 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 func (l *Ledger) decide(batch *batch, class plan.Class, spends bool) {
 	switch row := failures[class]; {
 	case row.ends:
-		l.failJobBy(batch, FailedForGood)
+		l.failJobBy(batch, FailedPermanently)
 	case class == plan.ClassNoRoom && batch.usedUp():
 		l.failForRoom(batch, noSecondAttempt)
 	case class == plan.ClassNoRoom && isOfSharedDisk(batch.noRoom.failure):
@@ -317,9 +317,9 @@ func (l *Ledger) excludeFromBatch(batch *batch, x exclusion) {
 	}
 }
 
-// FailedForGood is the reason given for a job that has failed with a permanent error. It is short because the
+// FailedPermanently is the reason given for a job that has failed with a permanent error. It is short because the
 // worker's error has the full explanation.
-const FailedForGood = "a batch failed for good"
+const FailedPermanently = "a batch failed permanently"
 
 const overBudget = ", and the job has used up its retry budget"
 
@@ -512,7 +512,7 @@ func (l *Ledger) hasCandidate(batch *batch, away bool) bool {
 // failWithoutWorker fails a job because no worker can run one of its batches.
 func (l *Ledger) failWithoutWorker(batch *batch) {
 	if l.cfg.InProcessWorker {
-		l.failJobBy(batch, FailedForGood)
+		l.failJobBy(batch, FailedPermanently)
 		return
 	}
 	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(batch)))

@@ -45,7 +45,7 @@ func (l *Ledger) lastRunFailed(batch *batch, worker *workers.Worker, e attemptEr
 		l.totals.countFailure(e.class)
 		l.doubtHost(batch, worker, plan.ClassRetryable)
 		batch.lastErr = e
-		l.failJobBy(batch, FailedForGood)
+		l.failJobBy(batch, FailedPermanently)
 	}
 	l.requeue(batch.stage.job)
 }

@@ -88,7 +88,7 @@ const (
 	batchDelayed
 	// The batch has no attempt left. It waits to see whether other batches succeed, which would rule out an outage.
 	batchSuspect
-	// The batch has failed for good. It fails the job only if the job's LIMIT turns out to need it.
+	// The batch has failed permanently. It fails the job only if the job's LIMIT turns out to need it.
 	batchParked
 	// The batch has left stage.batches. Timers and duplicate leases may still point to it.
 	batchDropped

@@ -115,7 +115,7 @@ func outcomeClass(c plan.Class) pb.OutcomeClass {
 }
 
 // failure describes why a job failed. The message is the ledger's reason, followed by the worker's error. If the
-// ledger's reason is FailedForGood, it is left out, because it adds no information.
+// ledger's reason is FailedPermanently, it is left out, because it adds no information.
 func failure(v *facts.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if v.Detail != nil {
@@ -127,7 +127,7 @@ func failure(v *facts.Fault) *pb.Failure {
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")
 	case f.GetMessage() == "":
 		f.Message = v.Reason
-	case v.Reason != "" && v.Reason != ledger.FailedForGood:
+	case v.Reason != "" && v.Reason != ledger.FailedPermanently:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
 	if f.Notes = slices.Concat(v.Causes, f.Notes); len(f.Notes) == 0 {

@@ -218,7 +218,7 @@ func (a *app) checkDefinition(h *recordpb.Header) error {
 		if !jobflags.IsJobFile(before.Path) {
 			return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
 		}
-		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s goes on as it was: give new limits as flags; other changes need a new job\n", path, id)
+		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s continues as it was: give new limits as flags; other changes need a new job\n", path, id)
 	}
 	return nil
 }
@@ -255,7 +255,7 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	if err := a.checkDefinition(retry.Receipt); err != nil {
 		return err
 	}
-	if goesOn := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); goesOn && retry.Wait && retry.Receipt != nil {
+	if continues := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); continues && retry.Wait && retry.Receipt != nil {
 		if err := o.report.restore(receipt); err != nil {
 			return err
 		}

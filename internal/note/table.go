@@ -115,7 +115,7 @@ var (
 		"$output also has the rows of other keys, which an overwrite would delete: choose another $1; or to build all of them again, "+
 			"first remove the output, and then give each job a new --key", otherOutput)
 	OutputWasRemoved = row("output_was_removed", Notice,
-		"$output no longer has the marker of the bookmark $bookmark, so this run starts from nothing; if the earlier output is gone for good, $1 frees that bookmark",
+		"$output no longer has the marker of the bookmark $bookmark, so this run starts from nothing; if the earlier output is permanently gone, $1 frees that bookmark",
 		run("rm", "$bookmark"))
 	RecordsWait   = row("records_wait", Hint, "an earlier run has set records aside: $1 runs them again", run("retry", "$job"))
 	TopicBookmark = row("topic_bookmark", Error,
@@ -212,7 +212,7 @@ var (
 	StreamInput = row("stream_input", Notice, "$time UTC: $message")
 	StreamWaits = row("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. "+
 		"A record is set aside if it still fails after another call has succeeded (with $1, at once). The last error: $error", setBy("retries", "0", "retries", "0"))
-	StreamGoesOn  = row("stream_goes_on", Notice, "$time UTC: the stream goes on, after waiting for $duration")
+	StreamGoesOn  = row("stream_goes_on", Notice, "$time UTC: the stream continues, after waiting for $duration")
 	StreamUnsaved = row("stream_unsaved", Notice,
 		"the stream can't write a checkpoint while a step after groups or DISTINCT waits, so its next run may repeat up to 20 s of results")
 	StreamTimeless = row("stream_timeless", Notice,
@@ -226,7 +226,7 @@ var (
 		"the update has other windows, and the output keeps its rows, so old and new windows may overlap and count records twice: to keep them apart, "+
 			"give the new query another $1", otherOutput)
 	StateLost = row("state_lost", Warning,
-		"$function starts anew: values that it has kept from earlier records are not saved; keep totals in a query with GROUP BY, or in a database")
+		"$function starts over: values that it has kept from earlier records are not saved; keep totals in a query with GROUP BY, or in a database")
 )
 
 // The notes about topics as input.
@@ -472,7 +472,7 @@ var (
 		"the key \"$key\" belongs to job $job, which was incomplete and is not kept any more: check its output, and choose another $1 to run all of it again",
 		choose(option("key", "")))
 	StaleRetry = row("stale_retry", Error,
-		"job $job can't go on: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job; "+
+		"job $job can't continue: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job; "+
 			"if it lacks rows that you need, run those as a new job",
 		run("get", "$later"))
 	BookmarkBusy = row("bookmark_busy", Error,

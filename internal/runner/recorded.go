@@ -224,7 +224,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	h := c.header
 	if h.Folder != "" && !sharesFolder(c.spec) && sink.HasStaging(ctx, h.Folder) {
 		for _, id := range c.store.ClearOutput(ctx, h, c.failsAnyway(ctx)) {
-			c.hintf("starting anew: the unfinished job %s had the same output folder, and can't be retried any more", id)
+			c.hintf("starting over: the unfinished job %s had the same output folder, and can't be retried any more", id)
 		}
 	}
 	h.Durable = c.local.isDurable()

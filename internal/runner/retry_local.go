@@ -166,7 +166,7 @@ func (c *recording) adopt(o *Reopened) error {
 		return nil
 	}
 	if !o.record.RanIn(".") {
-		c.hintf("job %s goes on in %s", c.header.Job.GetId(), c.header.WorkDir)
+		c.hintf("job %s continues in %s", c.header.Job.GetId(), c.header.WorkDir)
 	}
 	if err := changeDirectory(c.header.WorkDir); err != nil {
 		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
@@ -240,7 +240,7 @@ func (c *recording) restart(ctx context.Context, changed []string) error {
 	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
 		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
 	}
-	c.notef("starting anew: %s", haveChanged(changed))
+	c.notef("starting over: %s", haveChanged(changed))
 	return c.erase(ctx)
 }
 

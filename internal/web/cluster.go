@@ -157,7 +157,7 @@ func (c *Cluster) readOutput(ctx context.Context, id string, complete bool) (_ [
 			return append(end.entries, remark("the output can't be read: %v", err)), api.CodeOf(err) == api.Forbidden
 		}
 		if pages >= maxLogPages || bytes >= maxLogBytes {
-			return append(end.entries, remark("the output goes on; millrace logs %s prints all of it", id)), true
+			return append(end.entries, remark("the output continues; millrace logs %s prints all of it", id)), true
 		}
 		pages, bytes = pages+1, bytes+proto.Size(logPage)
 		for _, entry := range withoutOwnKeys(logPage).GetEntries() {

@@ -1836,7 +1836,7 @@ type SessionResponse struct {
 	// With `drain`: the grace period, after which running leases are returned. Default: the worker's
 	// setting.
 	DrainWithin *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_within,json=drainWithin,proto3" json:"drain_within,omitempty"`
-	// Jobs that have ended for good. The worker can delete all their state.
+	// Jobs that have ended permanently. The worker can delete all their state.
 	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
 	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
 	// and keeps their contexts and uncommitted output files until ended_jobs names them.

@@ -1,4 +1,4 @@
-"""A call that has stopped says how it goes on, and that advice repeats no finished call."""
+"""A call that has stopped says how it continues, and that advice repeats no finished call."""
 
 import os
 import re

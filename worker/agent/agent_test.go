@@ -260,7 +260,7 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	}
 	b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: told.GetFence()}}, Revokes: []*workpb.Revoke{{Fence: running.GetGrants()[0].GetFence()}}}
 	if ended := hear(t, b, outcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_CANCELLED {
-		t.Errorf("a lease that goes on, and is revoked, ends as %v", ended)
+		t.Errorf("a lease that continues, and is revoked, ends as %v", ended)
 	}
 	b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
 	b.ends <- rpc.Errorf(api.Unavailable, "the coordinator stops")

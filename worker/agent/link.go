@@ -271,7 +271,7 @@ func (a *Agent) broken(l *link, err error) {
 		switch log := a.log.With("session", uint64(l.number), "error", message); why {
 		case session.Refused:
 			log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)
-		case session.RefusedForGood:
+		case session.RefusedPermanently:
 			log.Warn("the coordinator refuses the worker; exiting")
 		default:
 			log.Info("no session")
@@ -287,7 +287,7 @@ func whyBroken(err *api.Error) session.Break {
 	case err.Code == api.NotLeader && err.Leader != "":
 		return session.Elsewhere
 	case err.Code == api.Invalid, err.Code == api.Forbidden:
-		return session.RefusedForGood
+		return session.RefusedPermanently
 	case err.Code == api.Conflict:
 		return session.Refused
 	}

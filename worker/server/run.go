@@ -25,7 +25,7 @@ const (
 var errLeft = errors.New("the worker has left")
 
 // Run runs the worker, and may be called once. It returns nil after a drain, and an error if a
-// coordinator refuses the worker for good. If ctx ends, Run stops everything at once and returns
+// coordinator refuses the worker permanently. If ctx ends, Run stops everything at once and returns
 // the context's cause.
 func (s *Server) Run(parent context.Context) error {
 	defer runtime.KeepAlive(s.config.ballast())

@@ -24,8 +24,8 @@ const (
 	Elsewhere
 	// Refused is a refusal that may be temporary. For example, another worker with the same name may exit.
 	Refused
-	// RefusedForGood is a permanent refusal.
-	RefusedForGood
+	// RefusedPermanently is a permanent refusal.
+	RefusedPermanently
 )
 
 // Led reports that a leader was elected for a term. If the worker's last session had an earlier term, the worker

@@ -111,7 +111,7 @@ func (m *Machine) broken(e Broken) {
 		l.refusedSince = m.now
 	case e.Why == Refused:
 		l.givenUp = m.now.Sub(l.refusedSince) >= max(l.lease, GiveUpAfter)
-	case e.Why == RefusedForGood:
+	case e.Why == RefusedPermanently:
 		l.givenUp = true
 	}
 }

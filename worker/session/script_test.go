@@ -107,7 +107,7 @@ func eventOf(t *testing.T, m *Machine, words []string) Event {
 }
 
 // breaks holds the word that scripts use for each value of Break.
-var breaks = []string{Lost: "broken", Elsewhere: "elsewhere", Refused: "refused", RefusedForGood: "refused-for-good"}
+var breaks = []string{Lost: "broken", Elsewhere: "elsewhere", Refused: "refused", RefusedPermanently: "refused-permanently"}
 
 // responseOf parses a message from the coordinator, given as words of the form name=value.
 func responseOf(t *testing.T, words []string) Response {

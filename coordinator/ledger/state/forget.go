@@ -6,7 +6,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// ForgetBatches ends a job for good, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a
+// ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a
 // logged fact, so such a job may appear only in the last snapshot of a stopped coordinator.
 func (job *Job) ForgetBatches(keepsResult bool) {
 	job.Resumable = false

@@ -49,6 +49,6 @@ type CutOff struct {
 
 // String returns a note for the job's user.
 func (c CutOff) String() string {
-	return fmt.Sprintf("%s lost to workers that left, after running for up to %v; if that goes on, %s",
+	return fmt.Sprintf("%s lost to workers that left, after running for up to %v; if that continues, %s",
 		Count(c.Attempts, "attempt was", "attempts were"), Shown(c.Longest), longBatchAdvice)
 }

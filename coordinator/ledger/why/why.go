@@ -25,7 +25,7 @@ const (
 	Gathering             // a new leader waits for N workers that may be running the job
 	Limit                 // the job is at its limit of N leases
 	Quota                 // the user is at the quota of N slots
-	Delay                 // the job's data is not old enough yet
+	Delay                 // the job's delay has not ended
 	Alike                 // N batches failed with the error in Name, so the circuit breaker is open
 	NoRoom                // the disk in Name is full; if For is set, the job fails after that time
 	Backoff               // N batches wait for a retry
@@ -120,7 +120,7 @@ func (r Reason) String() string {
 	case Quota:
 		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Name, r.N)
 	case Delay:
-		return fmt.Sprintf("the data is not old enough: the delay ends in %v", Shown(r.For))
+		return fmt.Sprintf("the job's delay has not ended: it ends in %v", Shown(r.For))
 	case Backoff:
 		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", Count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
 		if r.Name == "" {

@@ -99,7 +99,7 @@ type (
 	Stalled struct{ Err error }
 	// Resumed means that the store works again, after Stalled or Damaged.
 	Resumed struct{}
-	// Skipped names a damaged snapshot. The machine goes on with an older one, or with the entries.
+	// Skipped names a damaged snapshot. The machine continues with an older one, or with the entries.
 	Skipped struct{ Err error }
 	// Damaged names a damaged or missing object. The machine can't read further, and can't lead, until the object
 	// is repaired or a newer snapshot covers it.

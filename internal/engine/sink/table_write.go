@@ -72,7 +72,7 @@ func (e *epochs) unlogged(ctx context.Context, files []*workpb.OutputFile) ([]*w
 		return files, nil
 	}
 	_, err := e.entriesUnlessFenced(ctx)
-	return nil, cmp.Or(err, error(processor.Fatal("%s in %s lacks the stream's last commits to the table: put that folder back, or start the stream anew with --overwrite",
+	return nil, cmp.Or(err, error(processor.Fatal("%s in %s lacks the stream's last commits to the table: put that folder back, or start the stream over with --overwrite",
 		e.output.progressName(), e.output.path)))
 }
 

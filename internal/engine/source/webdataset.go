@@ -149,8 +149,8 @@ func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment,
 		if s.key != "" && key != s.key {
 			if s.end(); err == io.EOF || s.rows >= rowsPerBatch || s.batchBytes >= sampleBatchBytes {
 				batch := s.builder.NewRecordBatch()
-				goesOn := yield(at, batch)
-				if batch.Release(); !goesOn {
+				continues := yield(at, batch)
+				if batch.Release(); !continues {
 					return nil
 				}
 				at, s.rows, s.batchBytes = at+int64(s.rows), 0, 0

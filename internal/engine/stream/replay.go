@@ -150,7 +150,7 @@ func (l *lease) replayEpoch() error {
 func (k *keeper) skipGone(missing sources.Positions) error {
 	for name, at := range missing {
 		if !k.skips(name) {
-			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, k.Positions[name], at)
+			return fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) continues without it", name, k.Positions[name], at)
 		}
 		k.Positions[name] = at
 	}

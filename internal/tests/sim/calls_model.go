@@ -93,7 +93,7 @@ func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
 	for i, t := range j.stages {
 		lacksRuns := bad > 0 && t.complete() && j.plan.Stages[i].Runs.GetCombined()
 		if lacksRuns && job.Phase != state.PhaseFailed {
-			b.fail("job %d goes on without %d runs of stage %d", job.ID, bad, i+1)
+			b.fail("job %d continues without %d runs of stage %d", job.ID, bad, i+1)
 		}
 	}
 }

@@ -514,7 +514,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	switch {
 	case job.Fault.Detail.GetMessage() == "gone":
 		return false
-	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedForGood:
+	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedPermanently:
 		return j.streamed(stage) || j.before != nil
 	case j.overlong && job.Fault.Class == plan.ClassFatal:
 		return true

@@ -34,7 +34,7 @@ def parse(record):
 	}
 }
 
-func TestAProcessGoesOnAfterAnException(t *testing.T) {
+func TestAProcessContinuesAfterAnException(t *testing.T) {
 	f := module(t, `
 calls = 0
 def parse(record):

@@ -53,7 +53,7 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 			// An Iceberg table needs no such check, because its columns keep their IDs when they change.
 			if !t.isIceberg() && !isWrittenFor(footer, columns) {
 				return processor.Fatal("another writer has changed the columns of the table %s, so it can't take the rows that wait in %s: "+
-					"restore the columns, or start anew with --overwrite", t.name, file.GetName())
+					"restore the columns, or start over with --overwrite", t.name, file.GetName())
 			}
 			described[i] = &lake.File{
 				Path: location.Join(folder, file.GetName()), Size: file.GetBytes(), Rows: footer.GetNumRows(),

@@ -75,7 +75,7 @@ func (f *following) gives(want ...string) {
 		for _, p := range f.buffer.Take(1<<20, time.Now(), nil) {
 			got = append(got, strings.Fields(string(p.Text))...)
 			if isAfterHole := f.at[p.Fragment] == 0 && p.From == f.hole; f.at[p.Fragment] != p.From && !isAfterHole {
-				f.Errorf("%s goes on at %d, and had come to %d", p.Fragment, p.From, f.at[p.Fragment])
+				f.Errorf("%s continues at %d, and had come to %d", p.Fragment, p.From, f.at[p.Fragment])
 			}
 			f.at[p.Fragment] = p.To
 		}

@@ -7,10 +7,10 @@
 // are durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them from the
 // workers.
 //
-// Each open stage has one role, such as planning, a stream or a commit; role.go lists the roles.
+// Each open stage has one role, such as planning, a stream or a commit; stage_roles.go lists the roles.
 //
-// To follow a failing batch, read the function outcome, then the functions fail and decide in failures.go, and
-// then bad.go. For a crashed worker, read crash.go.
+// To follow a failing batch, read the function outcome, then the functions fail and decide in fail_policy.go, and
+// then fail_bad_records.go. For a crashed worker, read fail_crash.go.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 //
@@ -35,7 +35,7 @@
 //	│                                                                               │
 //	└─────────────────────────────── its lease ends ────────────────────────────────┘
 //
-// The picture shows the usual transitions. The variable transitions in task.go lists all legal transitions, and
+// The picture shows the usual transitions. The variable transitions in batch.go lists all legal transitions, and
 // batch.enter panics on any other.
 //
 // The phase is independent of the batch's kind. A batch that searches for a bad record goes through
@@ -71,66 +71,66 @@
 //
 // # Where each rule is
 //
-//   - May this batch run on this worker? fit in fit.go.
-//   - Why is this job waiting? Explain in explain.go.
-//   - Why is this job slow? signs in internal/slow/signs.go, waitOf in reasons.go.
-//   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in endings.go.
+//   - May this batch run on this worker? fit in lease_fit.go.
+//   - Why is this job waiting? Explain in view_explain.go.
+//   - Why is this job slow? signs in internal/slow/signs.go, waitOf in view_slow_reasons.go.
+//   - When does a lease start and end? grant in lease_grant.go, adopt in worker_sessions.go, end in lease_endings.go.
 //   - How large is the next batch? End in cut/late.go.
 //   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
-//   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in calls.go.
-//   - What does a program's failed run mean for its job? failedAsRun, runsFault, stopsEarly in runs.go.
-//   - When does a running batch lose its later records? returnRecords in release.go.
-//   - When does a retry wait without a slot? mayPostpone, postpone in postpone.go.
-//   - When does a LIMIT stop the calls? callsForLimit, enoughAt in calls.go.
-//   - Which records count as repeated? withRepeats in calls.go.
-//   - Which leases share a slot? needsNoSlot, grantSlotSharers in guests.go.
-//   - When does a stream lose its slot? preemptsStream in keepers.go.
-//   - When does a stream get an executor? lacksExecutor, fairTurns in executors.go.
+//   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in stage_calls.go.
+//   - What does a program's failed run mean for its job? failedAsRun, runsFault, stopsEarly in fail_program_runs.go.
+//   - When does a running batch lose its later records? returnRecords in lease_return_records.go.
+//   - When does a retry wait without a slot? mayPostpone, postpone in fail_postpone.go.
+//   - When does a LIMIT stop the calls? callsForLimit, enoughAt in stage_calls.go.
+//   - Which records count as repeated? withRepeats in stage_calls.go.
+//   - Which leases share a slot? needsNoSlot, grantSlotSharers in lease_slot_sharing.go.
+//   - When does a stream lose its slot? preemptsStream in stream_keepers.go.
+//   - When does a stream get an executor? lacksExecutor, fairTurns in stream_executors.go.
 //   - Which positions does a stage over records have? countRecords in state/graph.go.
-//   - When may a step with a rate make its next call? permit in rate.go.
-//   - Which leases count against a concurrency? countedLeases in limits.go.
-//   - Does a worker have the cores and GPUs for a batch? room.go.
-//   - Which job keeps its loaded processes? chooseWarm in warm.go.
+//   - When may a step with a rate make its next call? permit in job_rate_limits.go.
+//   - Which leases count against a concurrency? countedLeases in job_limits.go.
+//   - Does a worker have the cores and GPUs for a batch? worker_cores_gpus.go.
+//   - Which job keeps its loaded processes? chooseWarm in worker_idle_processes.go.
 //   - How many batches does an exchange get? batches in cut/partitions.go.
-//   - Which stages run at the same time? Open in state/open.go, chooseOf in stages.go.
-//   - When does a stage of a pipeline wait for the next one? feedable, queueSize in pipeline.go.
-//   - Which worker gets the next batch of a model? wouldLoadAgain in hosts.go.
-//   - When does a failure in a pipeline end its job? failAt in failing.go.
-//   - Which outputs does a batch read? inputs in reads.go.
-//   - When are a stage's outputs deleted? dropOutputs in state/graph.go, deleteDropped in reads.go.
-//   - Which user and job get the next slot? servedBefore in shares.go.
-//   - Which jobs does a worker look at? acquireGroup in groups.go, turns in shares.go.
-//   - How many batches does a job want to run at once? leasesWanted in wanted.go.
-//   - How many workers should a pool have? place in placement.go, newWorker in pools.go.
-//   - Does a batch end before its worker's allocation? canFinish in until.go.
+//   - Which stages run at the same time? Open in state/open.go, chooseOf in stage_open.go.
+//   - When does a stage of a pipeline wait for the next one? feedable, queueSize in stage_pipeline.go.
+//   - Which worker gets the next batch of a model? wouldLoadAgain in worker_warm_wait.go.
+//   - When does a failure in a pipeline end its job? failAt in fail_pipeline.go.
+//   - Which outputs does a batch read? inputs in stage_inputs.go.
+//   - When are a stage's outputs deleted? dropOutputs in state/graph.go, deleteDropped in stage_inputs.go.
+//   - Which user and job get the next slot? servedBefore in lease_fair_shares.go.
+//   - Which jobs does a worker look at? acquireGroup in worker_groups.go, turns in lease_fair_shares.go.
+//   - How many batches does a job want to run at once? leasesWanted in pool_slots_wanted.go.
+//   - How many workers should a pool have? place in pool_placement.go, newWorker in pool.go.
+//   - Does a batch end before its worker's allocation? canFinish in worker_time_left.go.
 //   - Which worker is served first? Demand in workers/demand.go.
-//   - When is a batch preempted? mustYield in preempt.go.
-//   - When is a slow stage cut again for idle slots? recut in recut.go.
-//   - Which decisions ignore the time on a network link? ownTime in link.go.
-//   - How long may an attempt take? timeout in timeout.go.
-//   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
-//   - When does a batch wait for another host? doubtHost, awaitedDoubt in doubts.go.
-//   - Which hosts does a pool avoid? list in badhosts.go.
-//   - How long does a job wait for a full disk? awaitRoom in disks.go.
-//   - Is a failed batch retried, bisected or set aside? decide in failures.go, giveUp in bad.go.
-//   - Which batches run alone after a crash, and when does the job fail? isolate in crash.go.
-//   - May a batch run twice? runsOnce in norerun.go, speculates in race.go.
+//   - When is a batch preempted? mustYield in lease_preemption.go.
+//   - When is a slow stage cut again for idle slots? recut in stage_recut.go.
+//   - Which decisions ignore the time on a network link? ownTime in lease_link_time.go.
+//   - How long may an attempt take? timeout in lease_time_limit.go.
+//   - Does a failure cost a retry, or exclude the worker? failures in fail_policy.go.
+//   - When does a batch wait for another host? doubtHost, awaitedDoubt in fail_doubts.go.
+//   - Which hosts does a pool avoid? list in fail_bad_hosts.go.
+//   - How long does a job wait for a full disk? awaitRoom in fail_full_disk.go.
+//   - Is a failed batch retried, bisected or set aside? decide in fail_policy.go, giveUp in fail_bad_records.go.
+//   - Which batches run alone after a crash, and when does the job fail? isolate in fail_crash.go.
+//   - May a batch run twice? runsOnce in fail_no_rerun.go, speculates in lease_speculation.go.
 //   - Which stages does a retry of dead letters run? retryFrom in state/reopen.go.
 //   - Can the retry of an incremental job add its rows? canAdd in state/bookmark.go.
-//   - Which job of a bookmark runs, and which is dropped? conflictingJob, takeOverBookmark in bookmarks.go.
-//   - Does a failed retry keep its finished calls? suspends in jobs.go.
-//   - May a batch without retries have run under an earlier leader? settleStarts in norerun.go.
-//   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.
+//   - Which job of a bookmark runs, and which is dropped? conflictingJob, takeOverBookmark in job_bookmarks.go.
+//   - Does a failed retry keep its finished calls? suspends in job_lifecycle.go.
+//   - May a batch without retries have run under an earlier leader? settleStarts in fail_no_rerun.go.
+//   - Can a failed job continue, and from where? resumable in job_lifecycle.go, reopen in state/reopen.go.
 //   - May a job start again with wider types? MayRestart in state/restart.go.
 //   - May an output stay on its worker? MayHold in state/holders.go.
-//   - When is such an output lost? holdersUnreachable in holders.go.
+//   - When is such an output lost? holdersUnreachable in stage_holders.go.
 //   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.
 //   - Does this outcome count? WhyObsolete in state/ranges.go.
 //   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.
-//   - How long is a job's timeline kept? keepHistory in detail.go.
-//   - When does an ended job expire? expires in readers.go.
-//   - How long is a failed stream kept? AwaitsRetry in state/reopen.go, dropContinued in bookmarks.go.
-//   - Which keys are forgotten at the limit? pruneKeys in keys.go.
+//   - How long is a job's timeline kept? keepHistory in view_history.go.
+//   - When does an ended job expire? expires in job_readers.go.
+//   - How long is a failed stream kept? AwaitsRetry in state/reopen.go, dropContinued in job_bookmarks.go.
+//   - Which keys are forgotten at the limit? pruneKeys in job_keys.go.
 //   - Which time does a new leader start from? startTime in clock.go.
 //   - Which state do clients see? PublicState in state/reopen.go.
 //   - Does a retry add to its output, or replace it? Repair in state/reopen.go.

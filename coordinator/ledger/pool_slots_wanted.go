@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// This file computes how many leases a job wants at once. placement.go converts that number into a number of
+// This file computes how many leases a job wants at once. pool_placement.go converts that number into a number of
 // workers.
 
 const (

@@ -17,7 +17,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/filelist"
@@ -116,7 +115,6 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
-	services.RegisterService(&flight.Desc, &flightService{c: c})
 	remote.Register(services, c.config.Store, c.permitObject, c.checkReader)
 	healthpb.RegisterHealthServer(services, c.health)
 	reflection.Register(publicServices{services})

@@ -6,14 +6,12 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/csv"
-	"errors"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
@@ -102,7 +100,7 @@ func (f *resultFile) takeRecords(frame []byte) error {
 	case kept == nil:
 		return err
 	}
-	head, body, err := flight.IPC(kept)
+	head, body, err := ipcMessage(kept)
 	if err != nil {
 		return rpc.Errorf(api.Internal, "%v", err)
 	}
@@ -115,7 +113,7 @@ func (f *resultFile) close() (err error) {
 	case f.out.at.Outputs == 0:
 		err = f.out.add(f.header, f.empty)
 	case f.records:
-		err = f.out.add(flight.EndOfStream)
+		err = f.out.add(endOfStream)
 	}
 	if err != nil || len(f.out.waiting) == 0 {
 		return err
@@ -181,7 +179,7 @@ func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 	if s.inside = frame != nil; !isSchema {
 		return frame, nil
 	}
-	columns, schema := flight.CutColumns(frame)
+	columns, schema := cutColumns(frame)
 	sum, shown := sha256.Sum256(columns), protocol.Clip(string(columns), protocol.MaxReasonBytes)
 	switch {
 	case len(s.sum) == 0:
@@ -192,71 +190,4 @@ func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 	}
 	return nil, rpc.Errorf(api.Conflict, "can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns",
 		cmp.Or(s.first, "…"), shown)
-}
-
-// flightService serves results by Arrow Flight.
-type flightService struct{ c *Coordinator }
-
-// Info returns the schema and size of a job's result.
-func (s *flightService) Info(ctx context.Context, name string) (flight.Info, error) {
-	l, id, err := s.c.jobOf(ctx, name, toTake)
-	if err != nil {
-		return flight.Info{}, err
-	}
-	first := &records{name: name, pass: func([]byte) error { return errEnough }}
-	if err := l.readRecords(ctx, id, first); first.schema == nil {
-		return flight.Info{}, err
-	}
-	view, err := ask(ctx, l, func() (*pb.Job, error) { return l.view(id) })
-	return flight.Info{Schema: first.schema, Ticket: name, Records: view.GetStats().GetCounters().GetRecordsOut(), Bytes: view.GetResultBytes()}, err
-}
-
-// errEnough stops the read of a result as soon as its schema has been read.
-var errEnough = errors.New("enough was read")
-
-// Get streams the records of a job's result.
-func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) error) error {
-	l, id, err := s.c.jobOf(ctx, name, toTake)
-	if err != nil {
-		return err
-	}
-	return l.readRecords(ctx, id, &records{name: name, pass: func(frame []byte) error { return pass(bytes.Clone(frame)) }})
-}
-
-func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) error {
-	if err := l.read(ctx, id, nil, to); err != nil || to.schema != nil {
-		return err
-	}
-	if to.schema = flight.SchemaFrame(to.empty); to.schema == nil {
-		return rpc.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
-	}
-	return to.pass(to.schema)
-}
-
-// records is a resultWriter that sends a result as Arrow Flight messages.
-type records struct {
-	name   string
-	pass   func(frame []byte) error
-	schema []byte
-	empty  []byte // the file to send if no batch has an output (Plan.empty_result)
-	joined oneSchema
-}
-
-func (r *records) begin(h *resultInfo) error {
-	if !h.records {
-		return rpc.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
-	}
-	r.empty = h.empty
-	return nil
-}
-
-func (r *records) take(frame []byte) error {
-	frame, err := r.joined.filter(frame)
-	if frame == nil {
-		return err
-	}
-	if r.schema == nil {
-		r.schema = bytes.Clone(frame)
-	}
-	return r.pass(frame)
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -14,15 +13,12 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/flight"
-	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -374,10 +370,14 @@ func TestStalledReaderBlocksNoOtherCall(t *testing.T) {
 	})
 }
 
-// flightData encodes an Arrow Flight message, as workers do.
-func flightData(header, body string) []byte {
-	m := raw.Append(nil, 2, []byte(header))
-	return raw.Append(m, 1000, []byte(body))
+// appendField appends a field that holds bytes to an encoded message.
+func appendField(message []byte, number protowire.Number, value string) []byte {
+	return protowire.AppendString(protowire.AppendTag(message, number, protowire.BytesType), value)
+}
+
+// recordFrame encodes a frame of records, as workers do.
+func recordFrame(header, body string) []byte {
+	return appendField(appendField(nil, 2, header), 1000, body)
 }
 
 // recordsJob runs a job whose outputs each have a schema and one record batch.
@@ -392,7 +392,7 @@ func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 	for i, l := range f.grants(len(schemas)) {
 		o := outcome(l, "x")
 		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
-		o.Output.Data = output.Append(output.Append(output.Append(nil, append(raw.Append(nil, 3, []byte(schemas[i])), flightData(schemas[i], "")...)), flightData(fmt.Sprint("batch ", i), "12345678")))
+		o.Output.Data = output.Append(output.Append(output.Append(nil, append(appendField(nil, 3, schemas[i]), recordFrame(schemas[i], "")...)), recordFrame(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
@@ -422,25 +422,6 @@ func TestRecordsAreSentAsOneIPCStream(t *testing.T) {
 	})
 }
 
-// flightGet reads a result with Arrow Flight's DoGet.
-func (w *world) flightGet(id string) (frames []string, err error) {
-	client := []grpc.CallOption{grpc.ForceCodecV2(raw.Codec())}
-	stream, err := w.conn.NewStream(w.ctx, &grpc.StreamDesc{ServerStreams: true}, flight.DoGet, client...)
-	w.must(err)
-	ticket := raw.Message(raw.Append(nil, 1, []byte(id)))
-	w.must(stream.SendMsg(&ticket))
-	w.must(stream.CloseSend())
-	for {
-		var m raw.Message
-		if err := stream.RecvMsg(&m); errors.Is(err, io.EOF) {
-			return frames, nil
-		} else if err != nil {
-			return frames, err
-		}
-		frames = append(frames, string(m))
-	}
-}
-
 // compressed returns an output of compressed frames.
 func (w *world) compressed(frames ...[]byte) []byte {
 	to := output.Writer{Compress: true}
@@ -462,7 +443,7 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 		f.credit(2)
 		f.plan(p)
 		body := strings.Repeat("12345678", 20_000)
-		schema, batch := flightData("schema", ""), flightData("batch", body)
+		schema, batch := recordFrame("schema", ""), recordFrame("batch", body)
 		data, o := w.compressed(schema, batch), outcome(f.grant(), "x")
 		name := output.Name(o.GetRange(), o.GetFence())
 		w.must(s.Create(w.ctx, name, bytes.NewReader(data)))
@@ -475,65 +456,11 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 		if got := w.read(job.GetId()); got != ipc("schema", "")+ipc("batch", body)+ipcEnd {
 			t.Errorf("got another result, of %d bytes", len(got))
 		}
-		if got, err := w.flightGet(job.GetId()); err != nil || !slices.Equal(got, []string{string(schema), string(batch)}) {
-			t.Errorf("Flight returns %d other messages, %v", len(got), err)
-		}
 		s.Flip(name, lastPiece, storetest.Always)
-		if got, err := w.flightGet(job.GetId()); err == nil || !strings.Contains(err.Error(), name) || len(got) > 1 {
-			t.Errorf("Flight returns %d messages of a damaged output, %v", len(got), err)
+		chunks, err := w.chunks(job.GetId(), nil)
+		if got := joinChunks(chunks); err == nil || !strings.Contains(err.Error(), name) || !strings.HasPrefix(ipc("schema", ""), got) {
+			t.Errorf("got %d bytes of a damaged output, %v", len(got), err)
 		}
 		w.wantFindings("a damaged output", name)
-	})
-}
-
-func TestResultsByArrowFlight(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f := w.attach("w1", 1)
-		job := w.recordsJob(f, "schema", "schema")
-		got, err := w.flightGet(job.GetId())
-		want := []string{string(flightData("schema", "")), string(flightData("batch 0", "12345678")), string(flightData("batch 1", "12345678"))}
-		if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-			t.Errorf("got %q, %v, want %q", got, err, want)
-		}
-
-		descriptor := raw.Message(raw.Append(protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), 1), 3, []byte(job.GetId())))
-		var info raw.Message
-		w.must(w.conn.Invoke(w.ctx, flight.GetFlightInfo, &descriptor, &info, grpc.ForceCodecV2(raw.Codec())))
-		schema, _ := raw.Field(info, 1)
-		endpoint, _ := raw.Field(info, 3)
-		ticket, _ := raw.Field(endpoint, 1)
-		if name, _ := raw.Field(ticket, 1); string(schema) != ipc("schema", "") || string(name) != job.GetId() {
-			t.Errorf("GetFlightInfo returned the schema %q and the ticket %q", schema, name)
-		}
-
-		got, err = w.flightGet(w.recordsJob(f, "schema", "another").GetId())
-		if w.wantError("outputs with different schemas", err, api.Conflict); len(got) != 2 {
-			t.Errorf("got %d frames before the error, want 2", len(got))
-		}
-		text := w.runJob(f, 1, func(int64) string { return "text" })
-		_, err = w.flightGet(text.GetId())
-		if e := w.wantError("a text result", err, api.Invalid); !strings.Contains(e.Message, "millrace result "+text.GetId()) {
-			t.Errorf("got %q, want advice to use millrace result", e.Message)
-		}
-		_, err = w.flightGet("nonsense")
-		w.wantError("an unknown job", err, api.NotFound)
-	})
-}
-
-func TestFlightSendsTheSchemaOfAResultWithoutOutputs(t *testing.T) {
-	inWorld(t, Config{}, func(w *world) {
-		f := w.attach("w1", 1)
-		job, err := w.client.Submit(w.ctx, spec(), "")
-		w.must(err)
-		p := planOf(1)
-		p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
-		p.EmptyResult = []byte(ipc("a schema", "") + ipcEnd)
-		f.credit(2)
-		f.plan(p)
-		f.report(outcome(f.grants(1)[0], ""))
-		got, err := w.flightGet(job.GetId())
-		if want := string(raw.Append(nil, 2, []byte("a schema"))); err != nil || len(got) != 1 || got[0] != want {
-			t.Errorf("got %q, %v, want %q", got, err, want)
-		}
 	})
 }

@@ -86,8 +86,7 @@ type JobServiceClient interface {
 	// different Arrow columns for different batches.
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
-	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
-	// once, while the job produces it.
+	// done. Any other result can be read once, while the job produces it.
 	//
 	// A job doesn't expire while a call reads its result, dead letters or logs, nor for 15 minutes
 	// afterwards, so that the reader can resume. Readers delay the expiry by at most 24 hours.
@@ -403,8 +402,7 @@ type JobServiceServer interface {
 	// different Arrow columns for different batches.
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
-	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
-	// once, while the job produces it.
+	// done. Any other result can be read once, while the job produces it.
 	//
 	// A job doesn't expire while a call reads its result, dead letters or logs, nor for 15 minutes
 	// afterwards, so that the reader can resume. Readers delay the expiry by at most 24 hours.

@@ -67,26 +67,6 @@ func TestPythonSubmits(t *testing.T) {
 	c.want(got, 1, "", "none.txt")
 }
 
-func TestPythonReadsResults(t *testing.T) {
-	needSQL(t)
-	needPython(t, "pyarrow.flight")
-	var rows strings.Builder
-	for i := range 1000 {
-		fmt.Fprintf(&rows, "%d,%d\n", i, i*i)
-	}
-	w := parallel(t, map[string]string{"a.csv": "n,square\n" + rows.String(), "b.csv": "n,square\n" + rows.String()})
-	c := w.newCluster(2)
-	id := c.begin("--sql", "SELECT n, square FROM input", "--batch", "1/4", "*.csv")
-	want := "2000 ['n', 'square']\n{'n': 0, 'square': 0}\n{'n': 1, 'square': 1}\n{'n': 2, 'square': 4}\n"
-	c.done(c.python("", "result.py", c.server(), id), want)
-	none := c.begin("--sql", "SELECT n FROM input WHERE n < 0", "*.csv")
-	c.done(c.python("", "result.py", c.server(), none), "0 ['n']\n")
-	failed := c.begin("--sql", "SELECT error('no ' || n) AS e FROM input", "--retries", "0", "*.csv")
-	if got := c.python("", "result.py", c.server(), failed); got.status != 1 || !strings.Contains(got.stderr, "no 0") {
-		t.Errorf("a failed job: %+v", got)
-	}
-}
-
 func TestOtherClientsReadWholeResults(t *testing.T) {
 	needSQL(t)
 	needPython(t, "grpc_tools, pyarrow, polars")
@@ -142,7 +122,7 @@ func (c *cluster) curl(args ...string) outcome {
 func TestGrpcurl(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "one two\nthree\n"})
 	c := w.newCluster(1)
-	services := "arrow.flight.protocol.FlightService\ngrpc.health.v1.Health\ngrpc.reflection.v1.ServerReflection\ngrpc.reflection.v1alpha.ServerReflection\n" +
+	services := "grpc.health.v1.Health\ngrpc.reflection.v1.ServerReflection\ngrpc.reflection.v1alpha.ServerReflection\n" +
 		"millrace.v1.FleetService\nmillrace.v1.IdentityService\nmillrace.v1.InspectService\nmillrace.v1.JobService\n"
 	c.done(c.curl("-plaintext", c.server(), "list"), services)
 	spec := fmt.Sprintf(`{"spec": {"source": {"files": [%q]}, "stages": [{"command": "wc -w"}]}, "key": "nightly"}`, w.path("*.txt"))

@@ -7,7 +7,6 @@ import (
 	reflectionalphapb "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/internal/identity"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -22,7 +21,6 @@ var roles = table(
 	service{workpb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{workpb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{pb.IdentityService_ServiceDesc, []identity.Role{identity.Newcomer, identity.Client, identity.Operator, identity.Worker}},
-	service{flight.Desc, users},
 	service{healthpb.Health_ServiceDesc, all},
 	service{reflectionpb.ServerReflection_ServiceDesc, users},
 	service{reflectionalphapb.ServerReflection_ServiceDesc, users},

@@ -32,11 +32,6 @@ func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 	return nil, false
 }
 
-// Append appends a field that holds bytes to an encoded message.
-func Append(message []byte, number protowire.Number, value []byte) []byte {
-	return protowire.AppendBytes(protowire.AppendTag(message, number, protowire.BytesType), value)
-}
-
 // Message is an encoded message. Don't change it after passing it to gRPC.
 type Message []byte
 

@@ -23,9 +23,6 @@ func TestField(t *testing.T) {
 	for cut := range m { // a truncated message must not cause a panic or an endless loop
 		Field(m[:cut], 99)
 	}
-	if got, _ := Field(Append(m, 99, []byte("more")), 99); string(got) != "more" {
-		t.Errorf("appended field: got %q, want %q", got, "more")
-	}
 }
 
 func TestCodec(t *testing.T) {

@@ -33,12 +33,10 @@ const (
 	ActivityKind_ACTIVITY_KIND_UNSPECIFIED ActivityKind = 0
 	// The client copies standard input or pipes to temporary files.
 	ActivityKind_ACTIVITY_KIND_READING_PIPES ActivityKind = 1
-	// The client waits for an earlier job whose result is an input, and copies that result.
-	ActivityKind_ACTIVITY_KIND_READING_RESULT ActivityKind = 2
 	// The client sends the job's files to the coordinator.
-	ActivityKind_ACTIVITY_KIND_UPLOADING ActivityKind = 3
+	ActivityKind_ACTIVITY_KIND_UPLOADING ActivityKind = 2
 	// The client was interrupted, and waits for the cancelled job to end.
-	ActivityKind_ACTIVITY_KIND_CANCELLING ActivityKind = 4
+	ActivityKind_ACTIVITY_KIND_CANCELLING ActivityKind = 3
 )
 
 // Enum value maps for ActivityKind.
@@ -46,16 +44,14 @@ var (
 	ActivityKind_name = map[int32]string{
 		0: "ACTIVITY_KIND_UNSPECIFIED",
 		1: "ACTIVITY_KIND_READING_PIPES",
-		2: "ACTIVITY_KIND_READING_RESULT",
-		3: "ACTIVITY_KIND_UPLOADING",
-		4: "ACTIVITY_KIND_CANCELLING",
+		2: "ACTIVITY_KIND_UPLOADING",
+		3: "ACTIVITY_KIND_CANCELLING",
 	}
 	ActivityKind_value = map[string]int32{
-		"ACTIVITY_KIND_UNSPECIFIED":    0,
-		"ACTIVITY_KIND_READING_PIPES":  1,
-		"ACTIVITY_KIND_READING_RESULT": 2,
-		"ACTIVITY_KIND_UPLOADING":      3,
-		"ACTIVITY_KIND_CANCELLING":     4,
+		"ACTIVITY_KIND_UNSPECIFIED":   0,
+		"ACTIVITY_KIND_READING_PIPES": 1,
+		"ACTIVITY_KIND_UPLOADING":     2,
+		"ACTIVITY_KIND_CANCELLING":    3,
 	}
 )
 
@@ -770,13 +766,12 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\x03R\tsucceeded\x12\x16\n" +
 	"\x06folder\x18\x03 \x01(\tR\x06folder\x12\x14\n" +
-	"\x05whole\x18\x04 \x01(\bR\x05whole*\xab\x01\n" +
+	"\x05whole\x18\x04 \x01(\bR\x05whole*\x89\x01\n" +
 	"\fActivityKind\x12\x1d\n" +
 	"\x19ACTIVITY_KIND_UNSPECIFIED\x10\x00\x12\x1f\n" +
-	"\x1bACTIVITY_KIND_READING_PIPES\x10\x01\x12 \n" +
-	"\x1cACTIVITY_KIND_READING_RESULT\x10\x02\x12\x1b\n" +
-	"\x17ACTIVITY_KIND_UPLOADING\x10\x03\x12\x1c\n" +
-	"\x18ACTIVITY_KIND_CANCELLING\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x1bACTIVITY_KIND_READING_PIPES\x10\x01\x12\x1b\n" +
+	"\x17ACTIVITY_KIND_UPLOADING\x10\x02\x12\x1c\n" +
+	"\x18ACTIVITY_KIND_CANCELLING\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_events_proto_rawDescOnce sync.Once

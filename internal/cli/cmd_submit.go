@@ -44,10 +44,7 @@ Use --upload if the workers can't see your files. It copies the input and the
 tables to the coordinator's store, along with files that the command names by a
 relative path and local modules that a Python file imports. --upload-file adds
 other files, such as a model. Up to 1 MiB of text or JSON lines on standard
-input is sent even without --upload.
-
-An input or a table can be job:ID, the result of an earlier job. The command
-waits for that job, reads its result, and uploads it.`
+input is sent even without --upload.`
 
 const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \

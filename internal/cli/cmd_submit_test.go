@@ -275,7 +275,6 @@ func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	needSQL(t)
 	c := newWorld(t, map[string]string{"a.csv": "x\n1\n"}).cluster()
 	c.worker("w1")
-	earlier := "job:" + c.submit("--sql", "FROM input", "a.csv")
 	fromPipe := func(stdin string, args ...string) func(key string) outcome {
 		return func(key string) outcome {
 			return c.askWith(stdin, append([]string{"submit", "--key", key}, args...)...)
@@ -283,8 +282,7 @@ func TestKeyIsIdempotentWithCopiedInputs(t *testing.T) {
 	}
 	upload := []string{"--upload", "--format", "csv", "--sql", "FROM input", "-"}
 	for key, submit := range map[string]func(string) outcome{
-		"input": fromPipe("", "--sql", "FROM input", earlier),
-		"table": fromPipe("", "--sql", "FROM input SEMI JOIN t USING (x)", "--table", "t="+earlier, "a.csv"),
+		"table": fromPipe("x\n1\n", "--upload", "--sql", "FROM input WHERE x::VARCHAR IN (SELECT line FROM t)", "--table", "t=/dev/stdin", "a.csv"),
 		"pipe":  fromPipe("x\n1\n", upload...),
 		"file": func(key string) outcome {
 			file, err := os.Open(filepath.Join(c.dir, "a.csv"))

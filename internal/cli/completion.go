@@ -56,7 +56,7 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	var source nameSource
 	switch name := strings.Trim(first, "[…]"); {
 	case name == "ID":
-		source = jobIDs("", jobFilters[cmd.Name()])
+		source = jobIDs(jobFilters[cmd.Name()])
 	case cmd.Name() == "unban":
 		source = ofCluster(bannedNames)
 	case name == "NAME", name == "NAME|HOST":
@@ -67,8 +67,6 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 		switch {
 		case source != nil && (len(args) == 0 || repeats):
 			return a.completeNames(cmd, source, args, typed)
-		case cmd.Name() == submitName && strings.HasPrefix(typed, jobspec.ResultPrefix):
-			return a.completeNames(cmd, jobIDs(jobspec.ResultPrefix, (*pb.Job).GetKept), args, typed)
 		case arguments == "", source != nil && !takesFiles:
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
@@ -110,15 +108,15 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 	return source(ctx, p)
 }
 
-// jobIDs returns a nameSource that lists job IDs, newest first. Each ID starts with the given prefix.
+// jobIDs returns a nameSource that lists job IDs, newest first.
 // The given filter selects the jobs; a nil filter selects all jobs.
-func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
+func jobIDs(filter func(*pb.Job) bool) nameSource {
 	return func(ctx context.Context, p *places) (ids []cobra.Completion, err error) {
 		// Ignore errors, because a partial list, such as only the local jobs, is still useful.
 		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true})
 		for _, job := range jobs {
 			if filter == nil || filter(job) {
-				ids = append(ids, described(prefix+job.GetId(), view.JobState(job)+" "+job.GetName()))
+				ids = append(ids, described(job.GetId(), view.JobState(job)+" "+job.GetName()))
 			}
 		}
 		return ids, nil

@@ -35,7 +35,6 @@ func TestJobsAndWorkersComplete(t *testing.T) {
 	doneLine, liveLine := done+"\tdone count", live+"\tpaused new?"
 	want := map[string]string{
 		"cancel ": liveLine, "resume ": liveLine, "rm ": doneLine, "get " + done: doneLine, "dead drop " + live + " ": doneLine,
-		"submit job:" + done: "job:" + doneLine,
 	}
 	for _, command := range []string{"get", "get --watch", "result", "logs", "get --explain", "replay", "update", "dead list", "dead show", "dead export"} {
 		want[command+" "] = liveLine + "\n" + doneLine

@@ -98,7 +98,6 @@ func TestEventsEndWithTheError(t *testing.T) {
 		{"run broken.yaml", "INVALID", "stages"},
 		{"run --command cat a.txt --no-such-flag", "INVALID", "unknown flag"},
 		{"run --command cat a.txt --stats o.txt", "INVALID", "o.txt already exists"},
-		{"run --command cat job:x", "INVALID", "use millrace submit"},
 		{"run --command cat a.txt -o o.txt", "CONFLICT", "add --overwrite"},
 		{"submit --server 127.0.0.1:1 --command cat a.txt", "UNAVAILABLE", "no coordinator answers"},
 		{"get --watch", "INVALID", "which job?"},

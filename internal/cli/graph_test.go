@@ -201,27 +201,3 @@ func pageRank(links [][]string) map[string]float64 {
 	}
 	return ranks
 }
-
-func TestResultsOfEarlierJobs(t *testing.T) {
-	longtest.Skip(t)
-	needSQL(t)
-	c := newWorld(t, graphFiles).cluster()
-	c.worker("w")
-	c.write("job.yaml", `
-source: {files: [a.csv, b.csv]}
-stages:
-  - sql: SELECT k, sum(n)::DECIMAL(9,1) AS n FROM input GROUP BY k
-  - repeat: {max_rounds: 2, stages: [{sql: "SELECT k, (2 * n)::DECIMAL(9,1) AS n FROM input"}]}`)
-	sums, lines := "job:"+c.submit("job.yaml", "--partitions", "2"), "job:"+c.submit("--command", "tr a-z A-Z", "words.txt")
-	c.want(c.ask("submit", "--wait", "--table", "names=names.csv", "--sql", "SELECT name, n, typeof(n) = 'DOUBLE' AS d FROM input JOIN names USING (k) ORDER BY n", sums),
-		0, "name,n,d\nBo,8.0,false\nAnn,16.0,false\n")
-	c.want(c.ask("submit", "--wait", "--table", "sums="+sums, "--sql", "SELECT sum(n) AS n FROM input JOIN sums USING (k)", "names.csv"), 0, "n\n24.0\n")
-	c.want(c.ask("submit", "--wait", "--table", "sums="+sums, "--sql", "SELECT count(*) AS n FROM sums"), 0, "n\n3\n")
-	typed := "job:" + c.submit("--sql", "SELECT to_days(n * 5) AS i, n::HUGEINT AS h, 'a'::ENUM('b', 'a') AS e FROM input", "a.csv")
-	c.want(c.ask("submit", "--wait", "--sql", "SELECT DISTINCT typeof(i) AS i, typeof(h) AS h, typeof(e) AS e FROM input", typed), 0, "i,h,e\nINTERVAL,HUGEINT,\"ENUM('b', 'a')\"\n")
-	c.want(c.ask("submit", "--wait", "--command", "cat", lines), 0, "A,B\nC\n")
-	c.want(c.ask("submit", "--command", "cat", "job:"+c.submit("--retries", "0", "--command", "false", "words.txt")), 1, "", "has no result", "failed")
-	c.want(c.ask("submit", "--command", "cat", "job:"+c.submit("--command", "cat", "words.txt", "-o", "out")), 1, "", "keeps no result")
-	c.want(c.ask("submit", "--command", "cat", lines, "words.txt"), 2, "", "add --upload")
-	c.want(c.run("", "run", "--command", "cat", lines), 2, "", "use millrace submit")
-}

@@ -42,7 +42,7 @@ var flagHabits = []habit{
 	{"j jobs", "slots", ""},
 	{"mem memory mem-per-cpu", "max-memory", ""},
 	{"array", "command", "give the values after the command, as in --command 'PROGRAM {}' ::: $(seq 1 10)"},
-	{"dependency after depends-on", "upload", "run millrace wait ID && millrace submit …; or give job:ID as the input, to read that job's result"},
+	{"dependency after depends-on", "upload", "run millrace wait ID && millrace submit …"},
 	{"job-name J", "name", ""},
 	{"cpus-per-task", "cpus", ""},
 	{"time time-limit", "deadline", "use --deadline for the whole job, or --timeout for each run or call"},

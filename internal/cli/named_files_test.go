@@ -92,7 +92,6 @@ func TestQueriesNameFiles(t *testing.T) {
 func TestMistakesInTables(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
 	needSQL(t)
-	w.wantHelp("--table NAME=job:k3x9a-7", "--sql", "FROM 'job:k3x9a-7'")
 	w.wantHelp("there is no table", "--sql", "FROM orders")
 	w.wantHelp("iceberg_snapshots is not supported", "--sql", "FROM iceberg_snapshots('t')")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")

@@ -259,8 +259,6 @@ func (s *barStatus) headline() string {
 		return "reading standard input: " + view.Size(s.activity.GetBytesDone()) + " (if it never ends, add --follow)"
 	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_PIPES:
 		return "reading " + inputs + ": " + view.Size(s.activity.GetBytesDone())
-	case kind == pb.ActivityKind_ACTIVITY_KIND_READING_RESULT:
-		return "waiting for the result of " + inputs
 	case s.cancelling:
 		return "cancelling"
 	case kind == pb.ActivityKind_ACTIVITY_KIND_UPLOADING || s.job.GetUploading():

@@ -76,14 +76,6 @@ func PublicColumns(columns []*workpb.Column) (public []*pb.Column) {
 	return public
 }
 
-// ColumnsOf returns the columns of a result, in the engine's representation.
-func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
-	for _, c := range header.GetColumns() {
-		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
-	}
-	return columns
-}
-
 // Prefixes of messages. The code that displays a message may omit its prefix if the layout already makes the
 // meaning clear.
 const (

@@ -25,9 +25,9 @@ func checkIncremental(spec *pb.JobSpec) error {
 		return nil
 	}
 	pipes := pipeInputs(spec)
-	isCopied := func(name string) bool { return pipes[name] != "" || jobspec.IsResult(name) }
-	if ReadsStdin(spec) || slices.ContainsFunc(spec.GetSource().GetFiles(), isCopied) {
-		return invalid("--incremental can't tell what is new in standard input, a pipe or another job's result: name files, a folder, a pattern or a topic")
+	isPipe := func(name string) bool { return pipes[name] != "" }
+	if ReadsStdin(spec) || slices.ContainsFunc(spec.GetSource().GetFiles(), isPipe) {
+		return invalid("--incremental can't tell what is new in standard input or a pipe: name files, a folder, a pattern or a topic")
 	}
 	return nil
 }

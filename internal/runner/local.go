@@ -138,9 +138,6 @@ func checkStore(spec *pb.JobSpec, local Local) error {
 // checkLocal returns an error if a job needs something that this process lacks, such as SQL or a Go
 // function. A cluster would wait for a suitable worker to join, but a local run would wait forever.
 func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
-	if results := resultInputs(spec); len(results) > 0 {
-		return invalid("%s is the result of a job on a cluster: use millrace submit, or write ./%[1]s for a file of that name", results[0])
-	}
 	for _, stage := range jobspec.Stages(spec) {
 		switch p := stage.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:

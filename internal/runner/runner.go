@@ -73,8 +73,8 @@ type run struct {
 	Options
 	client *api.Client
 	spec   *pb.JobSpec // nil in Follow and Retry, whose job was submitted earlier
-	// copies maps the path of a temporary copy to the input name that the user gave. Pipes and the
-	// results of earlier jobs are copied to files before the job reads them.
+	// copies maps the path of a temporary copy to the input name that the user gave. Pipes are
+	// copied to files before the job reads them.
 	copies  map[string]string
 	started time.Time
 	summary *pb.Summary            // the content of the final event, filled in as the call proceeds

@@ -88,17 +88,14 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	if err := makePathsAbsolute(r.spec); err != nil {
 		return err
 	}
-	if !s.Upload && len(s.Tables)+len(resultInputs(r.spec))+len(attachments(r.spec)) == 0 {
+	if !s.Upload && len(s.Tables)+len(attachments(r.spec)) == 0 {
 		return r.submitToCluster(ctx, s, nil)
 	}
 	return temp.With(func(folder string) error {
 		if err := r.copyPipes(ctx, folder); err != nil {
 			return err
 		}
-		toUpload, err := r.copyResults(ctx, folder)
-		if err != nil {
-			return err
-		}
+		toUpload := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 		for _, name := range s.Tables {
 			if toUpload.Tables[name] = r.spec.GetTables()[name]; toUpload.Tables[name] == "" {
 				return invalid("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
@@ -151,23 +148,13 @@ func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOptio
 	return err
 }
 
-// checkClusterInputs returns an error if the job has an input that can't reach a cluster's workers. It
-// checks pipes and the results of earlier jobs. The parameter upload says whether the user passed
-// --upload.
+// checkClusterInputs returns an error if the job reads a pipe that can't reach a cluster's workers. The
+// parameter upload says whether the user passed --upload.
 func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	isStream := spec.GetFollow() != nil
 	for pipe := range pipeInputs(spec) {
 		if !upload || isStream {
 			return invalid("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
-		}
-	}
-	if results := resultInputs(spec); len(results) > 0 && isStream {
-		return invalid("a stream can't read %s: save the result to a file with millrace result, and name that file", results[0])
-	}
-	files := spec.GetSource().GetFiles()
-	for _, file := range files {
-		if !upload && jobspec.IsResult(file) != jobspec.IsResult(files[0]) {
-			return invalid("the input has both files and the result of a job: add --upload to upload the files too, or make the result a table")
 		}
 	}
 	return nil

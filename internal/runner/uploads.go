@@ -34,7 +34,7 @@ const (
 )
 
 // submitWithUploads submits the job and uploads the given files. If the upload fails, the job is
-// cancelled. The given folder holds the temporary copies of pipes and earlier results.
+// cancelled. The given folder holds the temporary copies of pipes.
 func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
 	declared := files
 	if s.Key != "" {
@@ -101,7 +101,7 @@ func uploadBytes(files []*pb.Upload) (total int64) {
 // r.spec to use these paths.
 //
 // The coordinator accepts a repeated idempotency key only for an identical submission. But the temporary
-// copy of a pipe or of an earlier result has a random path and a new modification time in every run. So
+// copy of a pipe has a random path and a new modification time in every run. So
 // each copy is listed without a time, and under a path made from the hash of its content.
 func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
 	declared := slices.Clone(files)

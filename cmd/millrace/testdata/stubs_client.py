@@ -72,9 +72,6 @@ program = {
 check(program, "ARROW", {"w": list("abcd")}, source={"records": list("abcd")}, batches=4)
 refused("different columns", program, source={"records": ["a2", "b2", "c2", "d2"]})
 
-refused("only the command line", {"sql": "FROM input"}, source={"files": ["job:k3x9a-1"]})
-refused("only the command line", {"sql": "FROM input, t"}, tables={"t": "job:k3x9a-1"})
-refused("only the command line", {"sql": "FROM input, 'job:k3x9a-1'"})
 refused("sets the job's sink", {"sql": "COPY (FROM input) TO 'out.csv'"})
 refused("python_options.module", {"python": os.path.abspath(__file__) + ":run"})
 refused("command_options.shell", {"command": "echo a | wc -l"})

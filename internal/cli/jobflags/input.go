@@ -16,22 +16,18 @@ import (
 )
 
 // checkQueryInputs checks the tables that a job's queries read. It returns an error if a query reads `input` but
-// the job has none, or if a query names another job's result. If a query reads a pipe, it adds the pipe to
-// spec.Tables. The queries are parsed only if their text mentions such a table.
+// the job has none. If a query reads a pipe, it adds the pipe to spec.Tables. The queries are parsed
+// only if their text mentions such a table.
 func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 	if catalog.Mentions(spec, jobspec.IsInputName) && catalog.LacksInput(ctx, spec) {
 		return catalog.ErrNoInput
 	}
 	isPipe := func(path string) bool { return path == runner.StdinName || strings.HasPrefix(path, "/dev/fd/") }
-	if !catalog.Mentions(spec, func(text string) bool { return jobspec.IsResult(text) || isPipe(text) }) {
+	if !catalog.Mentions(spec, isPipe) {
 		return nil
 	}
 	for _, t := range catalog.Tables(ctx, spec)[len(spec.GetTables()):] {
 		for _, path := range t.GetSource().GetFiles() {
-			if jobspec.IsResult(path) {
-				return fmt.Errorf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
-					"or add --table NAME=%[1]s and write FROM NAME", path)
-			}
 			// Declare the pipe as a table of the job, so that its content is copied to a file first.
 			if isPipe(path) {
 				if spec.Tables == nil {

@@ -306,9 +306,6 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if entry == "" {
 		return nil, false, Problemf(`"": the path is empty`)
 	}
-	if jobspec.IsResult(entry) {
-		return nil, false, Problemf("%s: only the command line fetches an earlier job's result, as the input or a table", entry)
-	}
 	if err := checkPlace(place, w.roots); err != nil {
 		return nil, false, outside(place, err)
 	}

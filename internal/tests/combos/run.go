@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	queries "github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -122,7 +121,15 @@ func (o *output) read(ctx context.Context, client *api.Client, id string) error 
 		return err
 	}
 	defer result.Close()
-	o.format, o.columns = result.Header().GetFormat(), protocol.ColumnsOf(result.Header())
+	o.format, o.columns = result.Header().GetFormat(), columnsOfResult(result.Header())
 	o.data, err = io.ReadAll(result)
 	return err
+}
+
+// columnsOfResult returns the columns of a result, in the engine's representation.
+func columnsOfResult(header *pb.ResultHeader) (columns []*workpb.Column) {
+	for _, c := range header.GetColumns() {
+		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
+	}
+	return columns
 }

@@ -386,7 +386,7 @@ func (x *Waiting) GetReasons() []string {
 	return nil
 }
 
-// Summary is the outcome of a command that runs or follows a job. --stats and --json write it too.
+// Summary is the outcome of a command that runs or follows a job. --json prints it too.
 type Summary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's last known status. It is absent if the job was refused, and has not ended if the

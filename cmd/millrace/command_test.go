@@ -74,13 +74,17 @@ func TestCommandsThatFail(t *testing.T) {
 func TestCommandsAreTriedAgain(t *testing.T) {
 	const flaky = `cat; echo x >>tries; test $(wc -l <tries) -ge 3`
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
-	w.done(w.run("run", "--retries", "3", "--shell", "--command", flaky, "--stats", "stats.json", "a.txt"), "a\n", "2 retries")
-	if s := w.stats("stats.json").GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
+	w.done(w.run("run", "--retries", "3", "--shell", "--command", flaky, "a.txt"), "a\n", "2 retries")
+	w.write("tries", "")
+	got := w.run("run", "--retries", "3", "--shell", "--command", flaky, "--json", "a.txt")
+	w.done(got, "a\n")
+	if s := w.summary(got.stderr).GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
 		t.Errorf("%+v", s)
 	}
 	w.write("tries", "")
-	w.fails(w.run("run", "--shell", "--command", flaky, "--retries", "1", "--stats", "stats.json", "a.txt"), "exited with status 1")
-	if s := w.stats("stats.json").GetJob().GetStats(); s.GetRetries() != 1 {
+	got = w.run("run", "--shell", "--command", flaky, "--retries", "1", "--json", "a.txt")
+	w.fails(got, "exited with status 1")
+	if s := w.summary(got.stderr).GetJob().GetStats(); s.GetRetries() != 1 {
 		t.Errorf("%+v", s)
 	}
 }
@@ -123,7 +127,7 @@ func TestCommandsThatSayMuch(t *testing.T) {
 		size = 100 << 20
 	}
 	w := parallel(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
-	cmd := w.command("run", "--max-memory", "256MiB", "--stats", "stats.json", "--shell", "--command", fmt.Sprintf("yes | head -c %d", size/2), "a.txt", "b.txt")
+	cmd := w.command("run", "--max-memory", "256MiB", "--json", "--shell", "--command", fmt.Sprintf("yes | head -c %d", size/2), "a.txt", "b.txt")
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -138,12 +142,13 @@ func TestCommandsThatSayMuch(t *testing.T) {
 		t.Errorf("%d bytes, want %d: %v", n, size, err)
 	}
 	w.done(ended(cmd, &stderr), "")
-	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+	if peak := w.summary(stderr.String()).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
-	got := w.run("run", "-q", "--retries", "0", "--stats", "errors.json", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt")
+	noisy := []string{"run", "-q", "--retries", "0", "--shell", "--command", fmt.Sprintf("yes error | head -c %d >&2; exit 1", size/4), "a.txt"}
+	got := w.run(noisy...)
 	w.fails(got, "exited with status 1", "  | error")
-	if peak := w.stats("errors.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 || len(got.stderr) > 32<<10 {
+	if peak := w.summary(w.run(append(noisy, "--json")...).stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 || len(got.stderr) > 32<<10 {
 		t.Errorf("%d bytes of memory, %d of errors", peak, len(got.stderr))
 	}
 }

@@ -15,9 +15,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/encoding/protojson"
-
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -124,25 +121,19 @@ func TestExampleClassic(t *testing.T) {
 		t.Skip("takes its ten seconds")
 	}
 	w := atRoot(t)
-	stats := filepath.Join(t.TempDir(), "stats.json")
 	var want strings.Builder
 	for i := range 10_000 {
 		fmt.Fprintln(&want, i)
 	}
 	started := time.Now()
-	w.done(w.run("run", "--slots", "2", "--stats", stats, "examples/classic/job.yaml"), want.String(), "10,000 records")
+	got := w.run("run", "--slots", "2", "--json", "examples/classic/job.yaml")
+	w.done(got, want.String())
 	// The job needs at least 10 s: a delay of 5 s, plus 10 batches of 1 s on 2 slots.
 	if took := time.Since(started); took < 10*time.Second {
 		t.Errorf("it took %v", took)
 	}
-	data, err := os.ReadFile(stats)
-	if err != nil {
-		t.Fatal(err)
-	}
-	summary := &pb.Summary{}
-	err = protojson.Unmarshal(data, summary)
-	if s := summary.GetJob().GetStats(); err != nil || s.GetBatchesDone() != 10 || s.GetCounters().GetRecordsIn() != 10_000 || s.GetRecordsPerSecond() > 1000 {
-		t.Errorf("%v: %s", err, data)
+	if s := w.summary(got.stderr).GetJob().GetStats(); s.GetBatchesDone() != 10 || s.GetCounters().GetRecordsIn() != 10_000 || s.GetRecordsPerSecond() > 1000 {
+		t.Errorf("%+v", s)
 	}
 }
 

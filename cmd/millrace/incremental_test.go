@@ -102,7 +102,7 @@ func TestIncrementalRuns(t *testing.T) {
 	if got := run("cat {}"); got != (outcome{stderr: "millrace: nothing new in 2 files\n"}) {
 		t.Errorf("%+v", got)
 	}
-	if got := run("cat {}", "--json", "--stats", ".stats"); !json.Valid([]byte(got.stdout)) || !json.Valid([]byte(w.read(".stats"))) {
+	if got := run("cat {}", "--json"); !json.Valid([]byte(got.stdout)) {
 		t.Errorf("no summary: %+v", got)
 	}
 	w.write("a.txt", "aa\n")

@@ -51,12 +51,12 @@ func TestQueriesThatAreRefused(t *testing.T) {
 	} {
 		t.Run(query, func(t *testing.T) {
 			w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\n", "secret": "secret\n", "secret.csv": "s\nsecret\n"})
-			got := w.run("run", "--sql", query, "--stats", "stats.json", "--output", "out", "a.csv")
-			w.fails(got, said...)
-			if s := w.stats("stats.json").GetJob(); s.GetStats().GetBatchesDone() != 0 || s.GetStats().GetRetries() != 0 || s.GetState() != pb.JobState_JOB_STATE_FAILED {
+			got := w.run("run", "--sql", query, "--json", "--output", "out", "a.csv")
+			w.want(got, 1, got.stdout, said...)
+			if s := w.summary(got.stdout).GetJob(); s.GetStats().GetBatchesDone() != 0 || s.GetStats().GetRetries() != 0 || s.GetState() != pb.JobState_JOB_STATE_FAILED {
 				t.Errorf("%+v", s)
 			}
-			if left := strings.Join(w.list("."), " "); left != "a.csv secret secret.csv stats.json" {
+			if left := strings.Join(w.list("."), " "); left != "a.csv secret secret.csv" {
 				t.Errorf("in the folder: %s", left)
 			}
 		})

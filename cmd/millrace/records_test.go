@@ -68,9 +68,10 @@ func TestBadRecords(t *testing.T) {
 			place := fmt.Sprintf("%s at offset %d", w.path(c.file), len(text))
 			w.write(c.file, text+c.record+strings.Repeat(record, tail))
 			w.fails(w.run("run", "--sql", query, c.file), "a bad record in "+w.path(c.file), place, c.reason, "--max-bad")
-			got := w.run("run", "--max-bad", "1", "--stats", "stats.json", "--sql", query, c.file)
+			got := w.run("run", "--max-bad", "1", "--sql", query, c.file)
 			w.want(got, 1, answer, "1 bad record was set aside", place, c.reason)
-			if s := w.stats("stats.json").GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
+			got = w.run("run", "--max-bad", "1", "--json", "--sql", query, c.file)
+			if s := w.summary(got.stderr).GetJob().GetStats(); s.GetCounters().GetRecordsSkipped() != 1 || s.GetRetries() != 0 {
 				t.Errorf("%+v", s)
 			}
 		})

@@ -288,9 +288,9 @@ func TestTinyFiles(t *testing.T) {
 		w.write(fmt.Sprintf("tiny/%d/%06d.csv", i%50, i), fmt.Sprintf("k,v\nx,%d\n", i))
 	}
 	want := fmt.Sprintf("n,s\n%d,%d\n", n, n*(n-1)/2)
-	got := w.run("run", "--stats", "stats.json", "--sql", "SELECT count(*) AS n, sum(v) AS s FROM input", "tiny/*/*.csv")
-	w.done(got, want, "done in")
-	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
+	got := w.run("run", "--json", "--sql", "SELECT count(*) AS n, sum(v) AS s FROM input", "tiny/*/*.csv")
+	w.done(got, want)
+	if peak := w.summary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 1<<30 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 	w.done(w.run("run", "-q", "--batch", "500files", "--command", "grep -c x", "--output", "out", "tiny"), "")
@@ -314,9 +314,9 @@ func TestOneLargeFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	got := w.run("run", "--format", "lines", "--batch", "256MiB", "--stats", "stats.json", "--command", "wc -c", "large.bin")
+	got := w.run("run", "--format", "lines", "--batch", "256MiB", "--json", "--command", "wc -c", "large.bin")
 	w.done(got, strings.Repeat("268435456\n", 4))
-	if peak := w.stats("stats.json").GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
+	if peak := w.summary(got.stderr).GetLocal().GetPeakMemoryBytes(); peak > 256<<20 {
 		t.Errorf("%d bytes of memory", peak)
 	}
 }

@@ -54,12 +54,14 @@ func (w *world) convert(from, to string) {
 	w.done(w.finish(cmd), "")
 }
 
-// stats reads a file that --stats has written.
-func (w *world) stats(name string) *pb.Summary {
+// summary decodes the summary that a run with --json has printed. If the result takes standard output, the summary
+// is the last line of standard error.
+func (w *world) summary(printed string) *pb.Summary {
 	w.Helper()
 	summary := &pb.Summary{}
-	if err := protojson.Unmarshal([]byte(w.read(name)), summary); err != nil {
-		w.Fatal(err)
+	start := strings.LastIndex(printed, "\n{") + 1
+	if err := protojson.Unmarshal([]byte(printed[start:]), summary); err != nil {
+		w.Fatalf("%v: %.4000s", err, printed)
 	}
 	return summary
 }

@@ -117,8 +117,9 @@ func TestReportsHideInheritedKeys(t *testing.T) {
 	const key = "OPENAI_API_KEY=" + envSecret
 	w := parallel(t, map[string]string{"in.txt": "a\n", "f.py": "import os\ndef f(line): raise ValueError('wrong ' + os.environ['OPENAI_API_KEY'])"})
 	w.env = append(w.env, key, "MILLRACE_ALLOW_ENV=OPENAI_API_KEY")
-	w.done(w.run("run", "--report", "job.html", "--command", "echo is "+envSecret, "in.txt"), "is "+envSecret+"\n")
-	w.pageHas(w.read("job.html"), "echo is (hidden)")
+	got := w.run("run", "--json", "--command", "echo is "+envSecret, "in.txt")
+	w.done(got, "is "+envSecret+"\n")
+	w.pageHas(w.reportOf(got.stderr), "echo is (hidden)")
 
 	needPython(t, "os")
 	c := w.newCluster(1)
@@ -145,29 +146,50 @@ func TestWebOfARun(t *testing.T) {
 	c.request(http.StatusConflict, job+"/pause", link)
 	c.closePage(p, 1)
 
-	// An interrupted run still writes its report.
-	p, _ = c.runWithPage("--store", "state", "--report", "job.html", "--command", "cat {}", ":::", "gate")
+	// An interrupted run still has a report.
+	p, _ = c.runWithPage("--store", "state", "--name", "gated", "--command", "cat {}", ":::", "gate")
 	p.cmd.Process.Signal(os.Interrupt)
 	c.exits(p, 130)
-	c.pageHas(c.read("job.html"), "cat {}")
+	c.pageHas(c.run("report", "gated", "--store", "state", "-o", "-").stdout, "cat {}")
+}
+
+// reportOf saves the report of the run whose --json summary is given, and returns it.
+func (w *world) reportOf(printed string) string {
+	w.Helper()
+	w.done(w.run("report", w.summary(printed).GetJob().GetId(), "-o", "job.html"), "job.html\n")
+	return w.read("job.html")
 }
 
 func TestReportOfARun(t *testing.T) {
 	w := parallel(t, map[string]string{"mine.html": "<html>"})
 	w.writeHostile()
-	w.want(w.run(hostileJob("run", "--report", "mine.html")...), 2, "", "is not a report")
-	w.want(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "1")...), 1, hostile+"\n")
-	w.pageHas(w.read("job.html"), `data-state="partial"`, "said &lt;/title", "&gt; bad", `id="result"`)
-	w.fails(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "0", "-o", "out.txt")...))
-	w.pageHas(w.read("job.html"), `data-state="failed"`, "status 3")
+	got := w.run(hostileJob("run", "--json", "--max-bad", "1")...)
+	w.want(got, 1, hostile+"\n")
+	w.want(w.run("report", w.summary(got.stderr).GetJob().GetId(), "-o", "mine.html"), 2, "", "is not a report")
+	w.pageHas(w.reportOf(got.stderr), `data-state="partial"`, "said &lt;/title", "&gt; bad")
+	got = w.run(hostileJob("run", "--json", "--max-bad", "0", "-o", "out.txt")...)
+	w.want(got, 1, got.stdout)
+	w.pageHas(w.reportOf(got.stdout), `data-state="failed"`, "status 3")
+}
 
-	w.done(w.run("run", "--report", "job.html", "--env", "WORD="+envSecret, "--shell", "--command", "echo is $WORD", "mine.html"), "is "+envSecret+"\n")
-	w.pageHas(w.read("job.html"), "is (hidden)")
+// The record of a run has no result, but the report that the page of --web offers has.
+func TestReportOfAPageHasTheResult(t *testing.T) {
+	c := &cluster{world: parallel(t, map[string]string{"in.txt": "a\n"})}
+	report := func(status int, args ...string) string {
+		p, link := c.runWithPage(args...)
+		defer c.closePage(p, status)
+		c.waitForLog(p, "Ctrl-C")
+		return c.request(http.StatusOK, c.firstPage(link)+"/report")
+	}
+	c.writeHostile()
+	c.pageHas(report(1, hostileJob("--max-bad", "1")...), `data-state="partial"`, "said &lt;/title", "&gt; bad", `id="result"`)
+	c.pageHas(report(0, "--env", "WORD="+envSecret, "--shell", "--command", "echo is $WORD", "in.txt"), "is (hidden)")
 
 	needSQL(t)
 	for _, file := range []string{"out.csv", "out.parquet"} {
-		w.done(w.run("run", "--report", "job.html", "-o", file, "SELECT 'row,' || range AS label FROM range(50000)"), "")
-		if w.pageHas(w.read("job.html"), ">label<", ">row,0<", ">row,99<"); strings.Contains(w.read("job.html"), "row,100") {
+		html := report(0, "-o", file, "SELECT 'row,' || range AS label FROM range(50000)")
+		c.pageHas(html, ">label<", ">row,0<", ">row,99<")
+		if strings.Contains(html, "row,100") {
 			t.Errorf("%s: the report has over 100 rows", file)
 		}
 	}

@@ -15,7 +15,6 @@ import (
 	"sync"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -147,7 +146,7 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 				if source.convert != "" {
 					w.want(w.run("", "run", "-q", "FROM 'a.csv'", "-o", source.convert), 0, "")
 				}
-				got := w.run("", "run", "job.yaml", "--slots", "3", "--retries", "1", "--max-bad", "20", "--stats", "stats.json")
+				got := w.run("", "run", "job.yaml", "--slots", "3", "--retries", "1", "--max-bad", "20", "--json")
 				want, bad, repeated, calls := "", source.unreadable, int64(0), w.loggedCalls()
 				for n := range records {
 					times := 1
@@ -165,10 +164,7 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 				}
 				got.stdout = strings.TrimPrefix(got.stdout, "line\n")
 				w.want(got, 1, want)
-				stats, _ := os.ReadFile(filepath.Join(w.dir, "stats.json"))
-				summary := &pb.Summary{}
-				(&cluster{world: w}).decode(string(stats), summary)
-				c := summary.GetJob().GetStats().GetCounters()
+				c := w.summary(got).GetJob().GetStats().GetCounters()
 				if c.GetRecordsIn() != records+source.unreadable || c.GetRecordsSkipped() != bad || c.GetRecordsRepeated() != repeated {
 					t.Errorf("the counters are %v, want %d bad and %d repeated", c, bad, repeated)
 				}

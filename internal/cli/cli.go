@@ -87,9 +87,8 @@ type app struct {
 
 	typed []string // the command line
 
-	events       eventLog
-	statsWritten bool // true once the job's summary was written to the --stats file
-	flushTraces  func()
+	events      eventLog
+	flushTraces func()
 }
 
 // exitError is an error with an exit status. If err is nil, the message was already printed.

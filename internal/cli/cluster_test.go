@@ -140,6 +140,14 @@ func (w *world) decode(text string, into proto.Message) {
 	}
 }
 
+// summary decodes the summary that --json prints as the last line of standard error, beside a result.
+func (w *world) summary(got outcome) *pb.Summary {
+	w.Helper()
+	summary := &pb.Summary{}
+	w.decode(got.stderr[strings.LastIndex(got.stderr, "\n{")+1:], summary)
+	return summary
+}
+
 // workers lists the workers. It waits until no worker is suspected of being down, which can briefly happen to a
 // slow worker.
 func (c *cluster) workers() []*pb.Worker {

@@ -184,7 +184,6 @@ func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	job.flags.OutputFormat = &job.report.format
 	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
 	cmd.Flags().BoolVar(&job.report.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
-	cmd.Flags().Var(reportPath(&job.report.pageFile), reportFlag, "save the job's web page in this HTML `file`")
 	a.addReportFlags(cmd, &job.report)
 	complete(cmd, "function", a.functions.Names()...)
 	return job

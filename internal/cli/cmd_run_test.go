@@ -382,13 +382,12 @@ func (w *world) list(folder string) []string {
 
 func TestStats(t *testing.T) {
 	w := newWorld(t, books)
-	got := w.run("", "run", "--command", "cat", "--stats", "stats.json", "books")
+	got := w.run("", "run", "--command", "cat", "books")
 	line := regexp.MustCompile(`(?m)^done in \S+: 3 files, 34 B, 0 retries$`)
 	if !line.MatchString(got.stderr) {
 		t.Errorf("summary: %s", got.stderr)
 	}
-	s := &pb.Summary{}
-	w.decode(w.contentOf("stats.json"), s)
+	s := w.summary(w.run("", "run", "--command", "cat", "--json", "books"))
 	stats, counters := s.GetJob().GetStats(), s.GetJob().GetStats().GetCounters()
 	if stats.GetBatchesDone() != 3 || counters.GetRecordsIn() != 4 || counters.GetBytesIn() != 34 || stats.GetBatchRecords() <= 1 {
 		t.Errorf("wrong figures: %v", s)

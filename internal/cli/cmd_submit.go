@@ -28,10 +28,9 @@ const submitLong = `Submit a job to a cluster and print its ID. It takes the inp
 millrace run, except those that describe machines: --ssh, --slots, --store,
 --gpu-devices and --exchange-port.
 
-With --wait, --web or --report, the command shows progress and prints the
-result. Ctrl-C stops the waiting, but the job keeps running. Otherwise, fetch
-the result with millrace result. By default it expires an hour after the job
-ends: see --keep.
+With --wait or --web, the command shows progress and prints the result. Ctrl-C
+stops the waiting, but the job keeps running. Otherwise, fetch the result with
+millrace result. By default it expires an hour after the job ends: see --keep.
 
 Workers read the input and write output folders, so these paths must be below
 their data roots. Relative paths start at your working directory. A single
@@ -157,7 +156,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if o.dryRun {
 		return a.dryRunHere(ctx, job)
 	}
-	reportsOnRun := job.report.analyze || job.report.web || job.report.pageFile != ""
+	reportsOnRun := job.report.analyze || job.report.web
 	o.Wait = o.Wait || reportsOnRun
 	if job.report.deadLetters != "" && !o.Wait {
 		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")

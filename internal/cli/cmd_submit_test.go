@@ -189,8 +189,9 @@ func TestSubmitWithAReportOrADryRun(t *testing.T) {
 	if jobs := c.jobs(); len(jobs) != 0 {
 		t.Errorf("a dry run has submitted %v", jobs)
 	}
-	c.want(c.ask("submit", "-q", "--report", "job.html", "--max-memory", "256MiB", "--command", "wc -w", "books/a.txt"), 0, "3\n")
-	if page := c.contentOf("job.html"); !strings.Contains(page, c.jobs()[0].GetId()) {
+	c.want(c.ask("submit", "-q", "--wait", "--max-memory", "256MiB", "--command", "wc -w", "books/a.txt"), 0, "3\n")
+	id := c.jobs()[0].GetId()
+	if page := c.output(c.ask("report", id, "-o", "-")); !strings.Contains(page, id) {
 		t.Errorf("the report doesn't name its job:\n%s", page)
 	}
 }

@@ -214,7 +214,7 @@ func docsApp(t *testing.T) *app {
 	return &app{functions: functions}
 }
 
-// The reference documents every field of the events. This covers the fields of --stats too.
+// The reference documents every field of the events. This covers the summary that --json prints too.
 func TestDocsListTheFieldsOfEvents(t *testing.T) {
 	text := page(t, docs+"reference/json.md")
 	messages := pb.File_millrace_v1_events_proto.Messages()

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
 	"sync"
 	"time"
@@ -51,41 +50,26 @@ func (a *app) openEvents(ctx context.Context, files commandFiles) error {
 }
 
 // endReports writes the last event to the --events file. The parameter err is the error that cmd
-// returned. If cmd failed before it had a job, endReports also writes that error to the --stats file.
-// Otherwise that file would keep an earlier run's statistics, which would look current.
+// returned.
 //
 // endReports returns err. If err is nil, it returns any error from writing the events.
 func (a *app) endReports(ctx context.Context, cmd *cobra.Command, err error) error {
 	if err != nil && cmd.Flags().Lookup(eventsFlag) != nil {
 		// The command may have failed before it parsed the job, so the job's inputs are unknown. Treat every
-		// argument as an input file, so that writing --events or --stats can't overwrite an input.
+		// argument as an input file, so that writing --events can't overwrite an input.
 		files := commandFiles{&pb.JobSpec{Source: &pb.Source{Files: cmd.Flags().Args()}}, map[string]string{}}
-		for _, name := range []string{eventsFlag, statsFlag, deadLettersFlag, outputFlag} {
+		for _, name := range []string{eventsFlag, deadLettersFlag, outputFlag} {
 			if flag := cmd.Flags().Lookup(name); flag != nil {
 				files.outputs[name] = flag.Value.String()
 			}
 		}
-		// Ignore errors from the --events and --stats files, because the command's own error matters more.
+		// Ignore errors from the --events file, because the command's own error matters more.
 		_ = a.openEvents(ctx, files)
-		if !a.statsWritten {
-			a.replaceEarlierStats(ctx, files, err)
-		}
 	}
 	if writeErr := a.events.end(err); writeErr != nil && !isClosedPipe(writeErr) {
 		return cmp.Or(err, failed(fmt.Errorf("write the events: %w", writeErr)))
 	}
 	return err
-}
-
-// replaceEarlierStats writes err to the --stats file, if that file holds the statistics of an earlier run.
-func (a *app) replaceEarlierStats(ctx context.Context, files commandFiles, err error) {
-	if info, statErr := os.Stat(files.outputs[statsFlag]); statErr != nil || !info.Mode().IsRegular() || info.Size() == 0 {
-		return
-	}
-	if stats, _ := a.openFlagFile(ctx, files, statsFlag, statsRule); stats != nil {
-		defer stats.Close()
-		_ = view.WriteJSON(stats, withError(nil, err))
-	}
 }
 
 // write appends an event to the --events file as one line of JSON. The end event is an exception: write

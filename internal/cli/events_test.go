@@ -63,7 +63,7 @@ func TestEventsOfAJob(t *testing.T) {
 	job := []string{"--retries", "0", "--max-bad", "1", "--shell", "--command", `read x; echo "saw $x" >&2; [ $x = good ] && echo $x`, "?.txt"}
 	id := c.submit(job...)
 	for _, args := range [][]string{append([]string{"run"}, job...), append([]string{"submit", "--wait"}, job...), {"get", "--watch", id}, {"result", id}} {
-		got := c.ask(append(args, "--events", "events.jsonl", "--stats", "stats.json", "--dead-letters", "bad.jsonl")...)
+		got := c.ask(append(args, "--events", "events.jsonl", "--json", "--dead-letters", "bad.jsonl")...)
 		events := c.events("events.jsonl")
 		if end := events.end(); got.status != 1 || end.GetError() != "" || end.GetJob().GetState() != pb.JobState_JOB_STATE_PARTIAL {
 			t.Errorf("%s: status %d, end %v", args[0], got.status, end)
@@ -74,14 +74,16 @@ func TestEventsOfAJob(t *testing.T) {
 		if text := events.join(programOutput); !strings.Contains(text, "saw good\n") || !strings.Contains(text, "saw bad\n") {
 			t.Errorf("%s: the program's output is %q", args[0], text)
 		}
-		letter, stats := &pb.DeadLetter{}, &pb.Summary{}
+		letter := &pb.DeadLetter{}
 		c.decode(c.contentOf("bad.jsonl"), letter)
-		c.decode(c.contentOf("stats.json"), stats)
 		if records := events.join(deadLetter); strings.TrimSpace(records) != "bad" || letter.GetRecord() != records {
 			t.Errorf("%s: the dead letters are %q and %v", args[0], records, letter)
 		}
-		if stats.String() != events.end().String() {
-			t.Errorf("%s: --stats has %v, but the end is %v", args[0], stats, events.end())
+		if args[0] == "get" { // prints jobs instead of a summary
+			continue
+		}
+		if summary := c.summary(got); summary.String() != events.end().String() {
+			t.Errorf("%s: --json prints %v, but the end is %v", args[0], summary, events.end())
 		}
 	}
 	c.ask("retry", id, "--events", "events.jsonl")
@@ -97,7 +99,7 @@ func TestEventsEndWithTheError(t *testing.T) {
 		{"run --command cat", "INVALID", "no input"},
 		{"run broken.yaml", "INVALID", "stages"},
 		{"run --command cat a.txt --no-such-flag", "INVALID", "unknown flag"},
-		{"run --command cat a.txt --stats o.txt", "INVALID", "o.txt already exists"},
+		{"run --command cat a.txt --dead-letters o.txt", "INVALID", "o.txt already exists"},
 		{"run --command cat a.txt -o o.txt", "CONFLICT", "add --overwrite"},
 		{"submit --server 127.0.0.1:1 --command cat a.txt", "UNAVAILABLE", "no coordinator answers"},
 		{"get --watch", "INVALID", "which job?"},
@@ -191,8 +193,8 @@ func TestEventsSayWhyAJobWaits(t *testing.T) {
 
 func TestReportsHideEnvironmentValues(t *testing.T) {
 	w := newWorld(t, books)
-	got := w.run("", "run", "--explain", "--json", "--events", "events.jsonl", "--stats", "stats.json", "--env", "TOKEN=hunter2", "--command", "cat", "books")
-	for _, text := range []string{got.stdout, w.contentOf("events.jsonl"), w.contentOf("stats.json")} {
+	got := w.run("", "run", "--explain", "--json", "--events", "events.jsonl", "--env", "TOKEN=hunter2", "--command", "cat", "books")
+	for _, text := range []string{got.stdout, w.contentOf("events.jsonl")} {
 		if got.status != 0 || strings.Contains(text, "hunter2") {
 			t.Errorf("want a report without the variable's value:\n%s", text)
 		}

@@ -28,8 +28,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The code in this file keeps flags such as --stats and --events from overwriting the user's data. For
-// example, --stats looks like an on/off flag, but in `--stats *.csv` the flag takes the first input
+// The code in this file keeps flags such as --dead-letters and --events from overwriting the user's data. For
+// example, --events looks like an on/off flag, but in `--events *.csv` the flag takes the first input
 // file as the path to write.
 
 // commandFiles lists the files that one command reads and writes.
@@ -38,7 +38,7 @@ type commandFiles struct {
 	outputs map[string]string // the paths to write, by flag name; a path may be empty
 }
 
-// contentRule decides whether a flag such as --stats may overwrite an existing file, based on the
+// contentRule decides whether a flag such as --events may overwrite an existing file, based on the
 // file's content. An empty file can always be overwritten.
 type contentRule struct {
 	replaceable func(io.Reader) bool
@@ -47,7 +47,7 @@ type contentRule struct {
 	refusal string
 }
 
-// flagFile is the output file of a flag such as --stats. It is open for writing, but keeps its old
+// flagFile is the output file of a flag such as --events. It is open for writing, but keeps its old
 // content until the first write. It gets mode 600, because a job's text and errors can hold secrets.
 type flagFile struct {
 	file    *os.File
@@ -55,7 +55,7 @@ type flagFile struct {
 	stale   bool // nothing was written yet, and the first write must truncate the file
 }
 
-// openFlagFile opens the output file of a flag such as --stats. It returns nil if the flag is not set.
+// openFlagFile opens the output file of a flag such as --events. It returns nil if the flag is not set.
 // It fails if the job reads the file, if another flag names the same file, or if the given rule forbids
 // overwriting the file's content.
 func (a *app) openFlagFile(ctx context.Context, files commandFiles, flag string, rule contentRule) (*flagFile, error) {
@@ -254,11 +254,11 @@ func (rule contentRule) allows(path string) bool {
 // record.
 const maxMessageJSON = 16 << 20
 
-// earlierOutput returns a contentRule that lets a flag such as --stats overwrite its own output from an
+// earlierOutput returns a contentRule that lets a flag such as --events overwrite its own output from an
 // earlier run. Such a file starts with a JSON message of type M.
 //
 // The function isComplete checks that the message has its essential fields, because {} is valid for
-// every type. The parameter name describes the output in error messages, as in "statistics".
+// every type. The parameter name describes the output in error messages, as in "events".
 func earlierOutput[M any, P interface {
 	*M
 	proto.Message

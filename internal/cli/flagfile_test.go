@@ -19,7 +19,7 @@ func TestNoFlagOverwritesOtherData(t *testing.T) {
 	if err := os.Symlink("in/empty.txt", filepath.Join(w.dir, "link")); err != nil {
 		t.Fatal(err)
 	}
-	for _, flag := range []string{"--stats", "--dead-letters", "--events"} {
+	for _, flag := range []string{"--dead-letters", "--events"} {
 		for args, refusal := range map[string]string{
 			"a.csv b.csv":                   "a.csv already exists", // as the shell expands *.csv
 			"data.json b.csv":               "data.json already exists",
@@ -35,7 +35,7 @@ func TestNoFlagOverwritesOtherData(t *testing.T) {
 			w.want(w.run("", strings.Fields("run --command cat "+flag+" "+args)...), 2, "", refusal)
 		}
 	}
-	w.want(w.run("", "run", "--command", "cat", "--stats", "n.txt", "--events", "./n.txt", "b.csv"), 2, "", "different files")
+	w.want(w.run("", "run", "--command", "cat", "--dead-letters", "n.txt", "--events", "./n.txt", "b.csv"), 2, "", "different files")
 	for name, content := range files {
 		w.wantContent(name, content)
 	}
@@ -56,7 +56,7 @@ func TestNoFlagOverwritesARedirectedResult(t *testing.T) {
 		cmd.Stdout = result
 		return w.finish(cmd)
 	}
-	for _, flag := range []string{"--stats", "--dead-letters", "--events"} {
+	for _, flag := range []string{"--dead-letters", "--events"} {
 		w.want(run(flag, "result"), 2, "", "is redirected to result")
 	}
 	w.want(run("--dead-letters", "/dev/stdout"), 0, "")
@@ -64,20 +64,19 @@ func TestNoFlagOverwritesARedirectedResult(t *testing.T) {
 }
 
 func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
-	w := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n", "stats": ""})
-	run := func(stats, deadLetters, events string, inputs ...string) outcome {
+	w := newWorld(t, map[string]string{"1.txt": "good\n", "2.txt": "bad\n", "events": ""})
+	run := func(deadLetters, events string, inputs ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "grep good", "--retries", "0", "--max-bad", "1", "--allow-bad",
-			"--stats", stats, "--dead-letters", deadLetters, "--events", events}, inputs...)...)
+			"--dead-letters", deadLetters, "--events", events}, inputs...)...)
 	}
 	for range 2 {
-		w.want(run("stats", "bad", "events", "?.txt"), 0, "good\n", "1 run failed")
+		w.want(run("bad", "events", "?.txt"), 0, "good\n", "1 run failed")
 	}
 	const null = os.DevNull
-	w.want(run("bad", null, null, "?.txt"), 2, "", "doesn't hold statistics")
-	w.want(run(null, "events", null, "?.txt"), 2, "", "doesn't hold dead letters")
-	w.want(run(null, null, "stats", "?.txt"), 2, "", "doesn't hold events")
-	w.want(run(null, "bad", null, "bad"), 2, "", "also an input")
-	w.want(run("stats", "bad", "events", "1.txt"), 0, "good\n")
+	w.want(run("events", null, "?.txt"), 2, "", "doesn't hold dead letters")
+	w.want(run(null, "bad", "?.txt"), 2, "", "doesn't hold events")
+	w.want(run("bad", null, "bad"), 2, "", "also an input")
+	w.want(run("bad", "events", "1.txt"), 0, "good\n")
 	w.wantContent("bad", "")
 }
 
@@ -94,11 +93,11 @@ func TestDeadExportKeepsAnExistingFile(t *testing.T) {
 
 func TestReportsOnStandardOutput(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": "a\n"})
-	for flag, field := range map[string]string{"--stats": `"wall_time"`, "--events": `"end"`} {
-		got := w.run("", "run", "--command", "cat", "a.txt", flag, "-", "-o", os.DevNull)
-		if got.status != 0 || !strings.HasPrefix(got.stdout, "{") || !strings.Contains(got.stdout, field) {
-			t.Errorf("%s -: got %+v, want JSON with %s", flag, got, field)
-		}
+	got := w.run("", "run", "--command", "cat", "a.txt", "--events", "-", "-o", os.DevNull)
+	if got.status != 0 || !strings.HasPrefix(got.stdout, "{") || !strings.Contains(got.stdout, `"end"`) {
+		t.Errorf("got %+v, want JSON with an end event", got)
+	}
+	for _, flag := range []string{"--dead-letters", "--events"} {
 		if got := w.run("", "run", "--command", "cat", "a.txt", flag, "-"); got.status != 2 || !strings.Contains(got.stderr, "add -o FILE") {
 			t.Errorf("%s - beside the result: got %+v, want a refusal", flag, got)
 		}
@@ -106,18 +105,6 @@ func TestReportsOnStandardOutput(t *testing.T) {
 	}
 	if files := w.list("."); slices.Contains(files, "-") || slices.Contains(files, "--json") {
 		t.Errorf("a flag's value became a file: %v", files)
-	}
-}
-
-func TestRefusedCommandLeavesNoStaleStatistics(t *testing.T) {
-	w := newWorld(t, map[string]string{"a.txt": "a\n"})
-	for range 2 {
-		w.want(w.run("", "run", "--stats", "s.json", "--command", "cat", "a.txt"), 0, "a\n")
-		w.want(w.run("", "run", "--stats", "s.json", "--command", "cat", "--slots", "x", "a.txt"), 2, "", "--slots")
-		stats, err := os.ReadFile(filepath.Join(w.dir, "s.json"))
-		if err != nil || !strings.Contains(string(stats), "INVALID") || strings.Contains(string(stats), "JOB_STATE_DONE") {
-			t.Errorf("got %s, %v; want only the refusal", stats, err)
-		}
 	}
 }
 
@@ -137,7 +124,8 @@ func TestFlagFilesArePrivate(t *testing.T) {
 	if err := os.Chmod(path("old"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	w.want(w.run("", "run", "--command", "cat", "--report", "new.html", "--events", "old", "in.txt"), 0, "a\n")
+	w.want(w.run("", "run", "--command", "cat", "--events", "old", "in.txt"), 0, "a\n")
+	w.want(w.run("", "report", w.events("old").end().GetJob().GetId(), "-o", "new.html"), 0, "new.html\n")
 	for _, name := range []string{"new.html", "old"} {
 		if info, _ := os.Stat(path(name)); info.Mode() != 0o600 {
 			t.Errorf("%s has mode %v", name, info.Mode())

@@ -21,9 +21,9 @@ var helpTopics = []helpTopic{
 		{"Run a program", []string{"tag", "unordered", "keep-order", "colsep", "batch-format", "command-format", "command-output", "columns", "warm", "upload-file"}},
 		{"Call a function", []string{"python-arg", "threads", "python-interpreter", "function"}},
 	}},
-	{"scripts", "repeated runs, and files with statistics and bad records", scriptsHelp, []flagGroup{
+	{"scripts", "repeated runs, and files with events and bad records", scriptsHelp, []flagGroup{
 		{"Repeat a run", []string{ifChangedFlag, "temporary-key", "keep", "store", "name"}},
-		{"Save details", []string{deadLettersFlag, statsFlag, eventsFlag, reportFlag}},
+		{"Save details", []string{deadLettersFlag, eventsFlag}},
 	}},
 	{"streams", "growing files, Kafka topics and time windows", streamsHelp, []flagGroup{
 		{"Follow a stream", []string{"since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},

@@ -2,8 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -26,9 +24,9 @@ func TestReportListsItemsWithTheirAttempts(t *testing.T) {
 	} {
 		t.Run(stage, func(t *testing.T) {
 			w := moodyWorld(t, "source: {files: ['in*']}\nstages:\n- "+stage+"\n", files)
-			got := w.run("", "run", "job.yaml", "--retries", "2", "--max-bad", "2", "--report", "job.html")
-			html, _ := os.ReadFile(filepath.Join(w.dir, "job.html"))
-			top, _, _ := strings.Cut(string(html), `id="timeline"`)
+			got := w.run("", "run", "job.yaml", "--retries", "2", "--max-bad", "2", "--json")
+			html := w.run("", "report", w.summary(got).GetJob().GetId(), "-o", "-").stdout
+			top, _, _ := strings.Cut(html, `id="timeline"`)
 			calls, states, retries := w.loggedCalls(), map[int]string{}, 0
 			for _, row := range itemRow.FindAllStringSubmatch(top, -1) {
 				n, _ := strconv.Atoi(row[2])

@@ -75,7 +75,7 @@ func TestOutputFileKeepsOtherData(t *testing.T) {
 		{"false d/a.txt -o d/o.txt --overwrite --retries 0", 1, "the job failed"},
 		{"cat d/a.txt -o d/n.txt --follow", 2, "use a folder"},
 		{"cat d/a.txt -o d/n.txt --output-name {name}", 2, "must be a folder"},
-		{"cat d/a.txt -o d/n.json --stats d/n.json", 2, "different files"},
+		{"cat d/a.txt -o d/n.json --events d/n.json", 2, "different files"},
 		{"cat d/a.txt -o d/n.csv.xz", 2, ".gz or .zst"},
 		{"cat d/a.txt -o d/n.parquet.gz", 2, "remove .gz"},
 		{"cat d/a.txt -o d/no/n.txt", 1, "folder d/no"},

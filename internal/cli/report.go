@@ -35,10 +35,8 @@ import (
 // The flags that name a file to write.
 const (
 	outputFlag      = "output"
-	statsFlag       = "stats"
 	deadLettersFlag = "dead-letters"
 	eventsFlag      = "events"
-	reportFlag      = "report"
 )
 
 // reportOptions are the flags that say how a command reports on a job, and where the job's result
@@ -46,9 +44,7 @@ const (
 type reportOptions struct {
 	quiet       bool
 	allowBad    bool
-	stats       string
 	deadLetters string
-	pageFile    string // from --report
 	web         bool
 
 	store      string           // the --store of a local run
@@ -73,16 +69,14 @@ func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; streams and incremental runs add to it")
 }
 
-// addReportFlags adds the flags of addOutcomeFlags, and the flags that write a job's details to files.
+// addReportFlags adds the flags of addOutcomeFlags, and --events.
 func (a *app) addReportFlags(cmd *cobra.Command, o *reportOptions) {
 	addOutcomeFlags(cmd, o)
-	f := cmd.Flags()
-	f.Var(reportPath(&o.stats), statsFlag, "write detailed statistics to this `file`, as JSON")
-	f.Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
+	cmd.Flags().Var(reportPath(&a.events.path), eventsFlag, "write progress, program output, bad records and the outcome to this `file` or pipe, as JSON lines")
 }
 
 // reportPath returns a pflag.Value for a flag that names an output file. The value stores the file's
-// name in *path. It refuses a name that looks like a flag, as in `--stats --json`.
+// name in *path. It refuses a name that looks like a flag, as in `--events --json`.
 func reportPath(path *string) pflag.Value {
 	return settings.Func("string", func(s string) error {
 		if strings.HasPrefix(s, "-") && s != jobflags.Stdout {
@@ -112,17 +106,11 @@ func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	complete(cmd, "output-format", formats...)
 }
 
-// These rules let --stats and --dead-letters overwrite a file that the same flag wrote in an earlier
-// run.
-var (
-	statsRule = earlierOutput("statistics", func(s *pb.Summary) bool {
-		return s.GetJob().GetId() != "" || s.GetErrorCode() != "" || s.GetLocal() != nil
-	})
-	deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
-)
+// deadLettersRule lets --dead-letters overwrite a file that the same flag wrote in an earlier run.
+var deadLettersRule = earlierOutput("dead letters", func(l *pb.DeadLetter) bool { return l.GetFailure() != nil })
 
 // reporter handles the runner's events while a job runs. It shows them on the terminal, and writes the
-// --events, --stats and --dead-letters files. At the end, it turns the job's outcome into an exit
+// --events and --dead-letters files. At the end, it turns the job's outcome into an exit
 // status.
 type reporter struct {
 	app     *app
@@ -131,16 +119,14 @@ type reporter struct {
 	spec    *pb.JobSpec // the job that this command submits; nil if an earlier command submitted it
 
 	out         *output.Writer // receives the job's result; nil if the command doesn't fetch the result
-	stats       *flagFile
 	deadLetters *flagFile
 	lettersErr  error          // the first error from writing to deadLetters
 	oldLetters  map[uint64]int // the letters that are already in the file; see continueLetters
 	bar         *progressBar
 	live        liveText
 
-	page     *web.Run // nil without --web and --report
-	pageFile *flagFile
-	observe  func(*api.Client, string) func() // see runner.Options.Observe
+	page    *web.Run                         // nil without --web
+	observe func(*api.Client, string) func() // see runner.Options.Observe
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	earlierBad bool        // this command first completed an earlier job, and that job had bad records
@@ -154,23 +140,17 @@ type reporter struct {
 	plan     *workpb.ExplainJobResponse // nil without --explain
 }
 
-// newReporter creates a reporter, and opens the --events, --stats and --dead-letters files. A wrong
+// newReporter creates a reporter, and opens the --events and --dead-letters files. A wrong
 // path therefore fails before the job starts. The caller must close the reporter.
 func (a *app) newReporter(ctx context.Context, conn *connection, spec *pb.JobSpec, o *reportOptions) (*reporter, error) {
 	r := &reporter{app: a, options: o, conn: conn, spec: spec, readsStdin: runner.ReadsStdin(spec)}
 	r.bar = newProgressBar(a.stderr, !o.quiet && !o.explain)
 	files := commandFiles{spec, map[string]string{
-		outputFlag: o.file, statsFlag: o.stats, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path, reportFlag: o.pageFile,
+		outputFlag: o.file, deadLettersFlag: o.deadLetters, eventsFlag: a.events.path,
 	}}
 	err := a.openEvents(ctx, files)
-	if err == nil {
-		r.stats, err = a.openFlagFile(ctx, files, statsFlag, statsRule)
-	}
 	if err == nil && !o.explain {
 		r.deadLetters, err = a.openFlagFile(ctx, files, deadLettersFlag, deadLettersRule)
-	}
-	if err == nil {
-		r.pageFile, err = a.openFlagFile(ctx, files, reportFlag, reportRule)
 	}
 	if err == nil {
 		err = a.checkOutputPath(ctx, files, outputFlag)
@@ -192,7 +172,7 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 		if r.out, err = output.Create(ctx, o.file, o.overwrite); err != nil {
 			return r.withStatus(err)
 		}
-	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.stats, o.deadLetters, o.pageFile, r.app.events.path}, jobflags.Stdout):
+	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.deadLetters, r.app.events.path}, jobflags.Stdout):
 		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar)
@@ -222,8 +202,6 @@ func newOutput(to *os.File, conn *connection, bar *progressBar) *output.Writer {
 }
 
 func (r *reporter) close() {
-	r.stats.Close()
-	r.pageFile.Close()
 	r.deadLetters.Close()
 	if r.out != nil {
 		r.out.Close()
@@ -345,15 +323,15 @@ func (r *reporter) showWaiting(reason string) {
 	}
 }
 
-// finish completes a command by writing the --stats and --dead-letters files. If the job has ended, it
+// finish completes a command by finishing the --dead-letters file. If the job has ended, it
 // also calls the function print to show the outcome. The parameter err is the error from running the
 // job. The returned error sets the command's exit status.
 func (r *reporter) finish(err error, print func() error) error {
 	if r.app.isStdoutError(err) && isClosedPipe(err) { // the next program in the pipeline, such as head, has read enough
-		return r.writeFiles(nil)
+		return r.finishLetters()
 	}
 	err = r.withStatus(err)
-	fileErr := r.writeFiles(err)
+	fileErr := r.finishLetters()
 	if !r.followedToEnd() {
 		return cmp.Or(err, fileErr)
 	}
@@ -386,9 +364,8 @@ func (r *reporter) withStatus(err error) error {
 	return failed(err)
 }
 
-// writeFiles finishes the --dead-letters file, and writes the --stats file. If jobErr is not nil, the
-// statistics record it as the job's error.
-func (r *reporter) writeFiles(jobErr error) error {
+// finishLetters finishes the --dead-letters file.
+func (r *reporter) finishLetters() error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
 	// Replace the file only if it is known whether the job is incremental. For a retry that failed early, this is
 	// unknown: addsLetters looks at the job's bookmark, which is still missing.
@@ -399,12 +376,6 @@ func (r *reporter) writeFiles(jobErr error) error {
 	}
 	if r.lettersErr != nil {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
-	}
-	if r.stats != nil && r.summary.GetJob() != nil {
-		r.app.statsWritten = true
-		if err := view.WriteJSON(r.stats, withError(r.summary, jobErr)); err != nil {
-			return failed(fmt.Errorf("write the statistics: %w", err))
-		}
 	}
 	return nil
 }

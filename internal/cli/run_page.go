@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,31 +13,24 @@ import (
 	"github.com/millrace/millrace/internal/web"
 )
 
-// runReported calls a function that runs a new job, and reports the outcome. It also applies --web and --report.
+// runReported calls a function that runs a new job, and reports the outcome. It also applies --web.
 func (a *app) runReported(ctx context.Context, r *reporter, run func() error) error {
-	o := r.options
-	if !o.web && r.pageFile == nil {
+	if !r.options.web {
 		return r.finish(run(), r.printOutcome)
 	}
 	r.page = &web.Run{Secrets: mask.Of(r.spec).With(mask.Own())}
 	r.out.SetPreview(&r.page.Preview)
 	r.observe = r.page.Attach
-	if o.web {
-		stop, err := a.serveRun(r)
-		if err != nil {
-			return err
-		}
-		defer stop()
-	}
-	err := r.finish(run(), r.printOutcome)
-	id := r.page.JobID()
-	if id == "" { // no job has started
+	stop, err := a.serveRun(r)
+	if err != nil {
 		return err
 	}
-	if r.pageFile != nil {
-		err = cmp.Or(writeReport(context.WithoutCancel(ctx), r.pageFile, r.page, id), err)
+	defer stop()
+	err = r.finish(run(), r.printOutcome)
+	if r.page.JobID() == "" { // no job has started
+		return err
 	}
-	if o.web && ctx.Err() == nil {
+	if ctx.Err() == nil {
 		// Close standard output now, because the next program in a pipeline waits for the end of the result.
 		a.stdout.Close()
 		if errors.Unwrap(err) != nil { // print errors that the page doesn't show, such as a full disk

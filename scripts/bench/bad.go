@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 
 	"google.golang.org/protobuf/encoding/protojson"
 
@@ -79,15 +80,14 @@ func (c *cluster) compareBad(input string, command, processor []string) error {
 // runBad measures a job that may set bad records aside. It also returns the job's number of failed
 // attempts.
 func (c *cluster) runBad(file string, command, processor []string) (m measured, failures int, _ error) {
-	stats := filepath.Join(c.folder, "stats.json")
-	args := append(append([]string{}, command...), "--quiet", "--allow-bad", "--max-bad", strconv.Itoa(badRecordCount), "--stats", stats)
+	args := append(append([]string{}, command...), "--json", "--allow-bad", "--max-bad", strconv.Itoa(badRecordCount))
 	m, err := measure(c.client(append(append(args, processor...), file)...))
 	if err != nil {
 		return m, 0, err
 	}
-	text, err := os.ReadFile(stats)
+	lines := strings.Split(strings.TrimSpace(m.stderr), "\n")
 	summary := &pb.Summary{}
-	err = errors.Join(err, protojson.Unmarshal(text, summary))
+	err = protojson.Unmarshal([]byte(lines[len(lines)-1]), summary)
 	return m, int(summary.GetJob().GetStats().GetRetries()), err
 }
 

@@ -109,6 +109,7 @@ type measured struct {
 	memory    int64 // peak resident set, in bytes
 	output    string
 	written   int64 // the size of the result's file in bytes; 0 if there is none
+	stderr    string
 }
 
 func measure(cmd *exec.Cmd) (measured, error) {
@@ -119,7 +120,7 @@ func measure(cmd *exec.Cmd) (measured, error) {
 		return measured{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
 	}
 	state := cmd.ProcessState
-	return measured{time.Since(start), state.UserTime() + state.SystemTime(), state.SysUsage().(*syscall.Rusage).Maxrss << 10, out.String(), 0}, nil
+	return measured{time.Since(start), state.UserTime() + state.SystemTime(), state.SysUsage().(*syscall.Rusage).Maxrss << 10, out.String(), 0, errs.String()}, nil
 }
 
 // median returns the median wall time.

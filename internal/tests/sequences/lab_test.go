@@ -156,15 +156,16 @@ type command struct {
 
 // outcome is what a command has printed.
 type outcome struct {
-	Status                int
-	Stdout, Stderr, Stats string
+	Status         int
+	Stdout, Stderr string
+	End            string // the last line of --events
 }
 
-// summary returns the command's --stats.
+// summary returns the summary in the command's last event.
 func (o outcome) summary() *pb.Summary {
-	summary := &pb.Summary{}
-	must(protojson.Unmarshal([]byte(cmp.Or(o.Stats, "{}")), summary))
-	return summary
+	event := &pb.Event{}
+	must(protojson.Unmarshal([]byte(cmp.Or(o.End, "{}")), event))
+	return event.GetEnd()
 }
 
 // readyShell returns the shell for the next command.
@@ -217,11 +218,12 @@ func serveCommands(functions []worker.Function) {
 		must(err)
 		sure(feed.WriteString(c.Stdin))
 		must(feed.Close())
-		stdout, stderr, stats := sure(os.CreateTemp("", "")), sure(os.CreateTemp("", "")), sure(os.CreateTemp("", ""))
+		stdout, stderr, events := sure(os.CreateTemp("", "")), sure(os.CreateTemp("", "")), sure(os.CreateTemp("", ""))
 		os.Stdin, os.Stdout, os.Stderr = stdin, stdout, stderr
-		status := cli.Run(slices.Insert(c.Args, 1, "--stats="+stats.Name()), functions...)
+		status := cli.Run(slices.Insert(c.Args, 1, "--events="+events.Name()), functions...)
 		stdin.Close()
-		must(replies.Encode(outcome{status, take(stdout), take(stderr), take(stats)}))
+		lines := strings.Split(strings.TrimSpace(take(events)), "\n")
+		must(replies.Encode(outcome{status, take(stdout), take(stderr), lines[len(lines)-1]}))
 	}
 }
 

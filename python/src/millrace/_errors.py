@@ -110,7 +110,7 @@ class Run:
         records_out: The number of records in the result.
         seconds: The job's time, including writing the result.
         bad: The inputs that `max_bad=` has set aside.
-        stats: All statistics, as `millrace run --stats` writes them.
+        stats: All statistics, as `millrace run --json` prints them.
     """
 
     def __init__(self, stats: dict[str, Any], bad: list[BadInput]) -> None:

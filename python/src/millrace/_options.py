@@ -36,7 +36,6 @@ class Options(TypedDict, total=False):
     incremental: bool
     quiet: bool
     name: str
-    stats: str | os.PathLike[str]
     env: Mapping[str, str]
 
     concurrency: int

@@ -105,7 +105,7 @@ func Mentions(sql string, is func(text string) bool) bool {
 var unsupported = func() map[string]string {
 	all := map[string]string{}
 	for words, advice := range map[string]string{
-		"explain":          " here: write EXPLAIN or EXPLAIN ANALYZE, without options, before a query on the command line; for other jobs, use --explain or --report FILE",
+		"explain":          " here: write EXPLAIN or EXPLAIN ANALYZE, without options, before a query on the command line; for other jobs, use --explain or millrace report ID",
 		"set reset pragma": ": use --time-zone, --slots and --max-memory for the time zone, the threads and the memory; other settings are fixed",
 		"install load force": ": no extension can be added, and URLs, json, parquet, icu, delta and iceberg are built in, so remove the statement; " +
 			"to run another DuckDB, use --command",

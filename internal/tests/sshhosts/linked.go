@@ -53,9 +53,3 @@ func (l *Linked) Bytes(host string) (received, sent int64) {
 	l.check(err)
 	return received, sent
 }
-
-// SetLink sets a machine's network link "up" or "down". While it is down, its connections are silent.
-func (l *Linked) SetLink(host, state string) {
-	l.t.Helper()
-	l.check(l.RootCommand(host, "ip", "link", "set", "eth0", state).Run())
-}

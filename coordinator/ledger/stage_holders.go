@@ -10,10 +10,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The loss of an output is noticed only when a batch tries to read it, first from its holder and then from the
-// store. If both reads fail, the job waits until the holder has moved its outputs to the store, or turns out to be
-// gone. If the output is still missing after that, it is lost, and the job starts again. Only the restart is
-// logged. After a failover during the wait, the reading batch simply fails once more.
+// The comment of package exchange explains what happens when a holder is lost.
 
 // handOver is a request for a holder to move a job's outputs to the store.
 type handOver struct {

@@ -7,9 +7,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A holder is a worker that keeps its keyed outputs on its own disk. If such an output is lost, the whole job
-// starts again. Recomputing only the lost output is not an option, because readers derive the bounds of their
-// partitions from all outputs.
+// A holder is a worker that keeps its keyed outputs on its own disk. See package exchange.
 
 // MayHold reports whether a stage's outputs may stay on the workers that produce them. Outputs that a client or a
 // commit will read must go to the store.

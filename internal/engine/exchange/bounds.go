@@ -12,9 +12,6 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Each batch of a stage works out for itself which range of keys it reads, from the same indexes as the other
-// batches. All arithmetic is in integers, so that all machines get the same results.
-
 // bound is a position among the records of one input. The records are ordered by key, then by output, then by row.
 type bound struct {
 	key []byte

@@ -1,7 +1,3 @@
-// Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of frames
-// (see store/output). A small output travels inline in the attempt's outcome, and a large one is an object in the
-// store. A keyed output ends with an index, which lets a batch read only its own partitions. The ledger decides
-// which step reads an output, and how long the output is kept.
 package exchange
 
 import (

@@ -1,0 +1,49 @@
+// Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of frames (see
+// package output). A small output travels inline in the attempt's outcome, and a large one is an object in the store.
+// The ledger decides which step reads an output, and how long the output is kept.
+//
+// # Exchanges and holders
+//
+// A join, a grouping or a sort must bring related rows from many producing batches to one reading batch. Any batch
+// may run twice, and two attempts may write different bytes. Yet the readers, which never talk to each other, must
+// divide the rows without losing or doubling one.
+//
+//  1. The plan fixes the key and the number of partitions, before the first producer runs.
+//  2. Each producer writes one keyed output: its rows sorted by key, and then an index ([Writer]).
+//  3. In a job of only SQL, a worker that reaches the store through the coordinator may keep that output on its own
+//     disk. The worker is then the output's holder, and serves it to the job's other leases.
+//  4. The ledger logs one winning output for each range. Before the first reader starts, a [Merge] may replace
+//     neighbouring outputs by one, in a single fact.
+//  5. Each reader computes the bounds of its [Share] from the indexes of all outputs, and fetches only the frames
+//     between these bounds ([Reader.Open]). All arithmetic is in integers, so all machines get the same bounds.
+//  6. The ledger has the outputs deleted when their last reader is done.
+//
+// Invariants (a quoted name is a planted bug that the simulator must find; the scripts are the ledger's):
+//
+//   - Each row belongs to exactly one share. TestSharesDivideTheRows. The exception is a frequent key of a join: its
+//     rows are divided on one side and repeated on the other, so each result row still appears once.
+//     TestSplitPartitionsKeepTheAnswer.
+//   - Readers start only when their inputs are complete and merged. merge-keyed.txt; "overlap: a stage starts before
+//     its input is complete".
+//   - A merge replaces exactly the outputs that it has read. merge-keyed.txt; "merges: a merge deletes the inputs of
+//     its neighbours too".
+//   - A damaged output or a broken transfer gives an error, never other rows. TestAChangedByteIsNeverRead,
+//     TestAClosedConnectionIsNotTheEndOfAnOutput.
+//   - A lost output is never computed again alone, because its new index could move the bounds beside finished
+//     readers. The whole job starts over, once, with all outputs in the store. holders.txt, TestHoldersSurvive;
+//     "holders: the second run keeps its outputs on workers too".
+//   - An unreachable holder is asked to hand over before its outputs count as lost. holders.txt; "holders: a closed
+//     port is taken for a loss".
+//   - A client gets no rows while the loss of a holder could discard them. holders.txt; "holders: a client gets rows
+//     that the loss of a holder can discard".
+//
+// After a crash:
+//
+//   - Of a producer or a merge, before its report arrives: the batch runs again. No reader sees the first output.
+//   - Of a holder: the loss is noticed only when a reader fails at the holder and then in the store. The job waits
+//     until the holder has handed over, or turns out to be gone. If the next reader still misses the output, the job
+//     starts over. A holder that drains hands over first, and its readers continue in the store.
+//   - Of a reader: its batch runs again over the same outputs, and so gets the same bounds.
+//   - Of the leader: the winning outputs and a restart are in the log, but a wait for a holder is not. The reader
+//     fails once more, and the next leader asks the holder again.
+package exchange

@@ -1,10 +1,3 @@
-// Package postgres writes results into a PostgreSQL table. A stream commits epoch by epoch, and a finite job
-// commits once. If storing a value in its column would change the value, the job fails or the user gets a note.
-//
-// The planner of a finite job creates a staging table. Each attempt copies its rows into that table, labeled with
-// the attempt's number. The commit moves the rows of the winning attempts in one transaction. The same transaction
-// writes a receipt, so that repeating the commit changes nothing. The commit then drops the staging table, so that
-// any attempt that is still running fails.
 package postgres
 
 import (

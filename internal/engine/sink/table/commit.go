@@ -26,12 +26,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A job's files may be removed only when no commit can add them to the table any more. Place and Discard ensure
-// this by the order of their steps. Place stages an intent of its commit, and then checks the staging folder's
-// marker. Discard removes the marker, and then looks for the intent. So if Discard finds no intent, no Place will
-// commit. If Discard finds an intent, a Place may still be running, so Discard tries to preempt it with an empty
-// commit.
-
 const (
 	// intentName is the name of the commit intent's file in the staging folder.
 	intentName = "record"

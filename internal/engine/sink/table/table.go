@@ -1,6 +1,3 @@
-// Package table is the sink for Delta and Iceberg tables. It converts records to the table's columns, and decides
-// which files a commit adds, replaces and discards. Package sink writes the files, and package lake writes the
-// log.
 package table
 
 import (

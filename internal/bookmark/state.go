@@ -1,12 +1,3 @@
-// Package bookmark stores the progress of incremental jobs and streams. If several jobs try to commit at once, it
-// decides which commit comes next. It doesn't interpret a bookmark's parts: the planner does. Package sink
-// compares a
-// bookmark with the marker in its output.
-//
-// A bookmark's folder holds its state and the data objects that the state refers to. Each change writes the state
-// to
-// a new object with the next version number. Only one writer can create that object, so this is a
-// compare-and-swap.
 package bookmark
 
 import (

@@ -46,9 +46,8 @@ func (m Markers) named(name string) []*workpb.BookmarkMarker {
 // Of returns the marker of the bookmark with the given name, or nil if there is none.
 func (m Markers) Of(name string) *workpb.BookmarkMarker { return cmp.Or(m.named(name)...) }
 
-// Bookmarks keeps the bookmarks in a store consistent with their outputs. A commit has three steps. First it is
-// recorded in the store as pending, then it changes the output and the output's marker, and finally it is recorded
-// as done. If a commit is interrupted, the next job reads the marker to learn whether the commit took effect.
+// Bookmarks keeps the bookmarks in a store consistent with their outputs. The comment of package bookmark explains
+// the steps of a commit.
 type Bookmarks struct {
 	Store store.Store
 	// SinkOf returns a job's sink; nil if the result goes to the client.

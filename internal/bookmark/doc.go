@@ -1,0 +1,49 @@
+// Package bookmark stores the progress of incremental jobs and streams. If several jobs try to commit at once, it
+// decides which commit comes next. It doesn't interpret a bookmark's parts: the planner does. Package sink compares a
+// bookmark with the marker in its output.
+//
+// # Bookmarks
+//
+// A bookmark in the store says which input is done, and the output has that input's rows. No transaction covers both,
+// so a crash between the two changes could lose or double rows. A lock wouldn't help, because a frozen worker
+// outlasts it. So the output has a marker that names the bookmark's last commit, and the marker decides.
+//
+// A bookmark's folder holds its state and the data objects that the state refers to. Each change writes the state to
+// a new object with the next version number. Only one writer can create that object, so this is a compare-and-swap.
+//
+//  1. The planner reads the marker and the bookmark, and settles a pending commit. It plans only the new input, and
+//     saves a [Draft], whose unique tag names the next commit.
+//  2. The job runs, and stages its result.
+//  3. [Begin] makes the draft the pending commit, if no other is pending and the draft builds on the last done
+//     commit.
+//  4. The sink writes the rows and replaces the marker in one commit, if the output still has the marker of step 1.
+//  5. [Finish] makes the commit done, and deletes the objects that no commit can refer to any more.
+//
+// A result for a client has no marker: [Confirm] does steps 3 and 5 at once, when the client has all of it. A stream
+// commits when it is planned, and then replaces the checkpoint in that commit by [Amend].
+//
+// Invariants:
+//
+//   - Commits form one chain. A draft that another job has overtaken fails with [ErrMovedOn], however long its worker
+//     was frozen. TestAnOvertakenJobCommitsNothing, TestAFrozenCommitLosesAndLeavesNothing.
+//   - Each input reaches the output once, wherever a commit stops, and even if its worker wakes up later or a second
+//     attempt runs beside it. TestTheNextRunSettlesAStoppedCommit, TestTwoAttemptsCommitOnce,
+//     TestIncrementalRunIsKilledAtEachRename. A webhook has no marker, and may get a message twice.
+//   - Of two jobs that start from the same marker, at most one commits, even if they use different stores.
+//     TestOneOfTwoStoresCommits.
+//   - An output that doesn't match its bookmark is refused, such as a restored backup, or an output whose store was
+//     lost. TestRefusedOutputs.
+//   - A client's result counts only when it is confirmed. TestOnlyAConfirmedResultCounts.
+//   - A damaged state or data object gives an error. TestDamageIsNoticedAndCanBeRemoved.
+//
+// After a crash:
+//
+//   - In steps 1 and 2: the draft has changed neither the bookmark's state nor the output. The next job reads that
+//     input again, and the bookmark's next commit deletes the draft's objects.
+//   - After step 3, and before step 5: the commit is pending, and its worker may still be running. The next planner
+//     first finishes a commit that has begun to change a folder, and discards the staging area, which fences that
+//     worker. Then it reads the marker. The new marker means [Finish], and the old marker means [Void].
+//   - While sending to a topic or a webhook: messages can't be taken back. So the pending commit has a copy of the
+//     result, and the next planner sends the rest.
+//   - In step 5, once the commit is done: only unused objects remain, and the next commit deletes them.
+package bookmark

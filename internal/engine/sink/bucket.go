@@ -31,11 +31,6 @@ const (
 const emptyName = "empty"
 
 // bucketFolder is a job's output folder in a bucket.
-//
-// A bucket can't rename, so the commit copies the staged objects. If a delayed worker tries a copy after the
-// cleanup, the copy fails, because the staged object is gone. A delayed delete can't be made to fail, because some
-// servers ignore conditions on requests. So the commit checks the staging marker before each round of deletes, and
-// the cleanup removes that marker first.
 type bucketFolder struct {
 	layout
 	*epochs

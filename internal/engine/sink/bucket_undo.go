@@ -16,8 +16,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A verdict says whether a commit's copies are kept or undone. Place and Discard each propose one, and the first
-// proposal wins. So the previous files and the new files are never both deleted.
+// A verdict says whether a commit's copies are kept or undone.
 const (
 	keepVerdict = "keep"
 	undoVerdict = "undo"

@@ -13,9 +13,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// When a job finds another job's unfinished commit, it can't tell whether that job was killed or is still running.
-// So it finishes the commit, which is correct in both cases. It undoes the commit only if finishing is impossible.
-
 // finisher is a folder that may hold unfinished commits.
 type finisher interface {
 	// stagedJobs lists the jobs that may have a staging folder here.

@@ -36,9 +36,7 @@ type files interface {
 // Folder is a job's output folder on a file system.
 //
 // The staging folder normally lies inside the output folder. It lies beside the output folder if that folder
-// doesn't exist yet and can be created by a single rename. Every change that a commit makes is a move into or out
-// of the staging folder. The commit ends by removing the staging folder, so a delayed worker can change nothing
-// afterwards.
+// doesn't exist yet and can be created by a single rename.
 type Folder struct {
 	layout
 	*epochs

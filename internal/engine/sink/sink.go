@@ -1,7 +1,3 @@
-// Package sink commits the result of a finite job, so that readers never see half a file, or the output of a
-// losing attempt. Attempts write into a staging area. The commit then has two idempotent steps: the first lists
-// the changes to make, and the second puts the output of the winning attempts in place. The ledger decides which
-// attempts win.
 package sink
 
 import (

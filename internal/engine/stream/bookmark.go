@@ -19,10 +19,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Each lease copies the checkpoint from which it started into the stream's bookmark, while it processes records.
-// The lease writes its own checkpoint only after that copy is complete. So the bookmark is at most one checkpoint
-// behind, and a later job can start there and replay up to the sink's mark.
-
 // A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first
 // checkpoint.
 const (

@@ -1,9 +1,3 @@
-// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds the state
-// of open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the
-// same answers.
-//
-// Package clock computes the watermark, and package pace computes the length of an epoch. The ledger decides which
-// worker runs a stream. Each lease lasts from one checkpoint to the next.
 package stream
 
 import (

@@ -1,0 +1,47 @@
+// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds the state of
+// open groups, and commits results to a sink. It runs the same steps as a finite job would, so both give the same
+// answers.
+//
+// Package clock computes the watermark, and package pace computes the length of an epoch. The ledger decides which
+// worker runs a stream. Each lease lasts from one checkpoint to the next.
+//
+// # A stream's epochs
+//
+// Each result must be written once, although any process may die. Saving the state with every commit would be too
+// slow, so the sink is usually ahead of the last checkpoint. Each commit therefore includes a mark, which says how
+// far the input is processed. The checkpoint, the mark and the input between them are enough to rebuild the state.
+//
+//  1. A new keeper loads the checkpoint, fences the sink's earlier writers, and reads the last mark.
+//  2. If the mark is ahead, the keeper replays the input up to it without writing results. A stream without state
+//     just continues at the mark.
+//  3. The keeper cuts new input into slices, and queues them. Executors run the stateless steps over them. An order
+//     to close windows waits in the same queue.
+//  4. The answers at the front of the queue are an epoch. The keeper adds them to its state, and commits the results
+//     that are due together with the mark. For a sink that creates files, it gathers many epochs into one commit.
+//  5. The lease ends with a checkpoint. The next lease copies that into the stream's bookmark before it writes its
+//     own, so the bookmark is at most one checkpoint behind, and a later job can start there.
+//
+// Invariants (a quoted name is a planted bug that the simulator must find):
+//
+//   - Each row and each window is written once, whether a commit fails before or after it takes effect. TestRows,
+//     TestWindows, TestStreamsAreExact. A webhook keeps no mark, and gets results at least once.
+//   - A fenced keeper commits nothing more. TestSimulatedKafka, TestEpochsFenceARunningWriter.
+//   - Answers are applied in the order of cutting, and only a slice's first answer counts. TestOrderAndFirstAnswers;
+//     "streams: answers are applied in the order in which they come", "streams: a second answer counts". An unordered
+//     stream may write results earlier, and its mark lists them. TestUnorderedResultsAreWrittenOnce.
+//   - A slow executor makes no record late. TestUnreliableExecutors; "streams: a close jumps the queue".
+//   - The same records are late in a replay, because the mark says where windows closed. TestWindows.
+//   - A replay puts each record into the same group, because a checkpoint has a copy of each table that is not too
+//     large. TestAChangedTableCountsNoRecordTwice.
+//   - A job that continues or replaces another writes exactly the windows that are still missing.
+//     TestJobsContinueFromTheBookmark, TestReplaced.
+//
+// After a crash:
+//
+//   - Of an executor: its unanswered slices run again. An executor holds no state.
+//   - Of the keeper, in steps 1 to 4: the next keeper begins at step 1. The mark tells it whether the last commit
+//     took effect. Records after the mark are processed as new, and a replay calls the steps again too. The source
+//     must still have these records, so a stream over standard input fails instead.
+//   - Of the keeper, in step 5, before the ledger has the checkpoint: the next keeper starts from the previous one.
+//   - Of the whole job: the next job starts from the checkpoint in the bookmark, and replays up to the mark.
+package stream

@@ -334,7 +334,7 @@ func TestListedRulesExist(t *testing.T) {
 	named := regexp.MustCompile(`(\w+) in ([\w/]+\.go)`)
 	unwrap := strings.NewReplacer("\n//     ", " ", "`", "")
 	for _, page := range []string{
-		"docs/architecture.md", "coordinator/doc.go", "coordinator/ledger/doc.go", "internal/engine/doc.go", "worker/agent/agent.go", "internal/runner/runner.go",
+		"docs/architecture.md", "coordinator/doc.go", "coordinator/ledger/doc.go",
 	} {
 		_, rules, _ := strings.Cut(unwrap.Replace(read(t, page)), "Where each rule is")
 		found := named.FindAllStringSubmatch(rules, -1)

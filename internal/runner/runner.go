@@ -6,17 +6,6 @@
 // call is an End event, which describes the error that the call returns. Cancelling the context
 // interrupts the call; the error then wraps the context's cause. The error code [api.Invalid] means that
 // the request is wrong, and [api.Failed] means that the job failed.
-//
-// # Where each rule is
-//
-//   - How is a job followed, and its result read? follow in follow.go.
-//   - What does a local run keep while it works? create in recorded.go.
-//   - Which local files does the retry of a cluster's job use? startReceipt in receipt.go.
-//   - Can a local run go on? specToRetry in retry_local.go.
-//   - What does run --key do with a used key? findKey in retry_local.go.
-//   - How long does the record of a run stay? prune in internal/record/retention.go.
-//   - Which earlier job does a local incremental run finish first? continueEarlier in bookmarks.go.
-//   - Which files does a command need? filesOf in stage_files.go.
 package runner
 
 import (

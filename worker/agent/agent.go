@@ -3,18 +3,6 @@
 // when a lease starts and is reported, and package attempt how a batch is computed.
 //
 // This package is not part of the public API, and makes no compatibility promise.
-//
-// # Where each rule is
-//
-//   - Is a Python function async? isAsync in programs.go.
-//   - Which disk is full? fullDisk in worker/attempt/attempt.go.
-//   - Where does a batch of calls stop? settle in worker/attempt/calls.go.
-//   - When does a plan get a file list? storeFiles in worker/attempt/filelist.go.
-//   - When does an output stay on its worker? For in internal/holder/outputs.go, and add in
-//     internal/holder/holder.go.
-//   - How does an executor reach its keeper? dialKeeper in relay.go.
-//   - When is a busy link taken for dead? silentAt in worker/session/link.go, and Recv in coordinator/requests.go.
-//   - Which outputs are compressed? CrossesNetwork in access.go.
 package agent
 
 import (

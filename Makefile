@@ -52,7 +52,7 @@ sequences: ## Compare 2,800 sequences of writes, retries and kills with a model,
 	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
 
 routines: ## Compare 2,200 sequences of incremental runs with DuckDB, and find one new file among 100,000.
-	go test ./internal/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
+	go test ./internal/client/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestRoutinesOnOneMachine -lanes=4 -rapid.checks=500 | $(BRIEFLY)
 	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
 
@@ -63,7 +63,7 @@ tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB
 	GOGC=400 go test ./internal/tests/combos/tpc -run . -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
-	LONG_TESTS=1 go test ./internal/cli -run TestRandomIterations -iterations=100 -timeout 0
+	LONG_TESTS=1 go test ./internal/client/cli -run TestRandomIterations -iterations=100 -timeout 0
 	LONG_TESTS=1 go test ./cmd/millrace -run TestPageRankSurvivesKills -pagerank-rounds=1000 -v -timeout 0
 
 buckets: ## Test buckets at full size: 100,000 objects, and a fault at every request.
@@ -88,7 +88,7 @@ streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
 	[ -d $(PROMETHEUS) ] || micromamba create --quiet -y -p $(PROMETHEUS) -c conda-forge prometheus
-	go test ./internal/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
+	go test ./internal/client/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100
@@ -110,13 +110,13 @@ proto: ## Check the contract: lint, format, breaking changes, generated code.
 
 generate: ## Generate code from the contract.
 	$(TOOL) buf generate
-	go generate ./internal/jobspec
+	go generate ./internal/contract/jobspec
 
 # Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
 	go vet ./...
-	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/cli/... ./internal/embedded ./internal/engine/... | \
+	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/client/cli/... ./internal/client/embedded ./internal/engine/... | \
 		sed -n 's|\.test \[.*/engine/duckdb.*||p' | $(CHOSEN))
 
 # Without inlining and debug information, compiling takes half the time.

@@ -117,96 +117,72 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 	}
 }
 
-// mayImport lists, for each folder, the other folders that its packages may import. A package belongs to the
-// deepest listed folder that contains it. docs/architecture.md has the picture.
-var mayImport = map[string][]string{
-	"cmd":               {"internal/cli", "worker"},
-	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/holder", "internal/record", "internal/recordv1", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
-	"internal/web":      {"internal/view", "internal/runner/output", "internal/mask", "internal/identity", "api"},
-	"internal/pool":     {"internal/private", "api"},
-	"internal/view":     {"api"},
-	"internal/runner":   append([]string{"internal/holder", "internal/record", "internal/recordv1", "internal/mask", "internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
-	"internal/record":   append([]string{"internal/recordv1", "internal/embedded"}, processes...),
-	"internal/embedded": append([]string{"internal/joblog", "internal/origin", "internal/pool/ssh"}, processes...),
-	"internal/origin":   append([]string{"internal/originv1", "internal/pool/ssh"}, processes...),
-
-	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
-	"worker":          append([]string{"internal/engine", "internal/joblog", "internal/holder"}, base...),
-	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
-	// The package that defines the interface of steps is the engine's lowest layer. The text reader must be usable
-	// on its own.
-	"internal/engine/processor": {"internal/engine/lent", "internal/needs", "internal/placeholder", "internal/sqlname", "api"},
-	"internal/engine/reader":    {"internal/sqlname"},
-
-	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},
-	"internal/bookmarkv1":  {"api"},
-	"internal/relay":       {"api"},
-	"internal/holder":      {"api", "internal/workv1", "internal/connlimit", "internal/identity", "internal/linkwait", "internal/store"},
-	"internal/joblog":      {"internal/store", "api"},
-	"internal/store":       {"internal/bucket", "internal/linkwait", "internal/location", "internal/private", "api"},
-	"internal/bucket":      {"internal/linkwait", "internal/location"},
-	"internal/linkwait":    {},
-	"internal/location":    {},
-	"internal/gossip":      {"internal/connlimit", "internal/sameuser", "api"},
-	"internal/identity":    {"internal/mtls", "internal/connlimit", "internal/sameuser", "api"},
-	"internal/telemetry":   {"internal/identity", "internal/connlimit"},
-	"internal/connlimit":   {},
-	"internal/awake":       {},
-	"internal/sameuser":    {},
-	"internal/supervisor":  {},
-	"internal/factsv1":     {"api"},
-	"internal/originv1":    {"api"},
-	"internal/recordv1":    {"api"},
-	"internal/protolist":   {},
-	"internal/mask":        {"api"},
-	"internal/sqlname":     {},
-	"internal/sqlsecret":   {"internal/location", "api"},
-	"api":                  {"internal/mtls", "internal/jobspec", "internal/protocol"},
-	"internal/jobspec":     {"internal/formats", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "internal/workv1", "api/millracev1"},
-	"internal/note":        {"internal/jobspec", "api/millracev1"},
-	"internal/advice":      {"internal/note", "internal/jobspec", "api/millracev1"},
-	"internal/protocol":    {"internal/note", "internal/jobspec", "internal/workv1", "api/millracev1"},
-	"internal/rpc":         {"api"},
-	"internal/workv1":      {"api/millracev1"},
-	"internal/needs":       {"api"},
-	"internal/placeholder": {"internal/location"},
-	"internal/formats":     {"api/millracev1"},
-	"internal/mtls":        {},
-	"internal/private":     {},
+// layers lists the folders from top to bottom. A package may import only its own layer and those below it. A
+// package belongs to the deepest listed folder that contains it. docs/architecture.md has the picture.
+var layers = [][]string{
+	{"internal/tests", "scripts"},
+	{"cmd", "examples"},
+	{"internal/client"},
+	{"coordinator", "worker"},
+	{"internal/engine"},
+	{"internal/cluster"},
+	{"internal/storage"},
+	{"internal/contract", "api"},
+	{"internal/gen", "api/millracev1"},
+	{"internal/base"},
 }
 
-var (
-	base = []string{"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
-	// contract lists the packages that count as part of api here: any package that may import api may import them
-	// too.
-	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
-	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
-	// testTools may import anything. Only tests and other test tools may import them.
-	testTools = []string{"internal/tests", "scripts"}
-)
+// mustNotImport has the rules within and across layers. The packages in a folder must not import the listed ones.
+var mustNotImport = map[string][]string{
+	"coordinator":     {"worker", "internal/engine"},
+	"worker":          {"coordinator"},
+	"internal/engine": {"internal/cluster"},
+	// These only show what the public API says.
+	"internal/client/view": {"coordinator", "worker", "internal/engine"},
+	"internal/client/web":  {"coordinator", "worker", "internal/engine"},
+	"internal/client/pool": {"coordinator", "worker", "internal/engine"},
+}
+
+// mayImportOnly lists all imports of the engine's lowest packages. The interface of steps must not depend on a
+// step, and the text reader must be usable on its own.
+var mayImportOnly = map[string][]string{
+	"internal/engine/processor": {"internal/engine/lent", "internal/contract", "internal/gen", "api/millracev1", "internal/base/sqlname"},
+	"internal/engine/reader":    {"internal/base/sqlname"},
+}
+
+// layerOf returns a package's index in layers, or -1.
+func layerOf(path string) int {
+	found, home := -1, ""
+	for i, folders := range layers {
+		for _, folder := range folders {
+			if within(path, folder) && len(folder) > len(home) {
+				found, home = i, folder
+			}
+		}
+	}
+	return found
+}
+
+func mayImport(path, imported string) bool {
+	for folder, banned := range mustNotImport {
+		if within(path, folder) && withinAny(imported, banned) {
+			return false
+		}
+	}
+	if only, isStrict := mayImportOnly[path]; isStrict {
+		return withinAny(imported, only)
+	}
+	return layerOf(imported) >= layerOf(path)
+}
 
 func TestImportDirections(t *testing.T) {
 	for _, p := range list(t) {
-		if withinAny(p.ImportPath, testTools) || len(p.GoFiles) == 0 {
-			continue
-		}
-		home := ""
-		for folder := range mayImport {
-			if within(p.ImportPath, folder) && len(folder) > len(home) {
-				home = folder
-			}
-		}
-		if home == "" {
-			t.Errorf("%s has no row in mayImport", p.ImportPath)
-		}
-		allowed := mayImport[home]
-		if slices.Contains(allowed, "api") {
-			allowed = slices.Concat(allowed, contract)
+		if layerOf(p.ImportPath) < 0 && len(p.GoFiles) > 0 {
+			t.Errorf("%s is in no layer", p.ImportPath)
 		}
 		for _, imported := range p.Imports {
-			if own, ok := strings.CutPrefix(imported, module); ok && !within(own, home) && !withinAny(own, allowed) {
-				t.Errorf("%s imports %s; %s may import only %v", p.ImportPath, own, home, mayImport[home])
+			if own, ok := strings.CutPrefix(imported, module); ok && !mayImport(p.ImportPath, own) {
+				t.Errorf("%s must not import %s", p.ImportPath, own)
 			}
 		}
 	}
@@ -226,7 +202,7 @@ func TestEngineKnowsNoLeases(t *testing.T) {
 // The runner emits events, and its callers print them.
 func TestRunnerPrintsNothing(t *testing.T) {
 	printing := map[string][]string{"os": {"Stdout", "Stderr", "Exit"}, "fmt": {"Print", "Printf", "Println"}}
-	for _, path := range goFiles(t, "internal/runner", shipped) {
+	for _, path := range goFiles(t, "internal/client/runner", shipped) {
 		inspect(t, path, func(n ast.Node) {
 			for name, members := range printing {
 				if s, ok := n.(*ast.SelectorExpr); ok && isPackage(s.X, name) && slices.Contains(members, s.Sel.Name) {
@@ -456,7 +432,7 @@ func TestEnumsHaveNoOrder(t *testing.T) {
 			}
 			for _, e := range ordered {
 				if name := types.ExprString(e); constant.MatchString(name) {
-					t.Errorf("%s relies on the number of %s: name the values, or ask a table such as internal/formats", path, name)
+					t.Errorf("%s relies on the number of %s: name the values, or ask a table such as internal/contract/formats", path, name)
 				}
 			}
 		})

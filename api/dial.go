@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
-	"github.com/millrace/millrace/internal/mtls"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // The client sends keepalive pings to detect a frozen coordinator, because such a coordinator keeps its

@@ -12,7 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // submit dials addr, submits a job, and returns the name of the job's owner.

@@ -2,7 +2,7 @@ package api
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // Fault is one validation error in a job. Its field Path names the invalid field of the job, Problem describes the

@@ -10,9 +10,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/server"
-	"github.com/millrace/millrace/internal/embedded"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // These helpers panic on errors, because the examples that use them have no *testing.T.

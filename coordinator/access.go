@@ -9,9 +9,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // Access says what a client may do with other users' jobs. It applies only if the cluster uses certificates.

@@ -10,11 +10,11 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/needs"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/rpc"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Limits for a worker's Attach message: list lengths in entries, and string lengths in bytes.

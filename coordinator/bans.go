@@ -7,8 +7,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // maxBans is how many names can be banned at a time.

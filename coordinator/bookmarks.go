@@ -10,12 +10,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/bookmark"
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/remote"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // bookmarksPerPage is the maximum number of bookmarks in one ListBookmarksResponse.

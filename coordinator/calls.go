@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // routing says whether this coordinator currently serves calls, rejects them, or makes them wait.

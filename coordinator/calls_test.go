@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/dispatch"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may still have

@@ -16,11 +16,11 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/filelist"
-	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/overflow"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
 // checksAtOnce is how many objects Check reads at a time.

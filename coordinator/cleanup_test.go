@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // lockedObjects is a store that refuses to delete the objects whose names end in "locked".

@@ -13,10 +13,10 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Config holds a coordinator's settings. If a field is zero, the default in the field's comment applies.

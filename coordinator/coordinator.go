@@ -18,11 +18,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store/filelist"
-	"github.com/millrace/millrace/internal/store/overflow"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
+	"github.com/millrace/millrace/internal/storage/store/overflow"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // errStopped is the error for calls when the coordinator stops.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {

@@ -8,9 +8,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/advice"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/advice"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // The ledger knows the files of a large plan only by number. The functions in this file read the file names from

@@ -9,12 +9,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/filelist"
-	"github.com/millrace/millrace/internal/store/output"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // attachReporting attaches a worker with outcomes that it has not reported yet.

@@ -17,9 +17,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Observe passes gossip's current view of a member to the coordinator. Call it for every change, in order. It may

@@ -11,8 +11,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // A leader hands over only to a standby that has read the leader's latest log entry. Comparing the log names is

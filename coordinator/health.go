@@ -10,7 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // The owner goroutine must keep renewing the leader's health. If the health expires, the leader behaves as if its

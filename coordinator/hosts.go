@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // HostService is like WorkerService, but serves the remote hosts that help the local worker named by

@@ -17,12 +17,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/awake"
-	"github.com/millrace/millrace/internal/connlimit"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/relay"
-	"github.com/millrace/millrace/internal/rpc"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/base/connlimit"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/relay"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // leader is the state of a coordinator during one term as the leader. Any goroutine may use the first group of

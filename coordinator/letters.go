@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/rpc"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // letterReading is one client's read of a job's dead letters. It covers the letters that existed when the read

@@ -13,10 +13,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // setAside reports a lease as done, with the given records as dead letters. The letters' offsets start at n.

@@ -9,9 +9,9 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // jobNames converts between job numbers and the job IDs that users see. An ID starts with a prefix derived from

@@ -7,12 +7,12 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/bookmark"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // permitObject authorizes a call to StoreService. A client may read an object if it may see the job or bookmark

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // errSlowWorker ends the session of a worker that reads its messages too slowly.

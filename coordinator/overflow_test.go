@@ -14,13 +14,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/overflow"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/overflow"
 	"github.com/millrace/millrace/internal/tests/storetest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // completeContext returns a lease's job context, after loading its large fields from the store. It checks that the

@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/awake"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/mask"
 )
 
 // The usage history of a cluster covers 10 minutes.

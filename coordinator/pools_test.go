@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {

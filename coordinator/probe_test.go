@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/gossip"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func connRefusedError() error {

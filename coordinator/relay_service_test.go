@@ -7,8 +7,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/relay"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/relay"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func proofOf(worker string, l *workpb.Lease) *workpb.LeaseProof {

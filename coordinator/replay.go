@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store/filelist"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
 )
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.

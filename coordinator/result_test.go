@@ -19,10 +19,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/storetest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // result is the data and the error of one read.

@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // signatureBytes is the length of a signature: the first half of an HMAC-SHA256.

@@ -10,11 +10,11 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 func keysOf(keys ...string) func() [][]byte {

@@ -5,8 +5,8 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+

@@ -6,7 +6,7 @@ import (
 	"maps"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
 // A leader whose store fails can't learn from the log that a standby has taken over. So it doesn't keep clients

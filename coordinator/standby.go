@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // A standby watches the leader's health service, and takes over when that service stops confirming the leadership.

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
 )
 
 // jobTrace holds a job's trace span, which is the parent of the spans of the job's leases. The span lasts from the

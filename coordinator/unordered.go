@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/internal/rpc"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // unordered tracks a client's progress in an unordered result, whose parts are sent as soon as they are done. The

@@ -8,9 +8,9 @@ import (
 	"os"
 	"strings"
 
-	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/worker"
 )
 

@@ -18,7 +18,7 @@ jobs:
           persist-credentials: false
       - name: Check that the code has the tag's version
         run: |
-          grep -qxF "const Version = \"${GITHUB_REF_NAME#v}\"" internal/cli/cmd_version.go ||
+          grep -qxF "const Version = \"${GITHUB_REF_NAME#v}\"" internal/client/cli/cmd_version.go ||
             { echo "::error::Version in the code differs from the tag $GITHUB_REF_NAME"; exit 1; }
 
   ci:

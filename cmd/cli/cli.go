@@ -7,7 +7,7 @@
 package cli
 
 import (
-	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/worker"
 )
 

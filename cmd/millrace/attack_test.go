@@ -17,7 +17,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // client issues a client certificate for name, and returns a connection that uses it.

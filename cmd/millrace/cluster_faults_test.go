@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // asking starts a cluster with the given number of workers, and a gate. The workers have the function `ask`, which

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // advisedTypes returns the --types values that a text recommends, joined into one flag value.

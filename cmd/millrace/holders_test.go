@@ -21,9 +21,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const sortedFiles, sortedRows = 12, 4_000

@@ -22,7 +22,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sr"
 	"github.com/twmb/franz-go/pkg/sr/srfake"
 
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )

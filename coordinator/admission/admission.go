@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/tap"
 
 	"github.com/millrace/millrace/coordinator/raw"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 const (

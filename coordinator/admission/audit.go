@@ -9,9 +9,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // changing is the set of methods that change the state of a cluster. They are audited.

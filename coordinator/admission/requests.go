@@ -13,10 +13,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/internal/protolist"
 	"github.com/millrace/millrace/coordinator/raw"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/protolist"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // gRPC reveals the size of a request only after reading it. So a call may read only while it holds a permit, which

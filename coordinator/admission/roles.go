@@ -7,8 +7,8 @@ import (
 	reflectionalphapb "google.golang.org/grpc/reflection/grpc_reflection_v1alpha"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/identity"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // roles lists the roles that may call each method. It applies only with TLS.

@@ -5,7 +5,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // The ledger's time starts at the wall-clock time, and then advances only by elapsed time. So a change of the wall

@@ -4,8 +4,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Event is an input to the ledger. It is one of the types in this file, passed to [Ledger.Step] by value. The

@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // breaker is a circuit breaker (M. Nygard, Release It!). It pauses a stage whose batches all fail with the same

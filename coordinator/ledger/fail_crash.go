@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // When a worker crashes, any of its batches may be the cause. So each of these batches is isolated: it runs again

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // A full disk is never the batch's fault, so the failure costs no attempt. The host is blamed only if the full

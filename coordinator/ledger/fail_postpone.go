@@ -1,8 +1,8 @@
 package ledger
 
 import (
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // When a call fails and has a retry left, its batch can stop there. The record then waits in the ledger as a batch

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // A submission's key outlives its job, so that a repeated submission doesn't run the job again.

@@ -3,7 +3,7 @@ package ledger
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // A job is created before its client uploads the first file. So every object in the store belongs to a job, and is

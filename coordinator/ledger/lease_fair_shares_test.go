@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // A worker is offered exactly the jobs that it can run, by priority and then by virtual time.

@@ -2,7 +2,7 @@ package ledger
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A worker can return the records of its batch that wait behind a slow call. It commits to not

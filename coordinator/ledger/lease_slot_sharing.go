@@ -6,7 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // If a function spends most of its time waiting, all its calls on a worker share one process, which takes one

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // makePlan builds a plan from these arguments:

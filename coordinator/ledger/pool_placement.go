@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // These limits bound the time that computing one placement takes.

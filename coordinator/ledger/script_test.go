@@ -17,10 +17,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/scripttest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestScripts runs the scripts in testdata. Each line of a script has a time and an event.

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A merge replaces neighbouring outputs with a single output, and is logged as one fact. A stage's inputs are

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A stream's keeper reports how many slots it wants. Each additional slot runs an executor. An executor is a lease

@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/history"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file records events in each job's history, which holds the timeline and other details for display. No

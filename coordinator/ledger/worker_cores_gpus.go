@@ -6,7 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // This file places the leases that need GPUs or several slots. The use of a worker's GPUs is always computed from

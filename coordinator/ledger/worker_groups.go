@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // group is the set of workers that have certain labels, GPUs and processors. Stages with the same

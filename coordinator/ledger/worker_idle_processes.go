@@ -6,7 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // A worker ends an idle process when another job's process needs its slot or GPU. If two jobs took turns after

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // synced is a memory store with the latency of a local folder. To get that latency, its Create method also does

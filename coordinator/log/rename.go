@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Rename gives a log a new random name. Call it after restoring a backup, before any coordinator uses the store.

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // securedMark is the name of an empty object that marks a log as belonging to a cluster with certificates. The

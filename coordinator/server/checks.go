@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
 // checkSecured returns an error if TLS is off, but the store belongs to a cluster that uses certificates. Without

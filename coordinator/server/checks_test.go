@@ -13,8 +13,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // fullStore simulates a full store, which has room only for the log.

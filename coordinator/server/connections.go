@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/stats"
 
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/internal/connlimit"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/base/connlimit"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 const (

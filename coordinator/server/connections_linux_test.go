@@ -11,7 +11,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 func TestIdleConnectionsLockNoClientOut(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"context"
 	"sync"
 
-	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
 // members queues the membership changes from gossip, because the coordinator may handle them more slowly than they

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 func newCalls() *grpcprometheus.ServerMetrics {

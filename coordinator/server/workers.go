@@ -7,7 +7,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 )
 
 // restrictWorkers limits what workers may do: it turns on signed leases, and makes the store private to the

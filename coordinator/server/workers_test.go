@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/bookmark"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store/open"
-	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 func keyFile(t *testing.T, key string) string {

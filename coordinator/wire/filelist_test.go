@@ -10,9 +10,9 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/filelist"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
 )
 
 // randomPlans returns two forms of the same random plan: one with inline fragments, and one with a file list.

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // Upper limits for the measurements that a worker reports.

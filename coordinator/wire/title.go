@@ -8,9 +8,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/mask"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/client/embedded"
 )
 
 // client starts a coordinator and a worker in this process, and returns a client for them.

@@ -18,8 +18,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/internal/bucket"
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/storage/bucket"
 	"github.com/millrace/millrace/internal/tests/combos/tpc"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )

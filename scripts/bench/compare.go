@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
 )
 
 // comparison is a benchmark in which Millrace and other programs do the same task.

@@ -9,9 +9,9 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/client/web"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/busy"
-	"github.com/millrace/millrace/internal/web"
 )
 
 // page measures the CPU cost of the web pages of a busy cluster. It loads each page once a second, as an open

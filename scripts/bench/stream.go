@@ -13,8 +13,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/gossip"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // startWithoutLog starts a cluster whose coordinator runs in this process and keeps its state only in

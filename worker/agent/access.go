@@ -16,11 +16,11 @@ import (
 
 	"google.golang.org/grpc/peer"
 
-	"github.com/millrace/millrace/internal/linkwait"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 )
 
 // access is the worker's store.Store. It uses the coordinator's store directly if the worker can

@@ -17,11 +17,11 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/internal/engine/processors/command"
-	"github.com/millrace/millrace/internal/rpc"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/remote"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/remote"
 	"github.com/millrace/millrace/worker/agent"
 )
 

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/millrace/millrace/internal/awake"
+	"github.com/millrace/millrace/internal/base/awake"
 	"github.com/millrace/millrace/worker/session"
 )
 

@@ -10,15 +10,15 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/supervisor"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/holder"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/supervisor"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/session"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file handles attempts that can't be stopped. A thread that is stuck in DuckDB would keep its core and its

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/supervisor"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/supervisor"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )

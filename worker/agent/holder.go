@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/millrace/millrace/internal/holder"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/holder"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // knownJob holds the data that the coordinator has sent about a job. Later grants refer to this data instead of

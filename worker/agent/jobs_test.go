@@ -5,7 +5,7 @@ import (
 	"testing"
 	"unicode"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Each test case is a string of events. An upper-case letter means that a job's context arrives. The same letter

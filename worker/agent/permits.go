@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // spareLife is how long a permit stays valid if no call is waiting for it. Keeping permits for longer would allow

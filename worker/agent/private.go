@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/internal/location"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // privateCheckWait is how long the first session waits while the worker checks that it can't read a private store.

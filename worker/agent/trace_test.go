@@ -3,7 +3,7 @@ package agent
 import (
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // In a small job, all batches have spans. In a large job, only a few do.

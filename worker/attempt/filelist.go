@@ -5,11 +5,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store/filelist"
-	"github.com/millrace/millrace/internal/store/output"
-	"github.com/millrace/millrace/internal/store/overflow"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/filelist"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/overflow"
 )
 
 // storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.

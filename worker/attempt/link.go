@@ -3,8 +3,8 @@ package attempt
 import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/internal/linkwait"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/linkwait"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 var links = map[linkwait.Link]workpb.Link{

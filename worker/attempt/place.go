@@ -7,11 +7,11 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/temp"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/protocol"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // withInput adds the name of the attempt's input to a failure's message. It does nothing if the message already

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestAQueryInOneBatchShowsProgress(t *testing.T) {

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
-	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // runSteps runs the steps of a stage, and adds their times to the outcome. In a traced lease, reading and

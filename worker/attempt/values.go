@@ -5,14 +5,14 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/values"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // jobValues caches an incremental job's new input values between batches. These are the records that the job's

@@ -11,14 +11,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/supervisor"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/supervisor"
-	"github.com/millrace/millrace/internal/telemetry"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Config configures a worker process. A supervisor passes it to its child as JSON.

@@ -3,8 +3,8 @@ package server
 import (
 	"testing"
 
+	"github.com/millrace/millrace/internal/cluster/identity"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	"github.com/millrace/millrace/internal/identity"
 )
 
 func TestAWorkerWithAKeyRequiresTheSandbox(t *testing.T) {

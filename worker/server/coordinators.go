@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
 	"github.com/millrace/millrace/worker/agent"
 )
 

@@ -5,9 +5,9 @@ import (
 
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/holder"
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // ExchangeAddress returns the address on which the worker serves its outputs to other workers, for

@@ -6,8 +6,8 @@ import (
 	"os"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 // Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it

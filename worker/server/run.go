@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/cluster/gossip"
 	"github.com/millrace/millrace/worker/agent"
 )
 

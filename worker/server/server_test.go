@@ -21,10 +21,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/gossip"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/rpc"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // boss is a fake coordinator that the test controls. It serves sessions, and takes part in gossip.

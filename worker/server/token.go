@@ -10,9 +10,9 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/worker/agent"
 )
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/cluster/identity"
 )
 
 // Unnamed workers on one machine each get their own certificate. A restarted worker gets its earlier certificate

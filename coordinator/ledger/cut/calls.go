@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // OfRecords returns the layout of a stage whose positions are the records of earlier stages. The argument bytes is

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestSlowRunsGetTheirOwnBatches(t *testing.T) {

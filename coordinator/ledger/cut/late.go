@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Sizes holds the limits for batches whose size is chosen from the measured speed.

@@ -8,8 +8,8 @@ import (
 	"sort"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/formats"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/formats"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Layout maps a stage's fragments to one sequence of positions. If the user has fixed the size or number of

@@ -2,7 +2,7 @@ package cut
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Exchange describes the input of a partitioned stage. The records are assumed to be spread evenly over the

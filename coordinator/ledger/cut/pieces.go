@@ -4,7 +4,7 @@ import (
 	"math"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A piece is the part of one keyed output that one consumer reads. Reading a piece costs one request, and also

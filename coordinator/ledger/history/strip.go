@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/internal/location"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // maxCells limits the cells of a strip, the bar that shows which parts of a job's input are done.

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // A program may report a new counter name in every batch, so the number of names must be limited.

@@ -6,7 +6,7 @@ import (
 	"strconv"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Divided reports whether a read divides its records among the batches, so that each record goes to only one

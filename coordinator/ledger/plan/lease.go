@@ -2,7 +2,7 @@ package plan
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Kind is the kind of work that a lease is for, such as planning, processing or merging.

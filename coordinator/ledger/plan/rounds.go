@@ -4,8 +4,8 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // RepeatOf returns a stage's repeat step, which ends a round of an iteration. It returns nil if the stage has

@@ -9,8 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Apply applies a fact to the state. If the fact is inconsistent with the state, Apply changes nothing and returns

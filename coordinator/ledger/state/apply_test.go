@@ -4,8 +4,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestAnEndedJobKeepsNoCuts(t *testing.T) {

@@ -3,7 +3,7 @@ package state
 import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // ForgetBatches ends a job permanently, and forgets its finished batches. The job's dead letters stay. ForgetBatches is not a

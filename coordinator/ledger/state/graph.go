@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // If a scan has more than smallSource bytes, the leader makes its positions available for leases in several steps,

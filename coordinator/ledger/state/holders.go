@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A holder is a worker that keeps its keyed outputs on its own disk. See package exchange.

@@ -2,7 +2,7 @@ package state
 
 import (
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 )
 
 // StepLimits returns the limits of the whole job, followed by the limits of its steps. The entry for the whole job

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A stage is open while its batches may run. Which stages are open depends only on the plan and on which stages

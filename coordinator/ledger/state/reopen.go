@@ -11,11 +11,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Before is a saved copy of a job's progress. It has two uses. Job.Before holds the state of a done job from

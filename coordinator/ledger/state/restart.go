@@ -5,8 +5,8 @@ import (
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // MayRestart reports whether the job can start again with wider column types, now or in a later stage. A job can

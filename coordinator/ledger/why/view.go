@@ -5,8 +5,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Job is a read-only view of a job. It is valid until the ledger's next step.

@@ -9,7 +9,7 @@ import (
 
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Built reports whether this build has SQL.

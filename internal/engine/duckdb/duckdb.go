@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // ErrNotBuilt is the error of every function in a build without cgo.

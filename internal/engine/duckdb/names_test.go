@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Hints show column names as jobspec.SQLName formats them, and users copy these names into queries and --types. So

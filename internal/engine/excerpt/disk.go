@@ -11,9 +11,9 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/linkwait"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // maxUnfinished is the maximum number of partly read excerpts that a folder keeps for later batches.

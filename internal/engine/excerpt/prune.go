@@ -11,8 +11,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/parquet"
 
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // statistics describe the values of a chunk. Any field may be absent.

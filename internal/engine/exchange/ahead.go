@@ -6,10 +6,10 @@ import (
 	"io"
 	"sync"
 
-	"github.com/millrace/millrace/internal/linkwait"
-	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/store"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 const (

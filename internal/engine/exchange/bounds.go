@@ -8,8 +8,8 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // bound is a position among the records of one input. The records are ordered by key, then by output, then by row.

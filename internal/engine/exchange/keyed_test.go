@@ -18,11 +18,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // A frame of records is encoded as a FlightData message (arrow.flight.protocol). These are its field numbers.

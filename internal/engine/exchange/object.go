@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/millrace/millrace/internal/linkwait"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // object is a store object that is being written.

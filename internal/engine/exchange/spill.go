@@ -5,8 +5,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/millrace/millrace/internal/store"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Spill moves an inline output into the object with the given name, if the output is too large for an outcome.

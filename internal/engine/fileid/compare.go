@@ -5,7 +5,7 @@ import (
 	"io"
 	"slices"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 // File is a listed file. Path and Version are as in bookmarkpb.KnownFile.

@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 // packed is the prefix that marks a compressed file in these tests. The file's content follows it unchanged.

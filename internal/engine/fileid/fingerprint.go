@@ -9,7 +9,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 const (

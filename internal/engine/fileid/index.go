@@ -6,7 +6,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 // twins are known files with the same fingerprint, in listing order.

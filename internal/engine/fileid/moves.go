@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 // This file finds out where an input folder has moved since the last run. An input of the last run counts as lost

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // numberFormats are the usual decimal marks and thousands separators, apart from the default.

@@ -17,7 +17,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/float16"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // Cast converts values to another type, as DuckDB would. The caller releases the result.

@@ -9,7 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/contract/formats"
 )
 
 // Codec holds the functions that read and write one of the formats in package formats. Text formats and Parquet

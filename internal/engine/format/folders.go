@@ -11,7 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // This file converts partition values to folder names for writers, and folder names back to values for readers.

@@ -20,8 +20,8 @@ import (
 	"github.com/klauspost/compress/s2"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Unless the job sets a size, a row group ends when it has rowGroupRows rows or rowGroupBytes of

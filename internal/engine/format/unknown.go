@@ -7,11 +7,11 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Unlike a finite job, a stream can't restart with different columns. So the notes in this file tell the user

@@ -13,11 +13,11 @@ import (
 	"github.com/twmb/franz-go/pkg/sr/srfake"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // hello is a message with the string "hello", encoded with schema ID 1.

@@ -14,9 +14,9 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // In returns a Storage that is confined to the given data roots. Nil roots allow every path. On a host of `run

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // MayMatch reports whether any row of the file may pass a condition, judging by the file's Values and Bounds. When

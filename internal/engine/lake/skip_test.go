@@ -3,7 +3,7 @@ package lake
 import (
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestBoundsRuleOutOnlyWhatTheyCan(t *testing.T) {

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // cut returns the rule for cutting the source into batches, according to the job's batching options.

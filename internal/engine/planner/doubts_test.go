@@ -8,9 +8,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // guessesAt plans the given files. It returns the notes about guesses, and the columns' types with their time

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestGraphErrors(t *testing.T) {

@@ -7,12 +7,12 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // An incremental job's input may be the output of another job. That job may replace its part files, by writing new

@@ -5,10 +5,10 @@ import (
 	"slices"
 	"strings"
 
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
 )
 
 // nameOutputs records the output file of each input file, if outputs are named after inputs. A changed file may

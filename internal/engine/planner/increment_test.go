@@ -3,8 +3,8 @@ package planner
 import (
 	"testing"
 
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestFilesBeyondTheLimitStayUnknown(t *testing.T) {

@@ -1,8 +1,8 @@
 package planner
 
 import (
+	"github.com/millrace/millrace/internal/contract/needs"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/needs"
 )
 
 // admitsNeeds reports whether the user's stage that is being added can join the current stage, given the GPUs and

@@ -3,8 +3,8 @@ package planner
 import (
 	"slices"
 
-	"github.com/millrace/millrace/internal/needs"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/needs"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // linkPipelines lets each stage of Python functions run at the same time as the stage that produces its input. A

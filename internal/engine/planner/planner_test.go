@@ -12,10 +12,10 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/awkward"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")

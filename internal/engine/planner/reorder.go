@@ -3,7 +3,7 @@ package planner
 import (
 	"slices"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // readsOf returns the inputs of stage n. Stages are numbered from 1. If the stage names no input, it reads all

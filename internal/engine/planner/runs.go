@@ -9,15 +9,15 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/formats"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/placeholder"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // addRuns adds a program that runs once for each record or file.

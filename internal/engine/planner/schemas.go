@@ -10,12 +10,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // If a topic has a schema registry, the source converts its messages to JSON. So the topic is planned like a JSON

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // leastParquetBytes is the minimum size of a batch that reads Parquet objects. It is larger than leastObjectBytes,

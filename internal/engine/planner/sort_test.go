@@ -6,10 +6,10 @@ import (
 	"os"
 	"testing"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/awkward"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Workers with TLS verify each stage, so they must accept the queries that the planner adds.

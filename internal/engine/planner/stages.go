@@ -7,13 +7,13 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/formats"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // flow describes the output of the steps so far.

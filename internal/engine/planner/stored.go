@@ -4,8 +4,8 @@ import (
 	"context"
 	"slices"
 
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // stored is a table whose records are the outputs of earlier stages.

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/awkward"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func writeFile(t *testing.T, name, text string) {

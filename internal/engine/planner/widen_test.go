@@ -7,9 +7,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/awkward"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The worker that requests wider types may be hostile. So a request applies only to a guessed column, and only if

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Calls holds the rules for calling the user's code in one batch, and records how the calls went. It is safe for

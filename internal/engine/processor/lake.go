@@ -3,7 +3,7 @@ package processor
 import (
 	"github.com/RoaringBitmap/roaring/v2/roaring64"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // LakeFile says how the rows of a Parquet file become rows of its Delta or Iceberg table.

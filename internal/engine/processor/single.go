@@ -3,8 +3,8 @@ package processor
 import (
 	"errors"
 
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/lent"
-	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // Single is the state that the steps share when a batch consists of one item. It needs no lock, because a step

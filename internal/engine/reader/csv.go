@@ -7,7 +7,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // ErrComment is the error for a comment line that has as many fields as a record, if CheckComments is set.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)

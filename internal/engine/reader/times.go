@@ -11,7 +11,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 const daySeconds = 24 * 60 * 60

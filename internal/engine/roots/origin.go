@@ -4,8 +4,8 @@ import (
 	"context"
 	"io"
 
-	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // Origin is the user's machine, as seen from a host of `run --ssh`. All local paths of a job refer to files on

@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
 )
 
 // CheckParents fails if `..` follows a symbolic link in a local path. A relative path is checked together with the

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/millrace/millrace/internal/bucket"
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // remote is a root in a bucket or on a web server.

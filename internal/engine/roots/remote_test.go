@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // A forged plan or commit list can hold any key. So every bucket method must refuse a key outside the root,

@@ -22,7 +22,7 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
 )
 
 // Roots is the set of folders that jobs may use. A nil Roots allows every URL and path, including relative

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
 )
 
 // CheckWritable refuses a path or URL that is outside the writable roots.

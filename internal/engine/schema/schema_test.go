@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // intentOf returns the schema of a record. The arguments alternate between field names and types.

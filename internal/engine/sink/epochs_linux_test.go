@@ -12,8 +12,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/otheruser"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // filesIn returns a function that makes sinks for one job in a data root.

@@ -18,8 +18,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hookedFiles calls a function before each change and each listing. The function may make the operation fail.

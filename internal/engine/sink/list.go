@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // List plans the commit of the winning attempts' files, which are in source order. It fails unless this worker can

@@ -17,7 +17,7 @@ import (
 	"github.com/klauspost/compress/zlib"
 	"google.golang.org/protobuf/encoding/protodelim"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 const (

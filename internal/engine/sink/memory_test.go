@@ -10,7 +10,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // mapBucket is an in-memory bucket, backed by a map.

@@ -12,12 +12,12 @@ import (
 	"path"
 	"path/filepath"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/lent"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/placeholder"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // namedStager is a stager for a job that names each output file after its item, such as an input file.

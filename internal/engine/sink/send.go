@@ -16,9 +16,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // epochBytes is how many bytes of a result Send collects before it commits them as an epoch. A record's size is

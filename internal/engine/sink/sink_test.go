@@ -12,9 +12,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/otheruser"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // in returns a job's output folder, as seen by a worker whose plan has the given marker.

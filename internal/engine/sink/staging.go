@@ -11,12 +11,12 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/private"
 )
 
 // The staging folder has these entries in addition to the attempts' files. Only the planner creates them. If

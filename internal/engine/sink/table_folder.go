@@ -15,11 +15,11 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/location"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // TableExtension ends the names of the data files that Millrace writes for a Delta or Iceberg table.

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/source"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // undo removes the files that an interrupted commit has placed, and restores the previous files. Without it,

@@ -8,10 +8,10 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/base/linkwait"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/linkwait"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestForgedCommitListsTouchNothing(t *testing.T) {

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/millrace/millrace/internal/bucket"
-	"github.com/millrace/millrace/internal/formats"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/formats"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // aheadFiles is how many objects are prefetched. It is larger than the number of concurrent requests, so that one

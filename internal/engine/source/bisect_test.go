@@ -20,7 +20,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // cutSplits divides the splits of a batch at the given position, as the ledger does.

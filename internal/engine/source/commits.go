@@ -12,8 +12,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/location"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Package sink creates files and folders with these names, so that a job that reads the output can see the state

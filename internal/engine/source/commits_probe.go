@@ -10,10 +10,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/private"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 const (

@@ -17,8 +17,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/formats"
 )
 
 // registered is a file format that exists only in this test. A file consists of magic bytes followed by an Arrow

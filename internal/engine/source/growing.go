@@ -3,7 +3,7 @@ package source
 import (
 	"fmt"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // unlessAwaited returns nil if err only says that a path matches no files, and o.Growing allows files to arrive

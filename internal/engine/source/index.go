@@ -4,9 +4,9 @@ import (
 	"context"
 	"io"
 
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/formats"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Index sets each fragment's Cuts, with one cut after every n records. An empty line counts as a record, but a

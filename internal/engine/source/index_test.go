@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // naive is a simple reference parser that scans CSV text byte by byte. It returns the offsets at which records

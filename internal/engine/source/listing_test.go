@@ -15,8 +15,8 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bucket"
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/storage/bucket"
 )
 
 // keyBucket is a fake bucket of empty objects. It counts how many pages its listings return.

@@ -15,10 +15,10 @@ import (
 
 	"github.com/klauspost/compress/flate"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // memberFile is an opened member of an archive. An uncompressed member is read as a range of the archive. A

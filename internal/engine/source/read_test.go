@@ -18,7 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // TestSplitsOwnEachRecordOnce cuts texts at arbitrary bytes. The parts' texts, concatenated, must equal the file's

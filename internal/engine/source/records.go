@@ -17,11 +17,11 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
 	_ "github.com/millrace/millrace/internal/engine/avrofile" // registers the Avro codec
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/formats"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // rowsPerBatch is the number of rows in a record batch that is read from Parquet.

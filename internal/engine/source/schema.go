@@ -12,7 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // commonSchema converts the records of all files in a batch to one schema, which has the plan's column order and

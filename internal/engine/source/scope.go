@@ -10,8 +10,8 @@ import (
 	"github.com/bmatcuk/doublestar/v4"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/lake"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // Scope is the set of all paths that a source's files, folders and patterns could match. It works on names alone,

@@ -10,7 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A growing file is listed twice, at arbitrary sizes. The bytes that were added in between are cut into splits at

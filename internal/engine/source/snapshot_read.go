@@ -25,7 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake/delta"
 	"github.com/millrace/millrace/internal/engine/lake/iceberg"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // In a file of a Delta or Iceberg table, positions count only the rows that are not deleted. So batches, counts

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/lake/delta"
 	"github.com/millrace/millrace/internal/engine/lake/iceberg"
 	"github.com/millrace/millrace/internal/engine/reader"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // sparkTable plans a table that Spark has made, such as delta/testdata/vectors. The function change may edit the

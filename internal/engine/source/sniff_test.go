@@ -17,10 +17,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/formats"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/corpus"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sniffed writes files and sniffs them; it returns the format and the columns.

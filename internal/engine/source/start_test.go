@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestReadStart(t *testing.T) {

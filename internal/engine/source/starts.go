@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // maxStarts is how many record start offsets a worker caches. When the limit is exceeded, the whole cache is

@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // These limits keep the cost of surveying an output folder independent of the folder's size.

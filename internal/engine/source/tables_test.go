@@ -13,8 +13,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // arrowFile returns an Arrow file with rows that are given as JSON.

@@ -11,12 +11,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/store"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // A stream stores two objects in its bookmark: the plan and the checkpoint. Neither exists before the first

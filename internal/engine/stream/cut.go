@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // spreads reports whether a stream's input is cut into small slices and spread over many executors. This is not

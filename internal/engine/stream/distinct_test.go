@@ -13,8 +13,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Each key passes the DISTINCT exactly once, however the input is cut and whatever fails. This also holds if a

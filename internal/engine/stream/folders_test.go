@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/stream/sources"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestALaterFolderMustFitItsColumn(t *testing.T) {

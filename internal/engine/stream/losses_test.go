@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // The test adds one loss per second for 100 s. The first loss is reported at once, and the rest appear in two

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // When a call fails, the cause may be a bad record or an outage. Package queue decides which. This file divides

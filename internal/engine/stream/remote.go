@@ -9,7 +9,7 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/internal/engine/stream/peer"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // admit accepts connections from executors until the keeper is closed.

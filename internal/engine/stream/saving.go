@@ -10,10 +10,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // frozen is a function that writes a snapshot of the state. It must be called exactly once, before the state is

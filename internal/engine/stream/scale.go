@@ -6,9 +6,9 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
-	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // sampleEvery is how often a keeper reconsiders the number of slots that it needs.

@@ -11,12 +11,12 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/millrace/millrace/internal/contract/needs"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
-	"github.com/millrace/millrace/internal/needs"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (

@@ -29,8 +29,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")

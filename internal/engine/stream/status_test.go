@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestStatusNamesTheFileThatWindowsWaitFor(t *testing.T) {

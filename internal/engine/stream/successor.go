@@ -8,10 +8,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
-	"github.com/millrace/millrace/internal/note"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // When a job replaces another, the new job's first lease only prepares. It loads the old job's checkpoint, or

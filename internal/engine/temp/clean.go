@@ -10,8 +10,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/engine/lent"
-	"github.com/millrace/millrace/internal/private"
 )
 
 // lockName is the file that a worker keeps locked in its folder. It is created first and removed

@@ -18,8 +18,8 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/engine/lent"
-	"github.com/millrace/millrace/internal/private"
 )
 
 // prefix begins the name of every worker's folder. The cleaner removes only such folders.

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 func TestAnUploadIsNotWrittenIntoAPipe(t *testing.T) {

@@ -20,12 +20,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker/agent"
 )

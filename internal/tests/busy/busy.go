@@ -20,8 +20,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // The size of the cluster.

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/client/web"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	"github.com/millrace/millrace/internal/web"
 )
 
 const maxAnswerBytes = 200_000

@@ -12,8 +12,8 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Fault describes what is wrong with a job's answer. Kind is a few words that group similar faults. More has the

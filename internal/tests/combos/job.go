@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // Job is a random job. It holds everything that was generated from its seed, so that it can be shrunk, saved, and

@@ -13,9 +13,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/embedded"
-	"github.com/millrace/millrace/internal/store"
-	outputs "github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/storage/store"
+	outputs "github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 

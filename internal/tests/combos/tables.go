@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // NamedTable is a table that a job's queries join with their input. Its columns are id, which is

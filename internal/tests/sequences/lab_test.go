@@ -21,7 +21,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/worker"
 )

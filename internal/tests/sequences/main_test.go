@@ -16,11 +16,11 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/internal/supervisor"
+	"github.com/millrace/millrace/internal/cluster/supervisor"
 
 	"pgregory.net/rapid"
 
-	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker"
 )

@@ -15,7 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 

@@ -2,7 +2,7 @@ package sim
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // crashed records that a worker's attempts have ended in a crash. In a world without faults, the leader always

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // The jobs with the highest priority get slot time by weight, and the others get none. The first

@@ -6,10 +6,10 @@ import (
 	"math"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/store/output"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/output"
 )
 
 // This file has the features of large jobs: stored specs, file lists, and numbers at their limits.

@@ -2,7 +2,7 @@ package sim
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // noteBounds records a hash of the sizes of the outputs that an attempt reads by key. The hash stands for the

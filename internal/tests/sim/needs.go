@@ -7,9 +7,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	"github.com/millrace/millrace/internal/jobspec"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // This file gives jobs rate limits and needs for cores and GPUs. It checks that the leader respects these limits

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	facts "github.com/millrace/millrace/internal/factsv1"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // drawRoundEnd returns a random stage that ends each round of a loop. The parameter before is the number of the

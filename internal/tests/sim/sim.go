@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // settleTime is how long a world may take to finish after its faults end, not counting hangTime.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // store is the simulated store. During faults it is sometimes slow, fails, reports an error after

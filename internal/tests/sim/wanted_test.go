@@ -6,7 +6,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	facts "github.com/millrace/millrace/internal/factsv1"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
 )
 
 // An autoscaler resizes the cluster every 30 seconds, to the size that Ledger.Wanted returns. The size must be

@@ -5,7 +5,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // moment is the true time since the world began.

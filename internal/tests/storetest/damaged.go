@@ -7,7 +7,7 @@ import (
 	"math"
 	"sync"
 
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Always makes the damage permanent, when it is passed to Flip as the number of reads.

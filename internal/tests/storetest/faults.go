@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // ErrFault is the injected error.

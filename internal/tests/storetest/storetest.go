@@ -14,7 +14,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Run runs the suite. Each test uses a folder of its own. The parameter large is an object size that needs a

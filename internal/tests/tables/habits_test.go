@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/client/cli"
 )
 
 // TestHabits runs the commands that users of Spark and DuckDB would type. Each command must work, or say what to

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/client/cli"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 

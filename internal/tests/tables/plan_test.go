@@ -15,7 +15,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/storetest"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )

@@ -15,9 +15,9 @@ import (
 
 	"github.com/google/uuid"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // maxStalls limits how often a commit is retried when the next version's file exists but can't be read. That

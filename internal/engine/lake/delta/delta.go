@@ -12,9 +12,9 @@ import (
 	"iter"
 	"sync"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // Table is a Delta table. It remembers the latest version that it has seen, and then reads only newer commits.

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/lake"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // From these protocol versions on, a table lists its features explicitly. Older versions imply a fixed set of

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/location"
 )
 
 // A stream adds a manifest with each commit, and every reader must open all of them. So a commit merges Millrace's

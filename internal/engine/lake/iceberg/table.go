@@ -16,9 +16,9 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/millrace/millrace/internal/base/location"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/location"
 )
 
 const (

@@ -4,9 +4,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Forms returns the form of each column of the answer. A form holds the Arrow details that DuckDB's types lack,

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Scans lists the table scans of an optimized plan. Each scan includes the columns and conditions that DuckDB has

@@ -18,14 +18,14 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // ErrNoInput is returned when a job's first stage reads the input, but the job has none.

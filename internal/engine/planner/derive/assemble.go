@@ -6,9 +6,9 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	"github.com/millrace/millrace/internal/protocol"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // split derives the stages of a query that reads `input`. It returns an unsplittable error if the query must run

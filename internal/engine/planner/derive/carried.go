@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/protocol"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Earlier is the name of the table that holds the state from an incremental job's earlier runs.

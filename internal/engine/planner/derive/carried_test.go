@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func (w *world) carried(query string) (*Derivation, *Carried) {

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/contract/formats"
 )
 
 // The tables that a query may read.

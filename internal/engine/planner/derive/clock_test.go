@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A query that reads the current time can be split, whichever function it uses, and it sees the frozen clock. A

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestKinds checks the Kind of each query, and the reason given for queries that run as one batch.

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // extract describes the rows and columns that a query needs from one table.

@@ -5,7 +5,7 @@ package derive
 import (
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // TestFileCondition checks the condition on files that is derived from each query.

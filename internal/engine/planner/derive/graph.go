@@ -1,6 +1,6 @@
 package derive
 
-import workpb "github.com/millrace/millrace/internal/workv1"
+import workpb "github.com/millrace/millrace/internal/gen/workv1"
 
 // Relation is a table that is read by the stages that Spread returns.
 type Relation struct {

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A SELECT that aggregates is split in three steps:

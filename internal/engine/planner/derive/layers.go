@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // If the groups and window functions of a SELECT have no key in common, the SELECT is computed in layers: first

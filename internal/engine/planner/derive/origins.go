@@ -5,7 +5,7 @@ import (
 	"context"
 	"slices"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A stream needs its window and its event time as expressions over the input's columns. But the user may have

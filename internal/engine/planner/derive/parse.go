@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Parse returns the parse tree of one SELECT, as json_serialize_sql writes it. For another statement,

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 // PivotValues is the name of a placeholder function for PIVOT values that come from the data. ON k IN (__values())

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // unsplittable is an error that says why a query must run as one batch.

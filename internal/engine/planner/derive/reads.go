@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/reader"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // The functions in this file determine which of the input's columns a query over `input` or `batch` reads. If

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Each test case is a chain of queries, separated by the character |.

@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // splitRows splits a SELECT that doesn't aggregate. The batches produce the SELECT's rows, and the merge applies

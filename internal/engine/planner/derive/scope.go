@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // scope rewrites the expressions of a SELECT so that they refer only to columns of the FROM clause, not to

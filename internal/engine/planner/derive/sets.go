@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // The grouping sets of ROLLUP and CUBE have no key in common, so their merge can't be divided by a key. To get

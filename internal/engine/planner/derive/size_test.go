@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 var oneColumn = Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}}

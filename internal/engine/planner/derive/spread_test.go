@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // takeAllApart prepares every aggregate for splitting. It prints the arguments and the filter as SQL, determines

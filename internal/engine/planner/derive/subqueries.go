@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func isQuery(n node) bool { return kind(n) == "SELECT_NODE" || kind(n) == "SET_OPERATION_NODE" }

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // The time keys are time_buckets and session_start. They are GROUP BY keys that no ordinary function could

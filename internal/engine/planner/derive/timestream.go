@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // closingName is the name of the partials' last column, from which the stream determines when a partial's window

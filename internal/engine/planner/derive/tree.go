@@ -10,9 +10,9 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // plainTypes are the DuckDB types whose values survive a round trip through Arrow unchanged.

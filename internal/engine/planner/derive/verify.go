@@ -5,7 +5,7 @@ import (
 	"regexp"
 
 	"github.com/millrace/millrace/internal/engine/reader"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // enumStatement matches the statements that run before a PIVOT. Its capture group is the inner query.

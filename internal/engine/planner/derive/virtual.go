@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // reach finds the virtual columns, such as filename, that the queries need, and adds them to d.columns. A virtual

@@ -11,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestVirtual checks that queries over files give the same answers as in DuckDB, whose readers have the virtual

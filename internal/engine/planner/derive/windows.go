@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Groups describes a query that a stream can answer group by group, or window by window.

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A time window must be recognized from any expression that identifies it, wherever the query computes that

@@ -1,6 +1,6 @@
 package script
 
-import "github.com/millrace/millrace/internal/sqlname"
+import "github.com/millrace/millrace/internal/base/sqlname"
 
 // Copy is the destination of COPY (…) TO.
 type Copy struct {

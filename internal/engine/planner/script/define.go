@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // definitions are the macros and views of a script. They never reach DuckDB's catalog, so no other job can see them.

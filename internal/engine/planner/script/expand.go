@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // maxDepth limits the nesting of macros and views that use other macros and views.

@@ -14,9 +14,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
+	"github.com/millrace/millrace/internal/contract/sqlsecret"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/sqlname"
-	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Read returns the query of a script, with its macros and views expanded. It returns a *derive.Refusal if the

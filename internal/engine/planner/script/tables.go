@@ -10,10 +10,10 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // Query is one SELECT, and the tables that it reads.

@@ -8,7 +8,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/base/sqlname"
 )
 
 // token is a word, a quoted text or a punctuation mark.

@@ -8,9 +8,9 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // node is an object in DuckDB's parse tree.

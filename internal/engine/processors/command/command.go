@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // New returns the step that runs a program: one process for each batch or record, or a pool of warm processes. The

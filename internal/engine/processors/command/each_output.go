@@ -6,10 +6,10 @@ import (
 	"os"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // heldBytes is how much of a run's output stays in memory. The rest goes to a temporary file.

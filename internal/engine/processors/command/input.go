@@ -8,9 +8,9 @@ import (
 	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/formats"
 )
 
 // input is a batch that is being fed to a program.

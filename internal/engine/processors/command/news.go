@@ -10,9 +10,9 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/mask"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // newsEvery is how often a program's latest line is sent to the progress display. A run shorter than this is not

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/internal/mask"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
 )
 
 func TestTheEndOfAStream(t *testing.T) {

@@ -9,9 +9,9 @@ import (
 	"sync"
 	"syscall"
 
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/mask"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (

@@ -4,9 +4,9 @@ import (
 	"io"
 	"slices"
 
+	"github.com/millrace/millrace/internal/contract/placeholder"
 	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/placeholder"
 )
 
 // textOf returns the writer for the text of one run. The argument isData is as in printed.Framed.

@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/millrace/millrace/internal/contract/mask"
+	"github.com/millrace/millrace/internal/contract/protocol"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/mask"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // carefulCalls is the number of calls that are made in careful mode after each pulse, the periodic progress check.

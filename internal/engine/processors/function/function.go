@@ -8,9 +8,9 @@ import (
 	"context"
 	"errors"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Key is the constraint for the types of keys under which values are emitted.

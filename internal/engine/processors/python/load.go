@@ -6,8 +6,8 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
 )
 
 // acquire gives the batch a process that has loaded the function, unless the batch already has one.

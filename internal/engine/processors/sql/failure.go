@@ -10,10 +10,10 @@ import (
 	"syscall"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // SortAlias is the table alias in the query that the planner generates to sort records by key. The user didn't

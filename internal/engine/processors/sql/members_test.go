@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 func TestStrangeMembers(t *testing.T) {

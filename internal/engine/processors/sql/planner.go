@@ -9,11 +9,11 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/millrace/millrace/internal/base/sqlname"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/sqlname"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // Planner is a DuckDB instance for planning, for one goroutine at a time. It can't read any file of the worker,

@@ -12,8 +12,8 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/pg"
-	"github.com/millrace/millrace/internal/note"
 )
 
 // family is a set of types whose values can be compared with each other. Values of different families are

@@ -11,8 +11,8 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
 	"github.com/millrace/millrace/internal/engine/pg"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 

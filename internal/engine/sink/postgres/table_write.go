@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/pg"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // copyBytes is how much text one COPY sends. An attempt holds no lock between two COPY statements.

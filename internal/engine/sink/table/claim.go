@@ -1,7 +1,7 @@
 package table
 
 import (
-	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/storage/bookmark"
 )
 
 // claim is a commit's request to advance its writer's epoch, a number that the table stores for each writer. A

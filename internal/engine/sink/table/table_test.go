@@ -17,15 +17,15 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
 	"github.com/millrace/millrace/internal/engine/lake"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/store"
-	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
 	"github.com/millrace/millrace/internal/tests/sinktest"
 	"github.com/millrace/millrace/internal/tests/storetest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // lab is a test fixture with one Delta table, which has the text column v.

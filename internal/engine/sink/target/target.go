@@ -7,7 +7,6 @@ import (
 	"fmt"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -15,8 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/table"
 	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
-	"github.com/millrace/millrace/internal/store"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
 )
 
 // Of returns a job's sink, or nil if the result goes to the client. The sink is confined to the worker's data

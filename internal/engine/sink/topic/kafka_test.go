@@ -13,9 +13,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
 	"github.com/millrace/millrace/internal/tests/sinktest"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // withKafka runs a test in virtual time, with a sink whose topic accepts 2,000 bytes.

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/internal/engine/roots"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // A file is refused if it is replaced by a named pipe or a link between listing and opening.

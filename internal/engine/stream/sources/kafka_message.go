@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/schema"
-	workpb "github.com/millrace/millrace/internal/workv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
 )
 
 // NeedsColumns is the error that a source returns when a message's schema doesn't fit the columns in Text.Growing.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/contract/rpc"
 )
 
 const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"

@@ -7,8 +7,8 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/millrace/millrace/internal/base/private"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
-	"github.com/millrace/millrace/internal/private"
 )
 
 // For returns the box for one user's programs. These programs get the user's cache folder. If gpus is not empty,

@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/contract/needs"
 )
 
 // Variable is the environment variable that tells a process which GPUs it may use.

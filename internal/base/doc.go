@@ -1,0 +1,12 @@
+// Package base has no code of its own. Its subpackages are small helpers that know nothing about jobs, and import no
+// other layer.
+//
+//	awake      a clock that stands still during Ctrl-Z
+//	connlimit  bounds the connections that a process accepts
+//	linkwait   measures the time spent waiting for the network
+//	location   what a path or a URL means
+//	mtls       what a certificate grants
+//	private    whether a file belongs to this user
+//	sameuser   whether a connection comes from this user
+//	sqlname    whether two names of columns are equal
+package base

@@ -1,0 +1,71 @@
+package cli
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/cluster/identity"
+)
+
+// The error messages for a command that needs a job ID and got none.
+const (
+	whichJob  = "which job? Give an ID or a name from millrace list"
+	whichJobs = "which jobs? Give IDs or names from millrace list"
+)
+
+// exactlyOne returns a validator that requires exactly one argument. If the argument is missing, the
+// error shows the given question.
+func exactlyOne(question string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		switch len(args) {
+		case 0:
+			return usage("%s%w", question, seeHelp{cmd})
+		case 1:
+			return nil
+		}
+		return usage("%s takes one argument, but got %s%w", cmd.Name(), withoutTokens(args...), seeHelp{cmd})
+	}
+}
+
+// oneOrMore returns a validator that requires at least one argument. If there is none, the error shows
+// the given question.
+func oneOrMore(question string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) == 0 {
+			return usage("%s%w", question, seeHelp{cmd})
+		}
+		return nil
+	}
+}
+
+// protectComments puts a space before each argument that begins with an SQL comment ("--"). Otherwise the flag
+// parser would take the query for a flag, as in millrace run "$(cat report.sql)".
+func protectComments(args []string) []string {
+	args = slices.Clone(args)
+	for i, arg := range args {
+		flagName, _, _ := strings.Cut(arg, "=")
+		if strings.HasPrefix(arg, "--") && strings.Contains(arg, "\n") && strings.ContainsAny(flagName, " \n") {
+			args[i] = " " + arg
+		}
+	}
+	return args
+}
+
+// seeHelp is a hint that refers the user to a command's help. It is the last line of a usage error, and is shown
+// only on the terminal.
+type seeHelp struct{ cmd *cobra.Command }
+
+func (s seeHelp) Error() string { return "\nSee: " + s.cmd.CommandPath() + " --help" }
+
+// withoutTokens joins arguments for an error message, and hides each token among them.
+func withoutTokens(args ...string) string {
+	shown := slices.Clone(args)
+	for i, arg := range shown {
+		if strings.HasPrefix(arg, identity.TokenPrefix) {
+			shown[i] = "TOKEN"
+		}
+	}
+	return strings.Join(shown, " ")
+}

@@ -1,0 +1,81 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/view"
+)
+
+// listBookmarks prints the bookmarks that match the filter's user and search text. It looks both on this machine
+// and in the cluster.
+func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
+	all, err := p.bookmarks(ctx)
+	defer p.noteIfDown(err, "bookmarks")
+	if p.isAbsent(err) {
+		err = nil
+	}
+	if err != nil && len(all) == 0 {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(b *pb.Bookmark) bool {
+		text := strings.ToLower(fmt.Sprintln(b.GetId(), b.GetName(), b.GetUser(), b.GetOutput()))
+		return cmp.Or(filter.User, b.GetUser()) != b.GetUser() || !strings.Contains(text, strings.ToLower(filter.Search))
+	})
+	if p.app.json {
+		return cmp.Or(p.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: all}), err)
+	}
+	return cmp.Or(p.app.printTable(view.BookmarkTable(all, time.Now())), err)
+}
+
+// bookmarks returns the bookmarks on this machine, followed by the bookmarks in the cluster.
+func (p *places) bookmarks(ctx context.Context) (all []*pb.Bookmark, err error) {
+	if p.records != nil && !p.namedServer {
+		if all, err = p.records.Bookmarks(ctx); err != nil {
+			return nil, failed(fmt.Errorf("list the bookmarks of this machine: %w", err))
+		}
+	}
+	for _, b := range all {
+		b.User = loginName()
+	}
+	if p.store != "" {
+		return all, nil
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return all, err
+	}
+	more, err := conn.Bookmarks(ctx)
+	if err != nil {
+		return all, conn.callError(ctx, err)
+	}
+	return append(all, more...), nil
+}
+
+// removeBookmark removes the bookmark with the given ID. It looks for the bookmark on this machine first, and then
+// in the cluster.
+func (p *places) removeBookmark(ctx context.Context, id string) error {
+	if p.records != nil && !p.namedServer {
+		if err := p.records.RemoveBookmark(ctx, id); !errors.Is(err, record.ErrNotFound) {
+			return err
+		}
+	}
+	if p.store != "" {
+		return fmt.Errorf("this --store has no bookmark %s: millrace list --bookmarks shows them", id)
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return err
+	}
+	if err := conn.RemoveBookmark(ctx, id); err != nil {
+		return conn.callError(ctx, err)
+	}
+	return nil
+}

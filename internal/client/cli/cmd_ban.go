@@ -1,0 +1,118 @@
+package cli
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/cluster/identity"
+)
+
+func (a *app) banCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the cluster",
+		Long: `Lock a name out of the cluster. All coordinators close its connections and
+refuse its certificates and tokens, until millrace admin unban lifts the ban.
+The person's jobs keep running unless you add --cancel.
+
+NAME is the name in a certificate or token, or the token itself, or its file,
+as in ./anna.token. Banning a token also bans every worker that joined with it.
+Only operators can ban.`,
+		Example: "  millrace admin ban anna --cancel\n  millrace admin ban rack7-3\n  millrace admin ban --list",
+	}
+	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
+	listing := cmd.Flags().Bool("list", false, "print the banned names")
+	cmd.MarkFlagsMutuallyExclusive("cancel", "list")
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		if *listing {
+			return cobra.NoArgs(cmd, args)
+		}
+		return exactlyOne("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
+	}
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if *listing {
+			return a.listBans(ctx, conn)
+		}
+		name, err := bannedName(args[0])
+		if err != nil {
+			return err
+		}
+		return a.ban(ctx, conn, name, *cancel)
+	})
+}
+
+// bannedName returns the name in a token or in a token's file. It returns any other argument unchanged. Only the
+// argument's form says whether it is a file, so that a file named like a person can't redirect a ban.
+func bannedName(arg string) (string, error) {
+	isToken := strings.HasPrefix(arg, identity.TokenPrefix) && len(arg) > maxUserBytes
+	if isFile := strings.Contains(arg, "/") || strings.HasSuffix(arg, ".token"); !isToken && !isFile {
+		return arg, nil
+	}
+	text, err := readToken(arg)
+	if err != nil {
+		return "", err
+	}
+	token, err := identity.ReadToken(text)
+	if err != nil {
+		return "", usage("%w", err)
+	}
+	return token.Name(), nil
+}
+
+func (a *app) ban(ctx context.Context, conn *connection, name string, cancel bool) error {
+	closed, err := conn.Ban(ctx, name)
+	switch {
+	case err != nil:
+		return conn.callError(ctx, err)
+	case a.json:
+		err = a.printJSONLine(&pb.BanResponse{Closed: uint32(closed)})
+	default:
+		err = a.print("%s is banned; %s closed\n", name, view.Count(int64(closed), "connection", "connections"))
+	}
+	if err != nil || !cancel {
+		return err
+	}
+	return a.cancelLive(ctx, conn, name, name+" is banned")
+}
+
+func (a *app) listBans(ctx context.Context, conn *connection) error {
+	names, err := conn.Bans(ctx)
+	if err != nil {
+		return conn.callError(ctx, err)
+	}
+	if a.json {
+		return a.printJSON(&pb.ListBansResponse{Names: names})
+	}
+	for _, name := range names {
+		if err := a.print("%s\n", view.Plain(name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *app) unbanCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "unban NAME", Short: "Lift a ban",
+		Long: `Lift a ban. The name's certificates work again until they expire, stolen copies
+too. After a theft, keep the ban and give the owner a token with another name.`,
+		Example: "  millrace admin unban anna",
+		Args:    exactlyOne("which name? millrace admin ban --list shows the banned names"),
+	}
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		name, err := bannedName(args[0])
+		if err != nil {
+			return err
+		}
+		if err := conn.Unban(ctx, name); err != nil {
+			return conn.callError(ctx, err)
+		}
+		if a.json {
+			return a.printJSONLine(&pb.BanResponse{})
+		}
+		return a.print("%s is no longer banned\n", name)
+	})
+}

@@ -1,0 +1,232 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/network"
+)
+
+// configVariable is the environment variable that holds the config file's path.
+const configVariable = settings.Prefix + "CONFIG"
+
+// loadSettings resolves a command's settings from its flags, the environment and the config file.
+func (a *app) loadSettings(cmd *cobra.Command) error {
+	named := a.configPath
+	if named == "" {
+		named = os.Getenv(configVariable)
+	}
+	a.configFile = settings.Path(named, os.LookupEnv)
+	var err error
+	if a.configFile != "" {
+		if a.file, err = settings.Read(a.configFile, a.scratchCommands()); err != nil {
+			return &exitError{statusUsage, err}
+		}
+	}
+	if a.settings, err = settings.Resolve(cmd, os.LookupEnv, a.file); err != nil {
+		return &exitError{statusUsage, err}
+	}
+	return a.setLevel(cmd.Name())
+}
+
+// scratchCommands returns a throwaway copy of all commands. A config file is validated by setting the
+// flags of these copies, which leaves the running command's flags unchanged.
+func (a *app) scratchCommands() []*cobra.Command {
+	other := &app{functions: a.functions}
+	return allCommands(other.root())
+}
+
+// allCommands returns all subcommands of cmd, recursively and sorted by name. It omits the subcommands of
+// `config`, such as `config worker`, because they only duplicate the flags of other commands.
+func allCommands(cmd *cobra.Command) []*cobra.Command {
+	var all []*cobra.Command
+	byName := func(a, b *cobra.Command) int { return strings.Compare(a.Name(), b.Name()) }
+	for _, below := range slices.SortedFunc(slices.Values(cmd.Commands()), byName) {
+		all = append(all, below)
+		if below.Name() != configName {
+			all = append(all, allCommands(below)...)
+		}
+	}
+	return all
+}
+
+const configName = "config"
+
+func (a *app) configCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: configName, Short: "Show the current settings and their sources",
+		Long: `Show each setting's value and source, for all commands or for one command with
+its flags. The first of these sources wins:
+
+  1. a flag                          --keep-for 2h
+  2. the environment                 MILLRACE_KEEP_FOR=2h
+  3. the command's config section    coordinator: {keep-for: 2h}
+  4. the top of the config file      keep-for: 2h
+  5. the default
+
+--config or MILLRACE_CONFIG names the config file. Otherwise Millrace looks for
+$XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
+/etc/millrace/config.yaml. Tokens and the contents of keys are never shown.`,
+		Example: `  millrace config
+  MILLRACE_SLOTS=2 millrace config worker --json
+  millrace config coordinator --config cluster.yaml --keep-for 2h`,
+		Args: cobra.NoArgs,
+	}
+	all := a.configurableCommands()
+	for _, c := range all {
+		c.cmd.Args = cobra.NoArgs
+		c.cmd.Example = "  millrace config " + c.cmd.Name()
+		c.cmd.RunE = func(*cobra.Command, []string) error { return a.printSettings(effectiveSettings("", c, a.settings)) }
+		cmd.AddCommand(c.cmd)
+	}
+	cmd.RunE = func(*cobra.Command, []string) error { return a.printAllSettings(all) }
+	return cmd
+}
+
+// configured describes a command whose settings `millrace config` can show. For example, `config worker` shows the
+// settings of `millrace worker`. The finish function fills in defaults that are computed at run time, such as the
+// number of cores.
+type configured struct {
+	cmd    *cobra.Command
+	finish func() error
+}
+
+func (a *app) configurableCommands() []configured {
+	of := func(name, what string) *cobra.Command {
+		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
+	}
+	coordinator, worker := of(coordinatorName, "a coordinator"), of(workerName, "a worker")
+	submit, run := of(submitName, "submit and the other client commands"), of(runName, "a job on this machine")
+	forCoordinator, forWorker := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
+	forSubmit, forRun := addSubmitFlags(submit), addRunFlags(run)
+	return []configured{
+		{coordinator, forCoordinator.finish},
+		{worker, func() error { return a.workerConfig(forWorker) }},
+		{submit, func() error { forSubmit.user = cmp.Or(forSubmit.user, loginName()); return nil }},
+		{run, forRun.finish},
+	}
+}
+
+// settingJSON is one row of the output of `millrace config`: a setting, its value and its source.
+type settingJSON struct {
+	Command string `json:"command,omitempty"` // empty if `config` shows the settings of only one command
+	Name    string `json:"name"`
+	Value   string `json:"value"`
+	Origin  string `json:"origin"`
+	Where   string `json:"where,omitempty"`
+}
+
+// effectiveSettings returns the rows that `config` prints, one for each resolved setting. If the user
+// didn't give a setting, its row shows the default that the command would compute at startup. The
+// first argument is the text of the COMMAND column, and may be empty.
+func effectiveSettings(command string, c configured, resolved []settings.Setting) ([]settingJSON, error) {
+	if err := c.finish(); err != nil {
+		return nil, err
+	}
+	list := make([]settingJSON, len(resolved))
+	for i, s := range resolved {
+		switch own := c.cmd.LocalFlags().Lookup(s.Name); {
+		case s.Origin != settings.FromDefault:
+		case s.Name == logName:
+			s.Value = strings.ToLower(defaultLevel(c.cmd.Name()).String())
+		case own != nil && own.Value.String() != "":
+			// The user didn't set this value, so show the default from the command's own flag. This doesn't work
+			// for a global flag, such as --json, because the running `config` command may have changed it.
+			s.Value = own.Value.String()
+		}
+		list[i] = settingJSON{command, s.Name, s.Value, s.Origin, s.Where}
+	}
+	return list, nil
+}
+
+func (a *app) printAllSettings(all []configured) error {
+	var list []settingJSON
+	for _, c := range all {
+		resolved, err := settings.Resolve(c.cmd, os.LookupEnv, a.file)
+		if err != nil {
+			return &exitError{statusUsage, err}
+		}
+		own, err := effectiveSettings(c.cmd.Name(), c, resolved)
+		if err != nil {
+			return err
+		}
+		list = append(list, own...)
+	}
+	return a.printSettings(list, nil)
+}
+
+func (a *app) printSettings(list []settingJSON, err error) error {
+	for _, warning := range a.unknownVariables() {
+		fmt.Fprintf(a.stderr, "millrace: %s\n", warning)
+	}
+	switch {
+	case err != nil:
+		return err
+	case a.json:
+		return a.printJSON(list)
+	}
+	file := a.configFile
+	if file == "" {
+		file = "none; looked for " + strings.Join(settings.SearchPaths(os.LookupEnv), ", ")
+	}
+	if err := a.print("config file: %s\n\n", file); err != nil {
+		return err
+	}
+	return a.printTable(settingTable(list))
+}
+
+func settingTable(list []settingJSON) *view.Table {
+	t := &view.Table{Columns: []view.Column{{Title: "SETTING"}, {Title: "VALUE"}, {Title: "FROM"}}}
+	several := list[0].Command != ""
+	if several {
+		t.Columns = append([]view.Column{{Title: "COMMAND"}}, t.Columns...)
+	}
+	for _, s := range list {
+		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.Where)}
+		if several {
+			cells = append([]string{s.Command}, cells...)
+		}
+		t.Add(cells...)
+	}
+	return t
+}
+
+// notSettings lists the valid MILLRACE_ environment variables that are not settings. CONFIG names the config file.
+// The Python package uses PROGRAM, and tests use TEST_VERIFY. Millrace sets the remaining variables for the
+// programs that a job runs.
+var notSettings = []string{
+	"CONFIG", "PROGRAM", "TEST_VERIFY", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
+}
+
+// serviceLink matches the environment variables, as NAME=VALUE, that Kubernetes sets in a pod for each Service. If
+// a Service is named millrace, these variables look like Millrace's settings.
+var serviceLink = regexp.MustCompile(`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_\w+=|PORT=\w+://)`)
+
+// unknownVariables returns a warning for each MILLRACE_ variable that Millrace does not use.
+func (a *app) unknownVariables() (warnings []string) {
+	var known []string
+	for _, cmd := range a.scratchCommands() {
+		for _, flag := range settings.Of(cmd) {
+			known = append(known, settings.Variable(flag.Name))
+		}
+	}
+	for _, name := range slices.Concat(notSettings, network.Variables()) {
+		known = append(known, settings.Prefix+name)
+	}
+	for _, variable := range os.Environ() {
+		name, _, _ := strings.Cut(variable, "=")
+		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) && !serviceLink.MatchString(variable) {
+			warnings = append(warnings, name+" is not a setting: "+jobspec.DidYouMean(name, known, "it has no effect"))
+		}
+	}
+	return warnings
+}

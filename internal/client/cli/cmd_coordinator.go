@@ -1,0 +1,274 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/server"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/storage/store/open"
+)
+
+const coordinatorName = "coordinator"
+
+// These are a coordinator's default addresses. Clients connect to defaultListen, and workers join the
+// cluster at defaultGossip. With --pki, --listen defaults to sharedListen instead.
+const (
+	defaultListen = "127.0.0.1:7400"
+	defaultGossip = "127.0.0.1:7401"
+	sharedListen  = "0.0.0.0:7400"
+)
+
+const coordinatorLong = `Run a coordinator, which accepts jobs and assigns their batches to workers. It
+prints its addresses, logs to standard error, and runs until you stop it.
+
+Clients use the listen address (millrace submit --server), and workers use the
+gossip address (millrace worker --join). To serve other machines, create keys
+with millrace admin certs and pass their folder to --pki.
+
+Jobs and results are kept in the store. After a restart, jobs continue without
+repeating finished work. If coordinators share a store, one leads and the others
+are standbys. Connect them with --join.`
+
+const coordinatorExample = `  # Serve this machine only
+  millrace coordinator
+
+  # Serve other machines, with keys from millrace admin certs
+  millrace coordinator --pki pki
+
+  # Pick free ports and print them as JSON
+  millrace coordinator --listen 127.0.0.1:0 --json
+
+  # Add a standby that shares the first coordinator's store
+  millrace coordinator --listen 10.0.0.2:7400 --store /shared/millrace \
+    --join 10.0.0.1:7401 --pki pki
+
+  # Limit anna to 8 slots and every other user to 2
+  millrace coordinator --quota anna=8 --quota '*=2'`
+
+var coordinatorGroups = []flagGroup{
+	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
+	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
+	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
+	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
+	{"Monitoring", monitoringFlags},
+	{"Other flags", []string{"help"}},
+}
+
+type coordinatorOptions struct {
+	config server.Config
+	pki    string
+	quotas map[string]string
+}
+
+func (a *app) coordinatorCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: coordinatorName, Short: "Run a coordinator",
+		Long: coordinatorLong, Example: coordinatorExample, Args: cobra.NoArgs,
+	}
+	o := addCoordinatorFlags(cmd)
+	groupFlags(cmd, coordinatorGroups)
+	completeFiles(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runCoordinator(cmd.Context(), o) }
+	return cmd
+}
+
+func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
+	o := &coordinatorOptions{}
+	c := &o.config
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
+	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
+	f.List(&c.Join, "join", "host:port", "", "the gossip address of a cluster member, such as another coordinator")
+	addPKIFlag(f, &o.pki)
+	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
+	c.CertValid = server.DefaultCertValid
+	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
+	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
+	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, sign leases with the keys in this file; the same on all coordinators")
+	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
+	o.jobFlags(f)
+	o.workerFlags(f)
+	addMonitoringFlags(f, &c.Watch)
+	return o
+}
+
+func (o *coordinatorOptions) jobFlags(f settings.Flags) {
+	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
+	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, defaults.KeepJobs, defaults.MaxJobs, coordinator.DefaultMaxUpload
+	c.WaitForWorker = defaults.WaitForWorker
+	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep or is a failed stream")
+	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
+	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
+	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; a user can take only as much as remains for others")
+	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "the maximum size of a job's uploaded files")
+	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
+		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
+	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer, regardless of its job's --timeout")
+	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
+		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
+			return fmt.Errorf("%s=%s: slots must be a whole number, 1 or more", user, slots)
+		}
+		return nil
+	})
+}
+
+func (o *coordinatorOptions) workerFlags(f settings.Flags) {
+	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.Lease, c.TargetLease, c.MaxSessions = defaults.Fleet.Lease, defaults.Sizes.Target, defaults.Fleet.MaxWorkers
+	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
+	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
+	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
+	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
+}
+
+// finish validates the parsed flags, and fills in the defaults that depend on other flags or on the
+// machine. For example, the default --gossip port is the --listen port plus 1.
+func (o *coordinatorOptions) finish() error {
+	c := &o.config
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Coordinator, &c.TLS); err != nil {
+			return err
+		}
+		c.Listen = cmp.Or(c.Listen, sharedListen)
+		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
+		key := identity.AuthorityIn(o.pki).Key
+		if _, err := os.Stat(key); err == nil { // a missing file is not an error: the CA's key may be kept offline
+			c.CAKey = cmp.Or(c.CAKey, key)
+		}
+	}
+	c.Listen = cmp.Or(c.Listen, defaultListen)
+	if c.Gossip == "" {
+		next, err := portAfter(c.Listen)
+		if err != nil {
+			return usage("--listen %s: %w", c.Listen, err)
+		}
+		c.Gossip = next
+	}
+	if err := o.checkTimes(); err != nil {
+		return err
+	}
+	if c.Coordinator.MaxMemory == 0 {
+		c.Coordinator.MaxMemory = embedded.FreeMemory()
+	}
+	c.Coordinator.Quotas = map[string]int{}
+	for user, slots := range o.quotas {
+		n, _ := strconv.Atoi(slots) // already validated when --quota was parsed
+		if user == "*" {
+			c.Coordinator.DefaultQuota = n
+		} else {
+			c.Coordinator.Quotas[user] = n
+		}
+	}
+	return nil
+}
+
+// checkTimes returns an error if --heartbeat is more than a third of --lease, or if --worker-gone is
+// set to less than --lease.
+func (o *coordinatorOptions) checkTimes() error {
+	c := &o.config.Coordinator
+	if c.Heartbeat > c.Lease/3 {
+		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
+			jobspec.FormatDuration(c.Heartbeat), jobspec.FormatDuration(c.Lease))
+	}
+	if c.WorkerGone > 0 && c.WorkerGone < c.Lease {
+		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerGone), jobspec.FormatDuration(c.Lease))
+	}
+	return nil
+}
+
+// portAfter adds 1 to the port of a host:port address. It leaves port 0 unchanged, because 0 means any
+// free port.
+func portAfter(address string) (string, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return "", errors.New("expected HOST:PORT, such as 0.0.0.0:7400")
+	}
+	n, err := strconv.ParseUint(port, 10, 16)
+	switch {
+	case err != nil:
+		return "", errors.New("the port must be a number up to 65535")
+	case n == 1<<16-1:
+		return "", errors.New("there is no higher port for gossip: set one with --gossip")
+	case n > 0:
+		n++
+	}
+	return net.JoinHostPort(host, strconv.FormatUint(n, 10)), nil
+}
+
+func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
+	logger, flush := a.processLogger()
+	defer flush()
+	if err := o.finish(); err != nil {
+		return err
+	}
+	o.config.Version, o.config.Logger, o.config.OpenStore = Version, logger, open.Store
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
+	}
+	s, err := server.New(o.config)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	err = a.printStartupValues([]startupValue{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	if err != nil {
+		return failed(err)
+	}
+	switch err := abandonAfter(ctx, coordinatorStopTimeout, func() error { return s.Run(ctx) }); {
+	case errors.Is(err, errStuck):
+		// Exiting now is as safe as a crash. Use the logger for the message, because the logger doesn't block if
+		// standard error is stalled.
+		logger.Error("the coordinator hangs, and exits without a clean stop", "waited", coordinatorStopTimeout)
+		return &exitError{status: statusFailed}
+	case err != nil && ctx.Err() == nil:
+		return failed(err)
+	}
+	return nil
+}
+
+// coordinatorStopTimeout is how long a coordinator may take to stop after a signal. It is shorter than
+// the 30 seconds after which Kubernetes kills a process.
+const coordinatorStopTimeout = 25 * time.Second
+
+// startupValue is a named value that a coordinator or a worker prints when it starts, such as its
+// address.
+type startupValue struct{ name, value string }
+
+// printStartupValues prints each name and its value on one line, so that scripts can read them. With
+// --json, it prints one JSON object instead. It omits empty values.
+func (a *app) printStartupValues(values []startupValue) error {
+	values = slices.DeleteFunc(values, func(v startupValue) bool { return v.value == "" })
+	if !a.json {
+		for _, v := range values {
+			if err := a.print("%s %s\n", v.name, v.value); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	all := make(map[string]string, len(values))
+	for _, v := range values {
+		all[v.name] = v.value
+	}
+	return a.printJSONLine(all)
+}

@@ -1,0 +1,51 @@
+package cli
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
+)
+
+func (a *app) coordinatorsCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "coordinators", Short: "Show which coordinator leads, and why the others don't",
+		Long: `Ask each coordinator in --server for its state. This needs no leader.
+
+  leader   serves jobs
+  standby  doesn't lead; WHY says what it is waiting for
+  unknown  did not answer; WHY has the error`,
+		Example: "  millrace admin coordinators --server a,b",
+		Args:    cobra.NoArgs,
+	}
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		var list []view.Coordinator
+		for address := range strings.SplitSeq(conn.server, ",") {
+			state, err := conn.describeCoordinator(ctx, address)
+			if err != nil {
+				list = append(list, view.Coordinator{Address: address, Error: transportMessage(err)})
+			} else {
+				list = append(list, view.Coordinator{Address: address, State: state})
+			}
+		}
+		if a.json {
+			return a.printJSON(list)
+		}
+		return view.CoordinatorTable(list).Write(a.stdout, 0)
+	})
+}
+
+// describeCoordinator asks the coordinator at one address for its state.
+func (conn *connection) describeCoordinator(ctx context.Context, address string) (*pb.DescribeCoordinatorResponse, error) {
+	client, err := dial(address, conn.tls, conn.options...)
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, connectWithin)
+	defer cancel()
+	return client.DescribeCoordinator(ctx)
+}

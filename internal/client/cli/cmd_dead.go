@@ -1,0 +1,330 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	sources "github.com/millrace/millrace/internal/engine/source"
+)
+
+const deadLong = `Inspect dead letters: the bad records that a job set aside because it couldn't
+read or process them. A job sets aside up to --max-bad records and finishes the
+rest. Dead letters are kept as long as the job.`
+
+func (a *app) deadCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: noSubcommand,
+		Example: `  # List the errors, then show one record in full
+  millrace dead list k3x9a-7
+  millrace dead show k3x9a-7 12
+
+  # Fix the program, then retry the records
+  millrace retry k3x9a-7
+
+  # Or export the records, fix them, and run them as a new job
+  millrace dead export k3x9a-7 -o bad.csv
+  millrace run job.yaml bad.csv`,
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(a.deadListCommand(), a.deadShowCommand(), a.deadExportCommand(), a.deadDropCommand())
+	return cmd
+}
+
+// eachLetter calls the visit function with each dead letter (bad record) of a job, and the letter's
+// number. The numbers start at 1.
+func (conn *connection) eachLetter(ctx context.Context, id string, visit func(int, *pb.DeadLetter) error) error {
+	n := 0
+	for letter, err := range conn.DeadLetters(ctx, id) {
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		n++
+		if err := visit(n, letter); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *app) deadListCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "list ID", Short: "List the errors, most frequent first", Aliases: []string{"ls"},
+		Long: `List the errors of a job's bad records, most frequent first, each with its first
+record. Errors that differ only in numbers, paths or quoted text share a row.
+Pass a record's number to millrace dead show for details. With --json, every
+record is printed as one line of JSON, in the order of the numbers.`,
+		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
+		Args:    exactlyOne(whichJob),
+	}
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if a.json {
+			return conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
+		}
+		var groups view.LetterGroups
+		err := conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error {
+			groups.Add(letter)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+		if err := a.printTable(groups.Table()); err != nil {
+			return err
+		}
+		if groups.Shared() {
+			fmt.Fprintln(a.stderr, "similar errors share a row, which shows the first of them; --json lists every record")
+		}
+		return nil
+	})
+}
+
+func (a *app) deadShowCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "show ID [NUMBER]", Short: "Show one bad record and its error",
+		Long: `Show one bad record with its file, its offset, its error, and the stack trace or
+the end of standard error. Without a number, the first record is shown.`,
+		Example: "  millrace dead show k3x9a-7\n  millrace dead show k3x9a-7 12",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 2 {
+				return nil
+			}
+			return exactlyOne(whichJob)(cmd, args)
+		},
+	}
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		number := 1
+		if len(args) > 1 {
+			var err error
+			if number, err = letterNumber(args[1]); err != nil {
+				return err
+			}
+		}
+		return a.showLetter(ctx, conn, args[0], number)
+	})
+}
+
+func letterNumber(text string) (int, error) {
+	number, err := strconv.Atoi(text)
+	if err != nil || number < 1 {
+		return 0, usage("%q is not a record number: numbers start at 1, and millrace dead list shows them", text)
+	}
+	return number, nil
+}
+
+// errFound ends the loop of eachLetter early, once the requested dead letter is found.
+var errFound = errors.New("found")
+
+// letter returns the dead letter with the given number.
+func (conn *connection) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
+	last := 0
+	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if last = n; n < number {
+			return nil
+		}
+		found = letter
+		return errFound
+	})
+	switch {
+	case found != nil:
+		return found, nil
+	case err == nil && last == 0:
+		return nil, conn.noLetters(ctx, id)
+	case err == nil:
+		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, view.Count(int64(last), "record", "records")))
+	}
+	return nil, err
+}
+
+// noLetters returns the error to show when a job has no dead letters. The error says whether the job
+// never had any, or `dead drop` deleted them.
+func (conn *connection) noLetters(ctx context.Context, id string) error {
+	job, err := conn.Get(ctx, id)
+	switch {
+	case err != nil:
+		return conn.callError(ctx, err)
+	case job.GetDeadLettersDropped():
+		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
+	}
+	return failed(fmt.Errorf("job %s has set no record aside", id))
+}
+
+func (a *app) showLetter(ctx context.Context, conn *connection, id string, number int) error {
+	found, err := conn.letter(ctx, id, number)
+	switch {
+	case err != nil:
+		return err
+	case a.json:
+		return a.printJSON(found)
+	}
+	return a.print("%s", view.Letter(found))
+}
+
+func (a *app) deadExportCommand() *cobra.Command {
+	var path string
+	var overwrite bool
+	cmd := &cobra.Command{
+		Use: "export ID", Short: "Export the bad records, so you can fix and rerun them",
+		Long: `Export a job's bad records in the format and encoding of its input, so you can
+fix them and run the same job on the file.
+
+CSV gets a header, after one empty line for each line that the job skips.
+Parquet rows are exported as JSON.`,
+		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
+		Args:    exactlyOne(whichJob),
+	}
+	cmd.Flags().StringVarP(&path, outputFlag, "o", "", "write to this `file` instead of standard output")
+	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the output file if it exists")
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		job, err := conn.Get(ctx, args[0])
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		// Refuse to replace an existing file unless --overwrite is set. The file may be an earlier export that
+		// the user has corrected by hand.
+		rule := contentRule{func(io.Reader) bool { return overwrite }, ": choose another name, or add --overwrite, which deletes the old file"}
+		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
+		if err != nil {
+			return failed(err) // exit status 1, as in other commands that can't write --output
+		}
+		defer file.Close()
+		to := a.stdout
+		if file != nil {
+			if err := file.discardOld(); err != nil {
+				return failed(err)
+			}
+			to = file.file
+		}
+		out := newOutput(to, conn, nil)
+		out.Guard(job)
+		return a.exportLetters(ctx, conn, args[0], out)
+	})
+}
+
+// exportLetters writes a job's bad records in the format of the job's input. It skips truncated
+// records, because they could be mistaken for whole records.
+func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
+	layout, err := a.layoutOf(ctx, conn, id)
+	if err != nil {
+		return err
+	}
+	encoded, err := sources.Encoder(to, layout.encoding)
+	if err != nil {
+		return failed(err)
+	}
+	header, missing := layout.header(), 0
+	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if view.IsTruncated(letter) {
+			missing++
+			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
+				n, view.Size(letter.GetRecordBytes()-int64(len(protocol.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
+			return nil
+		}
+		line := slices.Concat(header, layout.record(bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
+		header = nil
+		if _, err := encoded.Write(line); err != nil {
+			return failed(err)
+		}
+		return nil
+	})
+	if err == nil {
+		err = encoded.Close()
+	}
+	if err == nil && missing > 0 {
+		return &exitError{status: statusFailed}
+	}
+	return err
+}
+
+// inputLayout describes how a job's input files are written: their encoding, their dialect, and the
+// number of lines to skip at their start. For CSV with a header, it also has the column names.
+type inputLayout struct {
+	encoding string
+	skip     int
+	dialect  *reader.Dialect
+	names    []string
+}
+
+// layoutOf fetches a job's plan, and returns the layout of the job's input files.
+func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inputLayout, err error) {
+	explained, err := rpc.Explain(ctx, conn, id)
+	if err != nil {
+		return l, conn.callError(ctx, err)
+	}
+	plan := explained.GetPlan()
+	l.encoding, l.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
+	if l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+		return l, failed(err)
+	}
+	switch {
+	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
+		return l, nil
+	case len(plan.GetHeaders()) > 0:
+		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
+		return l, nil
+	}
+	l.names = format.NamesOf(plan.GetColumns())
+	return l, nil
+}
+
+// header returns the first lines of a file of exported dead letters. They are one empty line for each
+// line that --csv-skip skips, and then the column names, if any. With this header, the same job can
+// read the exported file.
+func (l inputLayout) header() []byte {
+	skipped := bytes.Repeat([]byte{l.dialect.Newline()}, l.skip)
+	if l.names == nil {
+		return skipped
+	}
+	return l.dialect.AppendRecord(skipped, l.names)
+}
+
+// record converts a dead letter's record to the format of the input files. When a user's function
+// fails on a CSV row, the dead letter holds the row as a JSON object. This method turns such an object
+// back into CSV, and returns any other text unchanged.
+func (l inputLayout) record(text []byte) []byte {
+	var object map[string]any
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.UseNumber()
+	if l.names == nil || !bytes.HasPrefix(text, []byte("{")) || decoder.Decode(&object) != nil {
+		return text
+	}
+	fields := make([]string, len(l.names))
+	for i, name := range l.names {
+		switch value, known := object[name]; {
+		case !known:
+			return text
+		case value != nil:
+			fields[i] = fmt.Sprint(value)
+		}
+	}
+	return bytes.TrimRight(l.dialect.AppendRecord(nil, fields), "\r\n")
+}
+
+func (a *app) deadDropCommand() *cobra.Command {
+	return a.jobCommand("drop", "Delete the bad records of jobs",
+		"Delete the bad records that jobs set aside. The jobs and their results are kept.",
+		"  millrace dead drop k3x9a-7",
+		func(ctx context.Context, conn *connection, id string) error {
+			if err := conn.DropDeadLetters(ctx, id); err != nil {
+				return err
+			}
+			if a.json {
+				return a.printJSONLine(map[string]any{"id": id, "dropped": true})
+			}
+			return a.print("dropped the dead letters of job %s\n", id)
+		})
+}

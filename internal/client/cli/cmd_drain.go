@@ -1,0 +1,59 @@
+package cli
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+)
+
+func (a *app) drainCommand() *cobra.Command {
+	within := time.Duration(-1)
+	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
+		`Drain workers: they take no new batches, finish the running ones, and exit.
+Batches that are still running after --within restart on other workers. The
+command lists the selected workers. A host's name selects all its workers.
+A drain can't be undone; to take a worker out for a while, use cordon.
+
+With --coordinator, the leader stops instead. It refuses unless a standby has
+read its whole log from the same store.`,
+		"  millrace workers drain rack7-3 rack7-4\n  millrace workers drain --label rack=7 --within 5m\n  millrace workers drain --coordinator",
+		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
+			workers, err := conn.Drain(ctx, selector, within)
+			return &pb.DrainWorkersResponse{Workers: workers}, err
+		})
+	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
+	cmd.RunE = func(cmd *cobra.Command, names []string) error {
+		if !*coordinator {
+			return workers(cmd, names)
+		}
+		if len(names) > 0 {
+			return usage("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
+		}
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			ends, next, err := conn.DrainCoordinator(cmd.Context())
+			if err != nil {
+				return conn.callError(cmd.Context(), err)
+			}
+			return a.printHandover(ends, next)
+		})
+	}
+	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
+		within, err = settings.Time(0)(s)
+		return err
+	}), "within", "how long to wait for running batches (default 30s)")
+	return cmd
+}
+
+// printHandover prints the result of `workers drain --coordinator`. The result names the coordinator that is
+// stopping, and a standby that can take over.
+func (a *app) printHandover(ends, next string) error {
+	if a.json {
+		return a.printJSONLine(&pb.DrainCoordinatorResponse{Ends: ends, Next: next})
+	}
+	return a.print("%s is stopping, and %s or another standby takes over\n", ends, next)
+}

@@ -1,0 +1,208 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// maxListed is the maximum number of jobs that a coordinator lists in one response.
+const maxListed = 1000
+
+func (a *app) listCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs", "history"}, SuggestFor: []string{"bookmarks"},
+		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
+--server or --store, only that place is listed.`,
+		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
+		Args:    noSubcommand,
+	}
+	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
+	filter, flags := &pb.ListJobsRequest{}, cmd.Flags()
+	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
+	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
+	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
+	flags.Var(stateFlag[pb.JobState]{&filter.State}, "state", "list only jobs in this `state`, such as failed, or partial for a job with failed runs or bad records")
+	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
+	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
+	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
+	bookmarks := flags.Bool("bookmarks", false, "list the bookmarks of incremental jobs and streams, in place of jobs")
+	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {
+		cmd.MarkFlagsMutuallyExclusive("bookmarks", ofJobs)
+	}
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, _ []string) error {
+		if *bookmarks {
+			return p.listBookmarks(ctx, filter)
+		}
+		if *limit < 1 || *limit > maxListed {
+			return usage("--limit is %d, but must be from 1 to 1000", *limit)
+		}
+		filter.Limit = uint32(*limit)
+		jobs, isCut, err := p.list(ctx, filter)
+		defer p.noteIfDown(err, "runs")
+		if p.isAbsent(err) {
+			err = nil
+		}
+		if err != nil && len(jobs) == 0 {
+			return err
+		}
+		if isCut {
+			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.Limit)
+		}
+		if filter.State == pb.JobState_JOB_STATE_FAILED && err == nil {
+			defer p.noteIfPartial(ctx, filter)
+		}
+		if a.json {
+			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
+		}
+		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, time.Now())), err)
+	})
+}
+
+// noteIfPartial says that a list of failed jobs lacks the partial ones, whose exit status is also 1.
+func (p *places) noteIfPartial(ctx context.Context, failed *pb.ListJobsRequest) {
+	filter := &pb.ListJobsRequest{State: pb.JobState_JOB_STATE_PARTIAL, User: failed.User, Search: failed.Search, Limit: 1}
+	if jobs, _, _ := p.list(ctx, filter); len(jobs) > 0 {
+		fmt.Fprintln(p.app.stderr, "millrace: jobs that finished with failed runs or bad records are left out: --state partial lists them")
+	}
+}
+
+// isAbsent reports whether an error can be ignored: the cluster is down, and the user didn't ask for it with
+// --server.
+func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
+
+// noteIfDown prints a warning if err means that the cluster is down. The warning says that only this machine's
+// items, such as jobs, are listed.
+func (p *places) noteIfDown(err error, items string) {
+	if p.isAbsent(err) {
+		reason, _, _ := strings.Cut(err.Error(), "\n")
+		fmt.Fprintf(p.app.stderr, "millrace: only the %s of this machine are listed: %s\n", items, view.Plain(reason))
+	}
+}
+
+// isDown reports whether an error means that the user has no working cluster. It returns false for wrong
+// credentials.
+func (p *places) isDown(err error) bool {
+	if errors.Is(err, errNoAnswer) {
+		text := err.Error() // inspect the text, because gRPC doesn't keep the original error
+		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
+	}
+	isAnotherUsers := p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
+	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
+}
+
+// list returns one page of jobs from this machine and from the cluster, newest first. The first page includes all
+// unfinished jobs. If list fails, it still returns the jobs that it has found.
+func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
+	skip := int(filter.Skip)
+	end := skip + int(filter.Limit)
+	runs, runsErr := p.listRuns(ctx, filter, end+1)
+	jobs, isCut, err := p.listCluster(ctx, filter, end)
+	for i := 0; len(runs)+len(jobs) > 0; i++ {
+		next := &jobs // merge the two lists without reordering either, so that pages don't overlap
+		if len(jobs) == 0 || len(runs) > 0 && runs[0].GetSubmitted().AsTime().After(jobs[0].GetSubmitted().AsTime()) {
+			next = &runs
+		}
+		switch job := (*next)[0]; {
+		case i < skip:
+		case i < end, skip == 0 && isLive(job):
+			page = append(page, job)
+		default:
+			isCut = true
+		}
+		*next = (*next)[1:]
+	}
+	return page, isCut, cmp.Or(runsErr, err)
+}
+
+// listRuns returns the newest n local runs that match a filter. It appends any older matching runs that are still
+// in progress.
+func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
+	if p.records == nil || p.namedServer {
+		return nil, nil
+	}
+	seen, user := map[string]bool{}, loginName()
+	add := func(found *record.Record) {
+		job := marked(found.GetJob(), found)
+		if job.User = cmp.Or(job.User, user); isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
+			jobs, seen[job.GetId()] = append(jobs, job), true
+		}
+	}
+	running, err := p.records.Running(ctx)
+	for found, readErr := range p.records.All(ctx) {
+		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
+			break
+		}
+		if err = cmp.Or(err, readErr); readErr == nil {
+			add(found)
+		}
+	}
+	for _, found := range running {
+		add(found)
+	}
+	if err != nil {
+		err = failed(fmt.Errorf("list the runs of this machine: %w", err))
+	}
+	return jobs, err
+}
+
+// listCluster is like listRuns, but lists the cluster's jobs. It also reports whether more jobs match.
+func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
+	if p.store != "" {
+		return nil, false, nil
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return nil, false, err
+	}
+	request := proto.CloneOf(filter)
+	for isCut = true; isCut && len(jobs) < n; {
+		request.Skip, request.Limit, request.AllLive = uint32(len(jobs)), uint32(min(n-len(jobs), maxListed)), filter.Skip == 0
+		page, err := conn.Page(ctx, request)
+		if err != nil {
+			return nil, false, conn.callError(ctx, err)
+		}
+		for _, job := range page.GetJobs() {
+			jobs = append(jobs, marked(job, nil))
+		}
+		isCut = len(page.GetJobs()) > 0 && int(page.GetMatching()) > len(jobs)
+	}
+	return jobs, isCut, nil
+}
+
+// stateFlag is a flag whose value is the state of a job or a worker.
+type stateFlag[S interface {
+	~int32
+	protoreflect.Enum
+}] struct{ state *S }
+
+// String returns the state's name.
+func (f stateFlag[S]) String() string { return jobspec.ShortName(*f.state) }
+
+// Type names the kind of value.
+func (f stateFlag[S]) Type() string { return "string" }
+
+// Set parses a state's name.
+func (f stateFlag[S]) Set(name string) error {
+	states := (*f.state).Descriptor()
+	for i := range states.Values().Len() {
+		if state := S(states.Values().Get(i).Number()); strings.EqualFold(jobspec.ShortName(state), name) {
+			*f.state = state
+			return nil
+		}
+	}
+	return fmt.Errorf("use one of %s", strings.Join(jobspec.ShortNames(states), ", "))
+}

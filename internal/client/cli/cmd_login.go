@@ -1,0 +1,189 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// loginServer is the name of the file in which `millrace login` saves the coordinators' addresses.
+const loginServer = "server"
+
+func (a *app) loginCommand() *cobra.Command {
+	o := &clientOptions{}
+	cmd := &cobra.Command{
+		Use: "login token", Short: "Log in to a cluster with a token",
+		Long: `Exchange a token for a certificate. The certificate is kept in
+$XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
+use it and the cluster's coordinators, unless --pki, --tls-cert or --server say
+otherwise.
+
+The argument is the token, or a file that holds it. The token includes the
+coordinators' addresses; give --server if you reach them by another one.`,
+		Example: `  millrace login anna.token
+  millrace login mr1-MIID… --server coordinator.example`,
+		Args: exactlyOne("missing the token: an operator can create one with millrace admin token create"),
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	addServerFlag(f, o)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return a.login(cmd.Context(), o, args[0]) }
+	return cmd
+}
+
+func (a *app) logoutCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "logout", Short: "Log out and delete the saved certificate", Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			dir, err := loginFolder()
+			if err == nil {
+				err = os.RemoveAll(dir)
+			}
+			if err != nil {
+				return failed(err)
+			}
+			return nil
+		},
+	}
+}
+
+func loginFolder() (string, error) {
+	state, err := store.StateFolder()
+	return filepath.Join(state, "login"), err
+}
+
+// login exchanges a token for a certificate, and saves the certificate for later commands. It writes
+// to a temporary folder first, so that a failed attempt leaves the previous login intact.
+func (a *app) login(ctx context.Context, o *clientOptions, arg string) error {
+	text, err := readToken(arg)
+	if err != nil {
+		return err
+	}
+	token, err := identity.ReadToken(text)
+	if err == nil {
+		err = token.For(identity.Client, identity.Operator)
+	}
+	if err != nil {
+		return usage("%w", err)
+	}
+	server, err := serverAddresses(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListen))
+	if err != nil {
+		return err
+	}
+	dir, err := loginFolder()
+	if err == nil {
+		_, err = store.MakeStateFolder()
+	}
+	if err != nil {
+		return failed(err)
+	}
+	staging, err := os.MkdirTemp(filepath.Dir(dir), "login-")
+	if err != nil {
+		return failed(err)
+	}
+	defer os.RemoveAll(staging)
+	own, err := identity.OpenOwn(staging, token)
+	if err != nil {
+		return failed(err)
+	}
+	if err := a.refresh(ctx, own, server); err != nil {
+		return err
+	}
+	err = os.WriteFile(filepath.Join(staging, loginServer), []byte(server+"\n"), 0o600)
+	if err = errors.Join(err, os.RemoveAll(dir)); err == nil {
+		err = os.Rename(staging, dir)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	if a.json {
+		return a.printJSON(map[string]string{"server": server, "name": token.Name()})
+	}
+	return a.print("Logged in at %s as %s\n", server, token.Name())
+}
+
+// sharesServer reports whether two comma-separated lists of addresses have an address in common.
+func sharesServer(a, b string) bool {
+	known := strings.Split(b, ",")
+	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
+}
+
+// refresh asks a coordinator for a new certificate, and saves it. It does nothing if the current
+// certificate is not yet due for renewal.
+func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
+	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
+		client, err := dial(server, own.Files())
+		if err != nil {
+			return nil, err
+		}
+		return closableConn{client.Conn(), client}, nil
+	})
+	if err != nil {
+		return (&connection{server: server}).callError(ctx, err)
+	}
+	return nil
+}
+
+// closableConn adds a Close method to the gRPC connection of an api.Client. Close closes the client.
+type closableConn struct {
+	grpc.ClientConnInterface
+	io.Closer
+}
+
+// useLogin copies the saved certificate and coordinator addresses from `millrace login` into the client options.
+// If the user runs a cluster with `millrace up`, it uses that cluster's certificate and address instead. It does
+// nothing if the options already have a certificate. It also ignores the login if --server is a loopback address
+// that the login doesn't list, because such a server probably belongs to another cluster.
+func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
+	dir, err := loginFolder()
+	if err != nil || o.tls.Set() {
+		return nil // the user has no home folder to hold a login, or o already has a certificate
+	}
+	if folder, server, err := findOwnCluster(o.server); err != nil {
+		return err
+	} else if folder != "" {
+		o.server, o.tls, o.isOwn = server, folder.operator(), true
+		return nil
+	}
+	saved, err := os.ReadFile(filepath.Join(dir, loginServer))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return failed(err)
+	}
+	own, err := identity.OpenOwn(dir, nil)
+	if err != nil {
+		return failed(err)
+	}
+	server := strings.TrimSpace(string(saved))
+	for _, other := range own.Servers() {
+		if address, err := serverAddresses(other); err == nil && !sharesServer(address, server) {
+			server += "," + address
+		}
+	}
+	o.server = cmp.Or(o.server, server)
+	at, err := serverAddresses(o.server)
+	if err != nil || identity.IsLocal(at) && !sharesServer(at, server) {
+		return err
+	}
+	if err := a.refresh(ctx, own, at); err != nil {
+		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
+	}
+	o.tls = own.Files()
+	return nil
+}

@@ -1,0 +1,50 @@
+package cli
+
+import (
+	"context"
+	"io"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
+)
+
+func (a *app) logsCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "logs ID", Short: "Print the standard error of a job's programs",
+		Long: `Print the standard error of a job's programs. Each line starts with its worker
+and batch number. Logs are kept as long as the job, even for successful batches.
+Workers send new lines every second at first, and less often in long jobs.`,
+		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == \"12\").text'",
+		Args:    exactlyOne(whichJob),
+	}
+	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		return a.logs(ctx, conn, args[0], *follow)
+	})
+}
+
+func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool) error {
+	write := view.WriteLogEntry
+	if a.json {
+		write = func(to io.Writer, e *pb.LogEntry) error { return view.WriteJSONLine(to, e) }
+	}
+	for page, err := range conn.Logs(ctx, id, follow) {
+		if err != nil && follow && isRun(conn.record) && api.CodeOf(err) == api.Unavailable {
+			// The local run has ended, so read its saved log instead. This happens only if the run had logged
+			// nothing yet. Once the client has received a line, it reconnects by itself.
+			return a.logs(ctx, conn, id, false)
+		}
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		for _, e := range page.GetEntries() {
+			if err := write(a.stdout, e); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

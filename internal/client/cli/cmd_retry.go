@@ -1,0 +1,367 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/cli/jobflags"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/note"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+)
+
+const retryName = "retry"
+
+const retryLong = `Continue a job that failed, was interrupted, or set records aside. Only the
+missing work runs, where the job ran, and it completes the job's own output. A
+result for standard output is printed again from its start. An incremental job
+adds only the result of its set-aside records, even after later runs. A stream
+continues from its checkpoint.
+
+Without an ID, this takes the newest job that run or submit has started in the
+working directory. It does nothing if that job is complete or running.
+
+The flags change the job's limits, variables and hosts. An edited script or
+Python file applies to the rest of the work. Another query, command, input or
+output needs a new job: a job file or a .sql file is not read again. The retry
+is refused if a later job has replaced the output, or if the same job has
+succeeded there since.
+
+On a cluster, only the job's owner may change variables, labels or code. Edited
+code is sent, and -o FILE is written, only on the machine that submitted it.
+
+The command waits for the job, unless it is a stream on a cluster. The exit
+status is 1 if the job fails or sets records aside again.`
+
+const retryExample = `  # Continue the newest job of this directory
+  millrace retry
+
+  # Give each call more time, and run fewer at once
+  millrace retry k3x9a-7 --timeout 1m -j 4
+
+  # Change only the second step of a chain
+  millrace retry k3x9a-7 --step 2 --rate 5/s
+
+  # Replace a token that has expired
+  millrace retry k3x9a-7 --env TOKEN=new`
+
+// onlyLimitsChange is the advice that `millrace retry` prints when it refuses a flag that would change the job.
+const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
+	"start a new job with millrace run or millrace submit, or change a cluster's stream with millrace update. To run only the bad records, take them from millrace dead export"
+
+// isJobFlag reports whether the named flag is one of the flags that define a job, such as --sql. The name has no
+// leading dashes.
+func isJobFlag(name string) bool {
+	return name == "o" || slices.ContainsFunc(jobflags.Fields(), func(f jobflags.Field) bool { return f.Flag == name })
+}
+
+// retryOptions are the flags and the argument of `millrace retry`.
+type retryOptions struct {
+	request     *pb.RetryJobRequest
+	report      reportOptions
+	machine     *runOptions
+	user        string
+	noWait      bool
+	takesNewest bool // the user gave no ID, so retry the newest job of this directory
+}
+
+func (a *app) retryCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or set records aside", Long: retryLong,
+		Example: retryExample, SuggestFor: []string{"continue", "rerun", "resubmit"},
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 1 || len(args) == 1 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
+				return usage("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", seeHelp{cmd})
+			}
+			return nil
+		},
+	}
+	changes := jobflags.AddChanges(cmd)
+	forRuns := &cobra.Command{}
+	o := &retryOptions{machine: addMachineFlags(forRuns)}
+	forRuns.Flags().StringVar(&o.machine.IfChanged, ifChangedFlag, "", "with the `action` keep, read corrected input files as they are now; each record must still be at its place")
+	complete(forRuns, ifChangedFlag, runner.Keep)
+	cmd.Flags().AddFlagSet(forRuns.Flags())
+	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
+	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+	a.addReportFlags(cmd, &o.report)
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) (err error) {
+		if o.request, err = changes.Changes(); err != nil {
+			return &exitError{statusUsage, err}
+		}
+		o.takesNewest = len(args) == 0
+		found, err := a.findRetried(ctx, p, args, o)
+		if err != nil {
+			return err
+		}
+		if isRun(found) {
+			o.machine.Store = p.store
+			return a.retryRun(ctx, found, o)
+		}
+		if name := firstGiven(forRuns.Flags()); name != "" {
+			return usage("--%s is for a job of millrace run, but job %s is on a cluster: leave it out", name, o.request.Id)
+		}
+		return a.retryOnCluster(ctx, p, found, o)
+	})
+}
+
+// firstGiven returns the name of a flag in the set that the user gave on the command line. It returns "" if the
+// user gave none of them.
+func firstGiven(flags *pflag.FlagSet) (name string) {
+	flags.VisitAll(func(f *pflag.Flag) {
+		if f.Changed {
+			name = cmp.Or(name, f.Name)
+		}
+	})
+	return name
+}
+
+// findRetried determines which job to retry, and stores its ID in o.request. Without an argument, it picks the
+// newest job that was started in the current directory. It returns this machine's record of the job, or nil if
+// there is none.
+func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*record.Record, error) {
+	if !o.takesNewest {
+		id, err := p.idOf(ctx, args[0])
+		if err != nil {
+			return nil, err
+		}
+		o.request.Id = id
+		return p.find(ctx, id)
+	}
+	workDir, err := os.Getwd()
+	if err != nil {
+		return nil, failed(err)
+	}
+	var found *record.Record
+	if err = record.ErrNotFound; p.records != nil {
+		found, err = p.records.Newest(ctx, workDir)
+	}
+	switch {
+	case errors.Is(err, record.ErrNotFound):
+		return nil, failed(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
+	case err != nil:
+		return nil, failed(err)
+	case isRun(found) && p.namedServer:
+		return nil, usage("the newest job of this directory ran on this machine: leave out --server, or give an ID")
+	}
+	o.request.Id = found.GetJob().GetId()
+	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Plain(found.GetJob().GetTitle()))
+	return found, nil
+}
+
+// nothingToRetry tells the user that the newest job needs no retry, because it is complete or still running. If
+// the job is incomplete but can't be retried, it returns an error with the reason instead.
+func (a *app) nothingToRetry(job *pb.Job) error {
+	if obstacle := note.RetryCannotAdd.In(job.GetNotes()); obstacle != nil {
+		return failed(errors.New(view.Plain(obstacle.GetText())))
+	}
+	state := "complete"
+	if isLive(job) {
+		state = "still running"
+	}
+	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Plain(job.GetId()), state)
+	if waiting := note.RecordsWait.In(job.GetNotes()); waiting != nil {
+		view.WriteHints(a.stderr, waiting.GetText())
+	} else if !isLive(job) && job.GetStats().GetCounters().GetRecordsSkipped() > 0 {
+		view.WriteHints(a.stderr, "its bad records would fail again: save them with millrace dead export "+view.Plain(job.GetId())+", correct them, and run them as new input")
+	}
+	if a.json {
+		return a.printJSONLine(&pb.Summary{Job: job})
+	}
+	return nil
+}
+
+// retryRun retries a job of `millrace run`.
+func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOptions) error {
+	isDone := found.GetComplete() && !found.GetJob().GetFollows()
+	switch {
+	case o.takesNewest && (isDone || isLive(found.GetJob())):
+		return a.nothingToRetry(found.GetJob())
+	case o.noWait:
+		return usage("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
+	case len(o.request.GetChanges().GetLabels()) > 0:
+		return usage("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
+	}
+	if err := a.checkDefinition(found.Header); err != nil {
+		return err
+	}
+	o.report.keepsEdits = o.machine.IfChanged == runner.Keep
+	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
+}
+
+// checkDefinition refuses to retry a job whose query file was edited. If the job file was edited, it only prints a
+// note, because the edit may affect only the limits. The run's header h may be nil.
+func (a *app) checkDefinition(h *recordpb.Header) error {
+	if h.GetComplete() {
+		return nil
+	}
+	for _, before := range h.GetDefinitions() {
+		now := runner.DefinitionsIn(before.Path)
+		if len(now) == 0 || now[0].Version == before.Version {
+			continue
+		}
+		path, id := view.Plain(before.Path), h.Job.GetId()
+		if !jobflags.IsJobFile(before.Path) {
+			return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
+		}
+		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s continues as it was: give new limits as flags; other changes need a new job\n", path, id)
+	}
+	return nil
+}
+
+// retryOnCluster retries a cluster's job. The receipt is the record that this machine saved when it submitted the
+// job. It may be nil.
+func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Record, o *retryOptions) error {
+	switch {
+	case o.noWait && o.report.deadLetters != "":
+		return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
+	case o.takesNewest && receipt.GetComplete():
+		return a.nothingToRetry(receipt.GetJob())
+	case receipt != nil && receipt.GetNamedServer() && !p.namedServer:
+		p.client.server = receipt.GetServer()
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return err
+	}
+	retry := runner.ClusterRetry{Request: o.request, Wait: !o.noWait}
+	if retry.Job, err = conn.Get(ctx, o.request.Id); err != nil {
+		return conn.callError(ctx, err)
+	}
+	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {
+		retry.Receipt = receipt.Header
+	}
+	// A stream never ends, so wait for it only if this command must write its --dead-letters file.
+	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLetters != "")
+	o.request.User = cmp.Or(o.user, retry.Receipt.GetJob().GetUser(), loginName())
+	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
+	if o.takesNewest && (isComplete || isLive(retry.Job)) {
+		return a.nothingToRetry(retry.Job)
+	}
+	if err := a.checkDefinition(retry.Receipt); err != nil {
+		return err
+	}
+	if continues := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); continues && retry.Wait && retry.Receipt != nil {
+		if err := o.report.restore(receipt); err != nil {
+			return err
+		}
+	}
+	return a.sendRetry(ctx, conn, retry, &o.report)
+}
+
+// matches reports whether a receipt (this machine's record of a submitted job) describes the given job, and
+// whether the current user owns that job. The last argument is the value of --user.
+func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string) bool {
+	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
+	if conn.tls.Set() {
+		return sameJob && !conn.isForeign(job)
+	}
+	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
+}
+
+// restore sets the options so that a retry writes its result to the job's original output file. It fails if that
+// file has been modified since the job ran.
+func (o *reportOptions) restore(rec *record.Record) error {
+	file := outputFileOf(rec)
+	version := runner.FileVersion(file)
+	startsOver := rec.Identity.GetStartsOver() && !api.HasResult(rec.Job)
+	// An incremental job adds to the file. Don't check such a file here, because it is compared with the job's
+	// bookmark later.
+	adds := rec.Identity.GetIncremental() && !startsOver
+	if version != "" && version != rec.Output.GetReplaces() && !adds {
+		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
+	}
+	o.file, o.overwrite, o.restores = file, version != "", rec.Output
+	return nil
+}
+
+// outputFileOf returns the path of the file to which the client writes a job's result. It returns "" if the job
+// has no such file.
+func outputFileOf(rec *record.Record) string {
+	file := rec.Output.GetFile()
+	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
+		return location.Join(rec.WorkDir, file)
+	}
+	return file
+}
+
+// sendRetry asks the coordinator to retry a job, and prints the outcome.
+func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.ClusterRetry, o *reportOptions) error {
+	r, err := a.newReporter(ctx, conn, nil, o)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if o.restores != nil {
+		if err := r.openOutput(ctx); err != nil {
+			return err
+		}
+	}
+	if retry.Receipt == nil && retry.Job.GetRetriable() {
+		r.note(note.ClientHint.New("message", "you didn't submit this job from this machine, so it keeps its Python code and uploaded files"))
+	}
+	err = r.finish(runner.Retry(ctx, conn.Client, retry, r.runnerOptions()), func() error { return a.printRetried(r) })
+	if err != nil || retry.Wait {
+		return err
+	}
+	return a.printRetryStarted(r.summary)
+}
+
+// printRetryStarted prints the output of `retry --no-wait`, which confirms that the retry has
+// started.
+func (a *app) printRetryStarted(summary *pb.Summary) error {
+	id, records := summary.GetJob().GetId(), summary.GetRetry().GetRecords()
+	switch {
+	case a.json:
+		return a.printJSONLine(summary)
+	case records == 0:
+		return a.print("%s continues: millrace get --watch %[1]s\n", id)
+	}
+	return a.print("%s is retrying %s: millrace get --watch %[1]s\n", id, view.Count(records, "record", "records"))
+}
+
+// printRetried prints the outcome of `millrace retry` after the job has ended. For example, it says
+// how many bad records succeeded this time.
+func (a *app) printRetried(r *reporter) error {
+	job, retry := r.summary.GetJob(), r.summary.GetRetry()
+	switch {
+	case r.out != nil && r.options.file == "": // the job's result went to standard output, so print nothing else there
+		return r.printOutcome()
+	case a.json:
+		return a.printJSONLine(r.summary)
+	case retry.GetRecords() == 0:
+		// No bad records were retried: the retry continued a failed or cancelled job. Print the same
+		// summary as for a new job.
+		err := r.printOutcome()
+		if api.Finished(job.GetState()) && job.GetKept() && r.out == nil && !r.options.quiet {
+			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
+		}
+		return err
+	case job.GetHasEarlierResult():
+		if job.GetFailure() != nil {
+			view.WriteFailure(a.stderr, "the retry", job.GetFailure(), jobflags.WithFlagNames)
+			view.WriteHints(a.stderr, note.Texts(r.failureHints(job))...)
+		}
+		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
+		return nil
+	}
+	err := a.print("%s\n", view.RetrySummary(r.summary))
+	if retry.GetSucceeded() < retry.GetRecords() {
+		view.WriteSetAside(a.stderr, job.GetStats(), r.lettersHint())
+	}
+	return err
+}

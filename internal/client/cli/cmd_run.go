@@ -1,0 +1,300 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"runtime/debug"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/cli/early"
+	"github.com/millrace/millrace/internal/client/cli/jobflags"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/client/runner/output"
+	"github.com/millrace/millrace/internal/contract/advice"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/engine/source"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
+)
+
+const runName, ifChangedFlag = "run", jobflags.IfChanged
+
+// keyOfBookmark is the last part of the help text for --key.
+const keyOfBookmark = "; with --incremental or --follow, it names the bookmark of all runs"
+
+// jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
+const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
+
+const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
+(** matches subfolders), URLs such as s3://logs/, or - for standard input.
+
+Each of these flags adds a step, which reads the output of the step before it:
+  --sql       A DuckDB query over the table input. A query can also name its
+              files itself, as in FROM 'orders/*.parquet' JOIN 'users.csv'.
+  --command   A program that runs for each file. {} stands for the file's path,
+              for a line with --each-line, or for a value after :::.
+  --python    A Python function that gets each record as a dict (a str for plain
+              text). It returns a record or None, or yields several records.
+
+Without these flags, the first argument is a query, a .sql file or a job file.
+Flags override a job file's settings, and files after it replace its input.
+
+The result goes to standard output unless you use -o. Records are printed as a
+table on a terminal, and as CSV in a pipe. After a failure or an interruption,
+millrace retry runs only what is missing.`
+
+const runExample = `  # Count requests by status
+  millrace run "SELECT status, count(*) AS n FROM 'logs/*.csv' GROUP BY status"
+
+  # Combine many CSV files into one Parquet file
+  millrace run 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
+
+  # Call a Python function for each record, and allow 10 bad records
+  millrace run --python clean.py:parse --max-bad 10 'logs/*.csv'
+
+  # Run a program for each file, for each line, and for each combination
+  millrace run --command 'wc -w' 'books/**/*.txt'
+  millrace run --each-line -j 50 --command 'curl -s {}' urls.txt
+  millrace run --command './simulate {1} {2}' ::: 1 2 3 ::: small large
+
+  # Convert the files whose output is missing
+  millrace run --command 'ffmpeg -i {} {out}' 'videos/**/*.avi' \
+    -o small --output-name '{dir}/{stem}.mp4' --skip-existing
+
+  # Add the errors of the files that are new since the last run
+  millrace run --incremental 'logs/**/*.json.gz' -o errors/ \
+    --sql 'FROM input WHERE status >= 500'
+
+  # Do the work on two other machines
+  millrace run --ssh node1,node2 --command 'wc -w' 'books/**/*.txt'`
+
+func (a *app) runCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: runName + " " + jobArgs, Short: "Run a job on this machine",
+		Long: runLong, Example: runExample,
+	}
+	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
+	groupFlags(cmd, runGroups, topicList())
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := job.parse(args); err != nil {
+			return err
+		}
+		if err := checkUntil(cmd.Flags(), job.Spec); err != nil {
+			return err
+		}
+		o.Key, o.IfChanged = job.TakeKey(o.Key, o.TemporaryKey), job.IfChanged
+		if o.dryRun {
+			if err := makeDryRun(job, o); err != nil {
+				return err
+			}
+		}
+		return a.run(cmd.Context(), job, o)
+	}
+	return cmd
+}
+
+// checkUntil returns an error if --until is combined with --store or --key, and the job is not incremental. The
+// user would expect such a run to continue where the last run ended, but it would start over.
+func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
+	for _, name := range []string{"store", "key"} {
+		if flags.Changed("until") && flags.Changed(name) && !spec.GetIncremental() {
+			n := note.UntilStartsOver.New("flag", name)
+			return &api.Error{Code: api.Invalid, Message: n.GetText(), Note: n}
+		}
+	}
+	return nil
+}
+
+// runOptions are the flags that are specific to `millrace run`.
+type runOptions struct {
+	runner.Local
+	gpuDevices   string
+	dryRun       bool
+	hosts        string
+	hostsFlag    *pflag.Flag
+	exchangePort string
+}
+
+func addRunFlags(cmd *cobra.Command) *runOptions {
+	o, f := addMachineFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	f.BoolVar(&o.dryRun, "dry-run", false, "only print the command for each file, line or value, a webhook's requests, or a stream's results for the existing data")
+	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL, and not in your state folder")
+	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete"+keyOfBookmark)
+	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was made up for this run")
+	f.Lookup("temporary-key").Hidden = true
+	o.Keep = record.DefaultKeep
+	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's record; 0 keeps nothing")
+	return o
+}
+
+// addMachineFlags adds the flags that say where a local run executes and which resources it may use, such as --ssh
+// and --slots. Both `run` and `retry` have these flags.
+func addMachineFlags(cmd *cobra.Command) *runOptions {
+	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	addGPUFlag(f, &o.gpuDevices)
+	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
+	o.hostsFlag = f.Lookup("ssh")
+	addExchangeFlag(f, &o.exchangePort)
+	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
+	return o
+}
+
+// addResourceFlags adds --slots and --max-memory, which limit a job that runs in this process.
+func addResourceFlags(cmd *cobra.Command) *runOptions {
+	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
+	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
+	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
+	return o
+}
+
+// finish fills in the defaults that depend on the machine.
+func (o *runOptions) finish() error {
+	o.Slots = cmp.Or(o.Slots, embedded.Cores())
+	if o.MemoryBytes == 0 {
+		o.MemoryBytes = embedded.DefaultMemory()
+	}
+	return nil
+}
+
+// newJob is a job that the user describes on the command line of `run`, `submit` or `update`.
+type newJob struct {
+	*jobflags.Job // nil until parse is called
+	flags         *jobflags.Flags
+	report        reportOptions
+	bashFunction  string // an exported bash function that the job's command calls, or ""
+}
+
+// addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
+// returned job.
+func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
+	job := &newJob{flags: jobflags.Add(cmd)}
+	addFormatFlag(cmd, &job.report.format, output.FolderFormats()...)
+	job.flags.OutputFormat = &job.report.format
+	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
+	cmd.Flags().BoolVar(&job.report.web, "web", false, "print a link to a web page that shows the job, and serve it until Ctrl-C")
+	a.addReportFlags(cmd, &job.report)
+	complete(cmd, "function", a.functions.Names()...)
+	return job
+}
+
+// parse builds the job from the flags and the arguments.
+func (j *newJob) parse(args []string) (err error) {
+	if j.Job, err = j.flags.Parse(args); err != nil {
+		return &exitError{statusUsage, err}
+	}
+	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
+	// An incremental job may find its own earlier output file, so allow an existing file here. The job's bookmark
+	// later shows whether the file belongs to the job.
+	if j.Spec.GetIncremental() {
+		j.report.overwrite = true
+	}
+	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
+	j.bashFunction = useBashFunctions(j.Spec)
+	return j.applyExplain()
+}
+
+// reporterFor creates the reporter for a new job's progress and outcome. It opens the destination of
+// the job's result. It also warns about likely mistakes, such as a variable in --command without --shell.
+// A job with such a mistake could succeed with a wrong result.
+func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*reporter, error) {
+	r, err := a.newReporter(ctx, conn, job.Spec, &job.report)
+	if err != nil {
+		return nil, err
+	}
+	r.note(note.ClientNotice.New("message", job.Warning))
+	if err := r.openOutput(ctx); err != nil {
+		r.close()
+		return nil, err
+	}
+	r.note(advice.ForCommand(job.Spec))
+	if job.bashFunction != "" && (conn != nil || job.report.onHosts) {
+		r.note(note.FunctionNotSent.New("function", job.bashFunction))
+	}
+	return r, nil
+}
+
+// run runs a job in this process.
+func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
+	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
+		return &exitError{statusUsage, err}
+	}
+	if err := o.useHosts(job.Spec); err != nil {
+		return err
+	}
+	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
+		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
+	}
+	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, ExchangePort: o.exchangePort, Files: o.Files}
+	o.OutputFile, o.FilledTimeZone, o.Definitions = job.report.file, job.LocalTimeZone, runner.DefinitionsIn(job.Files...)
+	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
+	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
+	ctx, stop := untilHangup(ctx)
+	defer stop()
+	r, err := a.reporterFor(ctx, nil, job)
+	if err != nil {
+		return withRetryAdvice(ctx, err, o)
+	}
+	defer r.close()
+	obeyTerminal(r.bar)
+	return a.runReported(ctx, r, func() error { return a.runHere(ctx, r, job, o) })
+}
+
+// runHere configures this process for a job, and runs the job. The reporter gets the job's events and result.
+func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptions) error {
+	o.MemoryBytes = cmp.Or(o.MemoryBytes, job.Spec.GetLimits().GetMaxMemoryBytes())
+	o.AddSlots = o.Slots == 0
+	if err := o.finish(); err != nil {
+		return err
+	}
+	o.Functions, o.Version, o.Logger = a.functions, Version, a.logger(r.bar)
+	bucket.SetLogger(o.Logger)
+	limitProcessMemory(job.Spec, o.MemoryBytes)
+	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())
+}
+
+// limitProcessMemory configures DuckDB, read-ahead and Go's garbage collector for a process that runs one job.
+func limitProcessMemory(spec *pb.JobSpec, memoryBytes int64) {
+	duckdb.SetCeiling(memoryBytes)
+	source.LimitMemory(memoryBytes)
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(goMemory(spec, memoryBytes))
+	}
+	early.DelayCollection()
+}
+
+// minGoMemory is the lowest memory limit, in bytes, that is set for the Go runtime. With a lower
+// limit, the process would spend most of its time on garbage collection.
+const minGoMemory = 128 << 20
+
+// goMemory returns the soft memory limit for the Go runtime, given the job's total memory in bytes.
+//
+// SQL queries need little of Go's heap, because DuckDB allocates its own memory. So Go gets a quarter
+// of the total if the job has queries but no Go functions, and half if the job has both. Without
+// queries, Go gets the whole total.
+func goMemory(spec *pb.JobSpec, memory int64) int64 {
+	var queries, functions bool
+	for _, stage := range jobspec.Stages(spec) {
+		queries = queries || stage.GetSql() != ""
+		functions = functions || stage.GetFunction() != ""
+	}
+	share := memory
+	switch {
+	case queries && functions:
+		share = memory / 2
+	case queries:
+		share = memory / 4
+	}
+	return max(share, minGoMemory)
+}

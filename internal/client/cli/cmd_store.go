@@ -1,0 +1,237 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
+job log and the results.
+
+To back up a store, copy its log folder first and then the rest. To restore it,
+copy the backup to a new location, run millrace admin store restored on the
+copy, and start the coordinators with it.`
+
+const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
+the bookmarks, and the jobs' outputs, uploads and logs. Check that the objects
+that kept jobs need exist and have the right size. Each problem gets one line
+that names the object. The exit status is 1 if there is a problem.
+
+The check only reads. Coordinators can keep running, and the store can be a
+read-only backup.`
+
+const storeRestoredLong = `Give a restored backup's log a new name, so that new leases can't be confused
+with leases granted after the backup. This changes the job IDs. Run this command
+before any coordinator uses the copy.`
+
+func (a *app) storeCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLong, Args: cobra.NoArgs,
+		Example: `  millrace admin store check /shared/millrace
+  millrace admin store restored s3://backup/millrace`,
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	var force bool
+	restored := storeSubcommand(open.Store, func(ctx context.Context, s store.Store) error { return a.prepareRestored(ctx, s, force) })
+	restored.Use, restored.Short, restored.Long = "restored URL", "Prepare a restored backup for use", storeRestoredLong
+	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
+	check := storeSubcommand(open.View, a.checkStore)
+	check.Use, check.Short, check.Long = "check URL", "Look for damaged and missing objects in a store", storeCheckLong
+	cmd.AddCommand(check, restored)
+	return cmd
+}
+
+// storeSubcommand returns a command that takes one argument: a store's folder or URL. The command
+// calls openStore, and passes the opened store to the run function.
+func storeSubcommand(openStore func(context.Context, string) (store.Store, error), run func(context.Context, store.Store) error) *cobra.Command {
+	return &cobra.Command{
+		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if _, err := os.Stat(args[0]); err != nil && !location.IsURL(args[0]) {
+				return failed(err) // refuse a missing folder, because opening the store would create it
+			}
+			s, err := openStore(cmd.Context(), args[0])
+			if err != nil {
+				return failed(err)
+			}
+			defer s.Close()
+			return run(cmd.Context(), s)
+		},
+	}
+}
+
+// checkStore looks for damaged and missing objects in a store, and prints a report. It checks a
+// coordinator's data, and also any jobs that `millrace run --store` saved.
+func (a *app) checkStore(ctx context.Context, s store.Store) error {
+	report, err := coordinator.Check(ctx, s)
+	if err != nil {
+		return failed(err)
+	}
+	runs, findings, err := checkRuns(ctx, s)
+	bookmarks, damaged, listErr := checkBookmarks(ctx, s)
+	report.Findings = slices.Concat(report.Findings, findings, damaged)
+	switch err = cmp.Or(err, listErr); {
+	case err != nil:
+		return failed(err)
+	case report.Entries+report.Snapshots+runs+bookmarks+len(report.Findings) == 0:
+		return failed(errors.New("no coordinator has ever used this store"))
+	case a.json:
+		err = a.printJSON(newStoreJSON(report, runs, bookmarks))
+	default:
+		err = a.printStoreReport(report, runs, bookmarks)
+	}
+	if err == nil && len(report.Findings) > 0 {
+		return &exitError{status: statusFailed}
+	}
+	return err
+}
+
+// checkRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
+// returns the number of jobs there, and the problems that it found.
+func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
+	checked := ""
+	for object, err := range s.List(ctx, store.RunsPrefix, "") {
+		if err != nil {
+			return 0, nil, err
+		}
+		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
+		case strings.HasSuffix(object.Name, record.LockSuffix):
+		case !inFolder, strings.HasPrefix(object.Name, record.IndexPrefix):
+			err := output.Verify(ctx, s, object.Name)
+			if d, ok := errors.AsType[*store.Damage](err); ok {
+				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
+			} else if err != nil && !errors.Is(err, store.ErrMissing) {
+				return 0, nil, err
+			}
+		case run != checked:
+			report, err := coordinator.Check(ctx, store.Under(s, store.RunsPrefix+run))
+			if err != nil {
+				return 0, nil, err
+			}
+			for _, f := range report.Findings {
+				findings = append(findings, log.Finding{Object: store.RunsPrefix + run + "/" + f.Object, Problem: f.Problem})
+			}
+			runs, checked = runs+1, run
+		}
+	}
+	return runs, findings, nil
+}
+
+// checkBookmarks looks for damage in a store's bookmarks. It returns the number of bookmarks, and the problems
+// that it found.
+func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
+	all, err := bookmark.List(ctx, s)
+	for _, b := range all {
+		if err := bookmark.Verify(ctx, s, b.GetId()); errors.Is(err, store.ErrDamaged) {
+			findings = append(findings, log.Finding{Object: bookmark.Root + b.GetId(), Problem: err.Error()})
+		} else if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
+			return 0, nil, err
+		}
+	}
+	return len(all), findings, err
+}
+
+// storeJSON is the output of `admin store check --json`.
+type storeJSON struct {
+	Log       string        `json:"log"`
+	Term      uint64        `json:"term"`
+	Leader    string        `json:"leader"`
+	Last      uint64        `json:"last"`
+	Entries   int           `json:"entries"`
+	Snapshots int           `json:"snapshots"`
+	Readable  bool          `json:"readable"`
+	Runs      int           `json:"runs"`
+	Bookmarks int           `json:"bookmarks"`
+	Findings  []findingJSON `json:"findings"`
+}
+
+// findingJSON describes a damaged or missing object of a store, in the output of `admin store check --json`.
+type findingJSON struct {
+	Object  string `json:"object"`
+	Problem string `json:"problem"`
+}
+
+func newStoreJSON(r log.Report, runs, bookmarks int) storeJSON {
+	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, runs, bookmarks, []findingJSON{}}
+	for _, f := range r.Findings {
+		v.Findings = append(v.Findings, findingJSON(f))
+	}
+	return v
+}
+
+func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
+	for _, f := range r.Findings {
+		line := view.Plain(f.String())
+		if job := coordinator.JobOfObject(r.Log, f.Object); job != "" {
+			line += " (job " + job + ")"
+		}
+		if err := a.print("%s\n", line); err != nil {
+			return err
+		}
+	}
+	var checked []string
+	if r.Entries+r.Snapshots > 0 {
+		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
+			r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
+	}
+	if bookmarks > 0 {
+		checked = append(checked, view.Count(int64(bookmarks), "bookmark", "bookmarks"))
+	}
+	if runs > 0 || checked == nil {
+		checked = append(checked, view.Count(int64(runs), "job", "jobs")+" of run --store")
+	}
+	verdict := "no problems found"
+	switch {
+	case !r.Readable:
+		verdict = "a coordinator can't start with this store: restore a backup"
+	case len(r.Findings) > 0:
+		verdict = "the store is still usable, but jobs that need these objects will fail: submit them again"
+	}
+	return a.print("%s: %s\n", strings.Join(checked, "; "), verdict)
+}
+
+// prepareRestored renames the job log in a restored backup, which changes all job IDs. It fails if the log is
+// unreadable. Unless --force is set, it also fails if the coordinator that wrote the log is still running, because
+// the store may then be the original and not a backup.
+func (a *app) prepareRestored(ctx context.Context, s store.Store, force bool) error {
+	report, err := coordinator.CheckLog(ctx, s)
+	if err != nil {
+		return failed(err)
+	}
+	if !report.Readable {
+		return failed(errors.New("a coordinator can't start with this store: use another backup; millrace admin store check lists the damage"))
+	}
+	if !force && report.Leader != "" {
+		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
+			conn.Close()
+			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
+		}
+	}
+	name, err := log.Rename(ctx, s)
+	if err != nil {
+		return failed(err)
+	}
+	if a.json {
+		return a.printJSON(map[string]string{"log": name.String()})
+	}
+	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", name)
+}

@@ -1,0 +1,143 @@
+package cli
+
+import (
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	facts "github.com/millrace/millrace/internal/gen/factsv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// A job survives the end of its coordinator, and a copy of the store works as a backup.
+func TestStoreIsChecked(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, books)
+	store := filepath.Join(w.dir, "store")
+	c := w.cluster("--store", store)
+	c.worker("w1")
+	id := c.submit("--command", "cat", "books/a.txt")
+	c.want(c.ask("result", "-q", id), 0, books["books/a.txt"])
+	large := c.submit("--command", "head -c 100000 /dev/zero", "books/a.txt")
+	c.want(c.ask("get", "--watch", "-q", large), 0, "")
+	if got := c.run("", "admin", "store", "check", store); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+	w.want(w.run("", "admin", "store", "restored", store), 1, "", "still running", "--force")
+	c.coordinator.signal(syscall.SIGKILL)
+	c.coordinator.wait()
+	backup := filepath.Join(w.dir, "backup")
+	if err := os.CopyFS(backup, os.DirFS(store)); err != nil {
+		t.Fatal(err)
+	}
+	if got := w.run("", "admin", "store", "restored", backup); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+	again := w.cluster("--store", backup)
+	jobs := again.jobs()
+	if len(jobs) != 2 {
+		t.Fatalf("%+v", jobs)
+	}
+	again.want(again.ask("result", "-q", jobs[1].GetId()), 0, books["books/a.txt"])
+	again.coordinator.signal(syscall.SIGKILL)
+	again.coordinator.wait()
+
+	if err := os.RemoveAll(filepath.Join(backup, "jobs")); err != nil {
+		t.Fatal(err)
+	}
+	var found storeJSON
+	got := w.run("", "admin", "store", "check", "--json", backup)
+	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.status != 1 || !found.Readable || len(found.Findings) != 1 {
+		t.Errorf("%v: %+v", err, got)
+	}
+}
+
+// writeLog creates a store whose log has one fact.
+func writeLog(t *testing.T, folder string, fact []byte) {
+	t.Helper()
+	s, err := store.OpenFolder(folder)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	l, err := log.Open(s, log.Options{Writer: "gone"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	l.Lead(0)
+	var written consensus.Number
+	for range l.Ready() {
+		for _, n := range l.Turn() {
+			switch n := n.(type) {
+			case consensus.Leading:
+				l.Append(fact)
+				written = l.Promise()
+			case consensus.Durable:
+				if n.Mark >= written {
+					return
+				}
+			case consensus.Stalled:
+				t.Fatal(n.Err)
+			}
+		}
+	}
+}
+
+// If this version can't read a backup's log, the command refuses the backup and leaves it unchanged, even with
+// --force.
+func TestUnreadableBackupIsRefused(t *testing.T) {
+	w := newWorld(t, nil)
+	for want, fact := range map[string][]byte{
+		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
+		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // this fact names a job that doesn't exist
+	} {
+		backup := t.TempDir()
+		writeLog(t, backup, fact)
+		before, _ := filepath.Glob(filepath.Join(backup, "log", "*"))
+		w.want(w.run("", "admin", "store", "restored", backup), 1, "", want)
+		w.want(w.run("", "admin", "store", "restored", "--force", backup), 1, "", want)
+		if after, _ := filepath.Glob(filepath.Join(backup, "log", "*")); !slices.Equal(before, after) {
+			t.Errorf("the log has %v, want %v", after, before)
+		}
+	}
+}
+
+// The check creates nothing, so it works on a read-only backup.
+func TestStoreCheckOnlyReads(t *testing.T) {
+	w := newWorld(t, nil)
+	backup := t.TempDir()
+	w.want(w.run("", "admin", "store", "check", backup), 1, "", "no coordinator has ever used")
+	if left, err := os.ReadDir(backup); len(left) > 0 || err != nil {
+		t.Errorf("the check has created %v, %v", left, err)
+	}
+	writeLog(t, backup, state.Encode(&facts.BanSet{Name: "eve", Banned: true}))
+	if err := errors.Join(os.Remove(filepath.Join(backup, ".aside")), os.Chmod(backup, 0o500)); err != nil {
+		t.Fatal(err)
+	}
+	defer os.Chmod(backup, 0o700)
+	if got := w.run("", "admin", "store", "check", backup); got.status != 0 || !strings.Contains(got.stdout, "no problems found") {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestNoStore(t *testing.T) {
+	w := newWorld(t, books)
+	w.want(w.run("", "admin", "store", "check"), 2, "", "which store?")
+	w.want(w.run("", "admin", "store", "check", "nowhere"), 1, "", "nowhere")
+	w.want(w.run("", "admin", "store", "check", "books"), 1, "", "no coordinator has ever used")
+	w.want(w.run("", "admin", "store", "restored", "books"), 1, "", "there is none in this store")
+	w.want(w.run("", "admin", "store", "check", "ftp://x"), 1, "", "s3://")
+	w.want(w.run("", "coordinator", "--listen", "127.0.0.1:0", "--store", "nowhere/at/all"), 2, "", "nowhere/at")
+}

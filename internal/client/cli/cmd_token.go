@@ -1,0 +1,165 @@
+package cli
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/private"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/cluster/identity"
+)
+
+// The default lifetime of a token, and the maximum size of a token file in bytes.
+const (
+	tokenValidity = time.Hour
+	maxTokenFile  = 64 << 10
+)
+
+func (a *app) tokenCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "token", Short: "Create tokens that let workers and people join",
+		Long: "Create tokens that let workers and people join. To revoke one, use millrace\nadmin ban.",
+		Args: noSubcommand,
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(a.tokenCreateCommand())
+	return cmd
+}
+
+type tokenOptions struct {
+	ownerOptions
+	client            *clientOptions
+	ca, gossipKeyFile string
+}
+
+func (a *app) tokenCreateCommand() *cobra.Command {
+	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
+	cmd := &cobra.Command{
+		Use: "create", Short: "Create a token and print it",
+		Long: `Print a token: a line of text that is exchanged for a certificate. Workers use
+it with --token, people with millrace login. A coordinator signs the token and
+adds the coordinators' addresses. You must be logged in as an operator, or name
+the key folder with --pki.
+
+Treat a token like a password. It can be used any number of times until it
+expires, and a token for workers includes the gossip keys.`,
+		Example: `  millrace admin token create --pki pki --role worker
+  millrace admin token create --role client --name anna --group data`,
+		Args: cobra.NoArgs,
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
+	o.client = addClientFlags(cmd)
+	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then has no addresses")
+	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
+	return cmd
+}
+
+// tokenJSON is the JSON output of `admin token create`.
+type tokenJSON struct {
+	Name    string    `json:"name"`
+	Token   string    `json:"token"`
+	Expires time.Time `json:"expires"`
+}
+
+func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
+	isWorker, isNamed := slices.Contains(o.roles, identity.Worker), o.name != ""
+	switch {
+	case len(o.roles) == 0:
+		return usage("--role is missing: use one or more of worker, client, operator")
+	case o.name == "" && len(o.roles) == 1 && isWorker:
+		o.name = "token-" + strings.ToLower(rand.Text()[:8])
+	case o.name == "":
+		return usage("--name is missing: give the name of the person who will use the token")
+	}
+	token, err := a.signToken(ctx, o)
+	if err != nil {
+		return err
+	}
+	// Restrict the permissions of standard output. If it is redirected to a file, other users might otherwise read
+	// the token.
+	private.Protect(a.stdout)
+	if a.json {
+		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
+	}
+	if !isNamed {
+		fmt.Fprintf(a.stderr, "To revoke this token and its workers, run: millrace admin ban %s\n", o.name)
+	}
+	return a.print("%s\n", token)
+}
+
+// signToken asks a coordinator to sign a new token. With --ca FOLDER, it signs the token locally
+// instead, using the certificate authority's key in FOLDER.
+func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
+	if o.ca != "" {
+		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
+		if spec.GossipKeys, err = o.gossipKeys(); err == nil {
+			token, err = identity.NewToken(identity.AuthorityIn(o.ca), spec)
+		}
+		if err != nil {
+			return "", failed(err)
+		}
+		return token, nil
+	}
+	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.valid)}
+	for _, role := range o.roles {
+		request.Roles = append(request.Roles, string(role))
+	}
+	err = a.withConnection(ctx, o.client, func(conn *connection) error {
+		if token, err = conn.CreateToken(ctx, request); err != nil {
+			return conn.callError(ctx, err)
+		}
+		return nil
+	})
+	return token, err
+}
+
+// gossipKeys reads the gossip encryption keys to include in a worker's token. It returns nil if
+// --gossip-key-file is not set and the --ca folder has no gossip.key.
+func (o *tokenOptions) gossipKeys() ([]byte, error) {
+	if o.gossipKeyFile != "" {
+		return os.ReadFile(o.gossipKeyFile)
+	}
+	keys, err := os.ReadFile(filepath.Join(o.ca, "gossip.key"))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return keys, err
+}
+
+// readToken returns the token for a command-line argument. The argument is either the token itself or the path of
+// a token file. A file is safer, because other users can see the command line with ps. If the argument is empty,
+// so is the token.
+func readToken(arg string) (string, error) {
+	if token := strings.TrimSpace(arg); arg == "" || strings.HasPrefix(token, identity.TokenPrefix) {
+		return token, nil
+	}
+	file, err := os.Open(arg)
+	if err != nil {
+		// Keep the argument out of the message, because it may be a secret token with a typo.
+		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, errors.Unwrap(err))
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, maxTokenFile+1))
+	if err != nil {
+		return "", usage("read the token: %w", err)
+	}
+	if len(text) > maxTokenFile {
+		return "", usage("%s is too large for a token", arg)
+	}
+	return strings.TrimSpace(string(text)), nil
+}

@@ -1,0 +1,77 @@
+package cli
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/view"
+)
+
+// redraw moves a terminal's cursor to the top left corner, and clears the screen.
+const redraw = "\x1b[H\x1b[J"
+
+func (a *app) topCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "top", Short: "Show a live view of jobs and workers",
+		Long: `Show live jobs, workers and the cluster's load, and refresh until you press
+Ctrl-C. In a pipe or with --json, the view is printed once.`,
+		Example: "  millrace top\n  millrace top --every 5s",
+		Args:    cobra.NoArgs,
+	}
+	every := time.Second
+	cmd.Flags().Var(settings.Func("time", func(s string) (err error) {
+		every, err = settings.Time(100 * time.Millisecond)(s)
+		return err
+	}), "every", "the refresh interval (default 1s)")
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		return a.top(ctx, conn, every)
+	})
+}
+
+func (a *app) top(ctx context.Context, conn *connection, every time.Duration) error {
+	refresh := time.NewTicker(every)
+	defer refresh.Stop()
+	for {
+		cluster, err := conn.clusterState(ctx)
+		switch {
+		case ctx.Err() != nil && terminalWidth(a.stdout) > 0:
+			return nil // Ctrl-C is the normal way to quit
+		case err != nil:
+			return conn.callError(ctx, err)
+		case a.json:
+			return a.printJSON(cluster)
+		}
+		width, height, err := term.GetSize(int(a.stdout.Fd()))
+		if err != nil { // not a terminal
+			return cluster.Write(a.stdout, time.Now(), 0, 0)
+		}
+		var screen strings.Builder
+		if err := cluster.Write(&screen, time.Now(), width, height); err != nil {
+			return failed(err)
+		}
+		if err := a.print("%s%s", redraw, screen.String()); err != nil {
+			return err
+		}
+		select {
+		case <-refresh.C:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// clusterState returns the cluster's workers and its unfinished jobs.
+func (conn *connection) clusterState(ctx context.Context) (view.Cluster, error) {
+	polling := conn.AllowStale()
+	jobs, err := polling.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
+	if err != nil {
+		return view.Cluster{}, err
+	}
+	workers, err := polling.Fleet(ctx)
+	return view.Cluster{Jobs: jobs, Workers: workers}, err
+}

@@ -1,0 +1,51 @@
+package cli
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/client/record"
+)
+
+const updateLong = `Replace a streaming job, to change its query, its types or its output. The new
+job reuses the old job's state if it is compatible, and otherwise rereads the
+input. Then the old job is cancelled. No record is lost or counted twice. To
+continue a failed stream unchanged, use millrace retry.
+
+--since 7d rereads at most seven days, and --since now rereads nothing. You can
+replace an ended job as long as it is kept. A failed one doesn't expire.`
+
+const updateExample = `  # Switch to the query in job.yaml
+  millrace update xk3fp-17 job.yaml
+
+  # Switch without rereading old input
+  millrace update xk3fp-17 job.yaml --since now`
+
+func (a *app) updateCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "update ID " + jobArgs, Short: "Replace a streaming job with a new version",
+		Long: updateLong, Example: updateExample, Args: cobra.MinimumNArgs(1),
+	}
+	job, o := a.addClusterJobFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		id, err := a.clusterIDOf(cmd, args[0])
+		if err != nil {
+			return err
+		}
+		o.Request = append(o.Request, api.Replacing(id))
+		return a.submit(cmd.Context(), job, args[1:], o)
+	}
+	return cmd
+}
+
+// clusterIDOf is places.idOf for a command that works only on a cluster's jobs.
+func (a *app) clusterIDOf(cmd *cobra.Command, word string) (string, error) {
+	p, err := a.openPlaces(cmd.Context(), cmd)
+	if err != nil {
+		return "", err
+	}
+	defer p.close()
+	p.namedServer = true
+	p.records, _ = record.Existing(cmd.Context(), "") // without receipts, only keys are unknown
+	return p.idOf(cmd.Context(), word)
+}

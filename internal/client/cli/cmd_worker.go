@@ -1,0 +1,231 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/server"
+	"github.com/millrace/millrace/worker/session"
+)
+
+const workerName = "worker"
+
+// minWorkerMemory is the lowest --max-memory, in bytes.
+const minWorkerMemory = 64 << 20
+
+const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
+address of any cluster member, or use a --token. The worker prints its name and
+gossip address, and logs to standard error.
+
+Jobs can use only the files below --data-root and the programs listed with
+--allow-command; --shell needs sh. All workers should see the same files at the
+same paths.
+
+Python functions need --python-env, or --allow-command python3. A job that
+chooses no environment gets the one named default, else python3 if that is
+allowed. Keep environments outside the writable data roots.
+
+Batches run in a child process. If a job crashes it, or it exceeds --max-memory
+by a third (at least 768 MiB), the worker starts another within a second.
+
+The first Ctrl-C, SIGTERM or SIGHUP drains the worker: it takes no new batches,
+waits up to --drain-within for running ones, hands back the rest, and exits. A
+second Ctrl-C or SIGTERM stops it immediately.`
+
+const workerExample = `  # Join a coordinator on this machine, for queries only
+  millrace worker --data-root /data
+
+  # Also run any program, --shell, and Python with the packages of a venv
+  millrace worker --data-root /data --allow-command '*' \
+    --python-env default=/srv/venv
+
+  # Join from another machine, with a token from millrace admin token create
+  millrace worker --token mr1-MIID… --data-root /data
+
+  # Join with your own certificate
+  millrace worker --join coordinator.example:7401 --data-root /data \
+    --gossip-key-file pki/gossip.key --tls-cert pki/worker.crt \
+    --tls-key pki/worker.key --tls-ca pki/ca.crt
+
+  # Run four batches at once, and let jobs run wc and jq
+  millrace worker --slots 4 --data-root . --allow-command wc --allow-command jq
+
+  # Add a label that jobs can require
+  millrace worker --label disk=ssd --data-root /data`
+
+var workerGroups = []flagGroup{
+	{"Join a cluster", []string{"join", "token", "name", "host", "label", "zone"}},
+	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
+	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
+	{"Leave", []string{"idle-exit", "until", "drain-within"}},
+	{"Addresses", []string{"gossip", "advertise", "gossip-profile", "exchange-port"}},
+	{"Security", securityFlags},
+	{"Monitoring", monitoringFlags},
+	{"Other flags", []string{"help"}},
+}
+
+func (a *app) workerCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: workerName, Short: "Run a worker",
+		Long: workerLong, Example: workerExample, Args: cobra.NoArgs,
+	}
+	config := addWorkerFlags(cmd)
+	groupFlags(cmd, workerGroups)
+	completeFiles(cmd)
+	for _, name := range []string{"data-root", "temp-dir"} {
+		if err := cmd.MarkFlagDirname(name); err != nil {
+			// The only possible error is a missing flag, which would be a bug.
+			panic(err)
+		}
+	}
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.superviseWorker(cmd.Context(), config) }
+	return cmd
+}
+
+// addWorkerFlags adds a worker's flags to cmd. Their values are stored in the returned configuration.
+// After the flags are parsed, call workerConfig to fill in the remaining fields.
+func addWorkerFlags(cmd *cobra.Command) *server.Config {
+	c := &server.Config{
+		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
+	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
+	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, by which hosts are told apart")
+	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
+	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
+	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
+	addGPUFlag(f, &c.GPUDevices)
+	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", minWorkerMemory, "the memory limit for batches")
+	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
+	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for large queries, and for copies of input")
+	f.Text(&c.Programs.Cache, "cache-dir", "folder", "~/.cache/millrace/programs", "keep each user's ~/.cache here, for the models that programs download")
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder or URL, such as s3://logs/2026; FOLDER:ro for reading only")
+	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
+	f.Text(&c.Owner, "owner", "user", "", "let this user's jobs run any program; without --allow-command, other users run none, and --sandbox defaults to auto")
+	f.List(&c.OnlyFor, "only-for", "user", "all users", "run only this user's jobs")
+	f.List(&c.AllowConnect, "allow-connect", "address", "", "let jobs connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; add ?cert=FILE&key=FILE&ca=FILE for TLS, or ?read=true to let jobs read PostgreSQL; * for all")
+	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
+	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
+	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter; jobs that choose none get the one named default", checkPythonEnv)
+	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
+	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
+	addExchangeFlag(f, &c.ExchangePort)
+	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
+	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
+	addMonitoringFlags(f, &c.Watch)
+	f.Duration(&c.IdleExit, "idle-exit", "never", 0, "exit after this long without a batch, or without a coordinator")
+	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or from now: 4h), and take no batch that won't fit")
+	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
+	return c
+}
+
+func addExchangeFlag(f settings.Flags, port *string) {
+	f.Text(port, "exchange-port", "port", "any free one", "the port at which workers fetch each other's parts of a large join, group or sort; none forbids it")
+}
+
+func addGPUFlag(f settings.Flags, list *string) {
+	f.Text(list, "gpu-devices", "list", "CUDA_VISIBLE_DEVICES, or all", "the GPUs for stages with --gpus, such as 0,1, or none")
+}
+
+// checkPythonEnv validates one --python-env NAME=PATH. The path must not be empty, and the name must be short
+// enough for a job to request it.
+func checkPythonEnv(name, path string) error {
+	if len(name) > jobspec.MaxLabelBytes || path == "" {
+		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, jobspec.MaxLabelBytes)
+	}
+	return nil
+}
+
+// checkLabel rejects a --label whose name or value is longer than jobspec.MaxLabelBytes.
+func checkLabel(name, v string) error {
+	if len(name) > jobspec.MaxLabelBytes || len(v) > jobspec.MaxLabelBytes {
+		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, jobspec.MaxLabelBytes)
+	}
+	return nil
+}
+
+// workerConfig completes a worker's configuration after the flags are parsed. It fills in defaults,
+// and sets the fields that have no flag.
+func (a *app) workerConfig(c *server.Config) error {
+	if len(c.Join) == 0 && c.Token == "" {
+		c.Join = []string{defaultGossip}
+	}
+	c.Slots, c.TempDir = cmp.Or(c.Slots, embedded.Cores()), cmp.Or(c.TempDir, os.TempDir())
+	if c.MemoryBytes == 0 {
+		c.MemoryBytes = embedded.FreeMemory()
+	}
+	for i, root := range c.DataRoots {
+		folder := strings.TrimSuffix(root, ":ro")
+		absolute, err := location.Abs(folder)
+		if err != nil {
+			return failed(err)
+		}
+		c.DataRoots[i] = absolute + root[len(folder):]
+	}
+	if cache, err := os.UserCacheDir(); err == nil {
+		c.Programs.Cache = cmp.Or(c.Programs.Cache, filepath.Join(cache, "millrace", "programs"))
+	}
+	if a.configFile != "" {
+		c.Programs.Secrets = []string{a.configFile}
+	}
+	if info, err := os.Stat(c.Token); err == nil && info.Mode().IsRegular() {
+		c.Programs.Secrets = append(c.Programs.Secrets, c.Token)
+	}
+	c.Version = Version
+	return nil
+}
+
+// stopError returns the error to report when a worker stops without finishing a drain. If a signal
+// stopped the worker, the exit status is that of the signal. Otherwise the exit status is 1.
+func (a *app) stopError(ctx context.Context, err error) error {
+	if status, ok := isInterrupted(ctx); ok {
+		return &exitError{status, nil}
+	}
+	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
+		err = errors.New("stopped for an unknown reason")
+	}
+	return failed(err)
+}
+
+// startError adds an exit status to the error of a coordinator or worker that could not start. After a signal, it
+// uses the exit status for that signal. After a network error, it uses status 1. It assumes that any other error
+// comes from an invalid setting, and uses status 2.
+func startError(ctx context.Context, err error) error {
+	var network *net.OpError
+	var names *net.DNSError
+	var address *net.AddrError
+	switch status, ok := isInterrupted(ctx); {
+	case ok:
+		return &exitError{status, nil}
+	case errors.As(err, &address): // a malformed address is a wrong setting
+	case errors.As(err, &network), errors.As(err, &names):
+		return failed(err)
+	}
+	return &exitError{statusUsage, err}
+}
+
+// inOneLine joins the lines of a worker's error into one line. When a worker fails, its pool shows only the last
+// line of the worker's output.
+func inOneLine(err error) error {
+	exit, ok := errors.AsType[*exitError](err)
+	if !ok || !strings.Contains(err.Error(), "\n") {
+		return err
+	}
+	return &exitError{exit.status, errors.New(strings.ReplaceAll(strings.TrimSpace(err.Error()), "\n", "; "))}
+}

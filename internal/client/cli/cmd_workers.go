@@ -1,0 +1,137 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+func (a *app) workersCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "workers", Short: "List workers, or cordon and drain them", SuggestFor: []string{"nodes", "status"},
+		Long: `List workers and their states. WHY explains a state other than ready. If a
+worker is disconnected and the other members find it dead, its batches are
+reassigned immediately.
+
+  ready        accepts batches
+  cordoned     gets no new batches until an operator uncordons it
+  draining     finishes its running batches, then exits
+  quarantined  failed all its batches, and now gets one at a time
+  suspected    may be dead, and gets no new batches
+  away         is disconnected; its batches and outputs wait for its return
+  unattached   is known to gossip, but never connected to this coordinator
+
+A second table lists the pools of millrace up, and why their workers wait.`,
+		Example: `  millrace workers
+  millrace workers cordon rack7-3     # give it no new batches
+  millrace workers uncordon rack7-3
+  millrace workers drain rack7-3      # let it finish its batches and exit
+  millrace workers --json |
+    jq -r '.workers[] | select(.state != "WORKER_STATE_READY").name'`,
+		Args: noSubcommand,
+	}
+	cmd.AddCommand(a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
+	kind, flags := &pb.WorkerKind{}, cmd.Flags()
+	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")
+	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")
+	cmd.Flag("label").DefValue = ""
+	flags.Uint32Var(&kind.Slots, "slots", 0, "with --wanted: a new worker has `n` slots (default: like the latest worker)")
+	filter := &pb.WorkerFilter{}
+	flags.Var(stateFlag[pb.WorkerState]{&filter.State}, "state", "list only workers in this `state`")
+	flags.StringVar(&filter.Search, "search", "", "list only workers with this `text` in their name, zone or labels")
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		if !*wanted && (flags.Changed("label") || flags.Changed("slots")) {
+			return usage("--label and --slots describe the workers that --wanted counts; add --wanted")
+		}
+		fleet, err := conn.FleetFor(ctx, kind)
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		fleet.Workers = wire.MatchingWorkers(fleet.Workers, filter)
+		switch {
+		case a.json:
+			return a.printJSON(fleet)
+		case *wanted:
+			return a.print("%d\n", fleet.GetWantedWorkers())
+		}
+		return cmp.Or(a.printWorkers(fleet), a.printPools(fleet.GetPools()))
+	})
+}
+
+// printPools prints a table of the pools, if there are any. Below the table, it prints why a pool is waiting or is
+// avoiding a host. These reasons would be truncated in a table cell.
+func (a *app) printPools(pools []*pb.Pool) error {
+	if len(pools) == 0 {
+		return nil
+	}
+	err := cmp.Or(a.print("\n"), a.printTable(view.PoolTable(pools)))
+	for _, p := range pools {
+		if p.GetReason() != "" {
+			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" waits: "+p.GetReason())))
+		}
+		for _, bad := range p.GetBadHosts() {
+			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" avoids "+bad.GetHost()+": "+bad.GetReason())))
+		}
+	}
+	return err
+}
+
+func (a *app) printWorkers(response workersResponse) error {
+	if a.json {
+		return a.printJSON(response)
+	}
+	return a.printTable(view.WorkerTable(response.GetWorkers()))
+}
+
+// workersResponse is any response of the coordinator that contains a list of workers.
+type workersResponse interface {
+	proto.Message
+	GetWorkers() []*pb.Worker
+}
+
+// workerAction applies an operation, such as drain or cordon, to the workers that match a selector.
+type workerAction func(context.Context, *connection, *pb.WorkerSelector) (workersResponse, error)
+
+// mayBeReplaced reports whether a worker belongs to a pool and is draining or cordoned. The pool may then start
+// another worker in its place.
+func mayBeReplaced(w *pb.Worker) bool {
+	leaves := w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING || w.GetState() == pb.WorkerState_WORKER_STATE_CORDONED
+	return leaves && w.GetLabels()[protocol.PoolLabel] != ""
+}
+
+// selectorCommand builds a command that applies an action to some workers, and then lists these workers. The user
+// selects the workers by name, host or label.
+func (a *app) selectorCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
+	cmd := &cobra.Command{Use: use + " [NAME|HOST…] [--label name=value]", Short: short, Long: long, Example: example}
+	o := addClientFlags(cmd)
+	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
+	cmd.Flag("label").DefValue = ""
+	cmd.RunE = func(cmd *cobra.Command, names []string) error {
+		if len(names) == 0 && len(*labels) == 0 {
+			return usage("which workers? Give their names or hosts, or select them with --label")
+		}
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			changed, err := action(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
+			if err != nil {
+				return conn.callError(cmd.Context(), err)
+			}
+			if len(changed.GetWorkers()) == 0 {
+				return failed(fmt.Errorf("no worker has the label %s", view.Labels(*labels)))
+			}
+			if slices.ContainsFunc(changed.GetWorkers(), mayBeReplaced) {
+				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
+			}
+			return a.printWorkers(changed)
+		})
+	}
+	return cmd, o
+}

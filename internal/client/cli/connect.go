@@ -1,0 +1,231 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/sameuser"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/cluster/identity"
+)
+
+// connectWithin is the timeout of one attempt to reach a coordinator.
+const connectWithin = 5 * time.Second
+
+// clientOptions are the address of the coordinators, and the credentials to use.
+type clientOptions struct {
+	server string
+	pki    string
+	tls    identity.Files
+	isOwn  bool // set by connect; true if this user started the cluster with `millrace up`
+}
+
+// clientFlags are the flags of every command that talks to a coordinator.
+var clientFlags = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
+
+func addClientFlags(cmd *cobra.Command) *clientOptions {
+	o := &clientOptions{}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	addServerFlag(f, o)
+	addPKIFlag(f, &o.pki)
+	addTLSFlags(f, &o.tls)
+	completeFiles(cmd)
+	return o
+}
+
+// clientOptionsOf returns the current values of cmd's --server, --pki and --tls-* flags.
+func clientOptionsOf(cmd *cobra.Command) *clientOptions {
+	flag := func(name string) string { return cmd.Flag(name).Value.String() }
+	return &clientOptions{server: flag("server"), pki: flag("pki"), tls: identity.Files{Cert: flag("tls-cert"), Key: flag("tls-key"), CA: flag("tls-ca")}}
+}
+
+func addServerFlag(f settings.Flags, o *clientOptions) {
+	f.Text(&o.server, "server", "host:port", "from your login, or "+defaultListen,
+		"coordinator addresses, separated by commas; the port defaults to 7400")
+}
+
+// connection is an API client, together with its coordinator addresses and its TLS files.
+type connection struct {
+	*api.Client
+	server  string
+	tls     identity.Files
+	options []api.DialOption // the options for opening further connections to these coordinators
+	owner   *ownerCheck      // checks that the server belongs to this user; nil if that is not required
+
+	record *record.Record // this machine's record of the job that the command names, or nil
+	store  string         // the value of --store, if the record came from there
+}
+
+// ownerCheck wraps the credentials that reject a server of another user, and remembers whether they did. The
+// caller can't tell from the error, because gRPC keeps only the error's text.
+type ownerCheck struct {
+	credentials.TransportCredentials
+	foreign atomic.Bool
+}
+
+func (o *ownerCheck) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, c)
+	o.foreign.Store(errors.Is(err, sameuser.ErrOther))
+	return c, info, err
+}
+
+func (o *ownerCheck) Clone() credentials.TransportCredentials { return o }
+
+// isForeign reports whether the job belongs to another user. The current user is the name in conn's
+// certificate. Without TLS, users are not authenticated, and isForeign returns false.
+func (conn *connection) isForeign(job *pb.Job) bool {
+	if !conn.tls.Set() {
+		return false
+	}
+	keeper, err := identity.Open(conn.tls)
+	return err != nil || keeper.Name() != job.GetUser()
+}
+
+// connect creates a client for the coordinators in o.server. If the certificate from `millrace login` is due for
+// renewal, connect renews it. Otherwise it makes no network call.
+func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
+			return nil, err
+		}
+	}
+	if err := a.useLogin(ctx, o); err != nil {
+		return nil, err
+	}
+	server, err := serverAddresses(cmp.Or(o.server, defaultListen))
+	if err != nil {
+		return nil, err
+	}
+	var options []api.DialOption
+	var owner *ownerCheck
+	// Any user can listen on the default address, so check that the server belongs to the current user.
+	if o.server == "" && !o.tls.Set() {
+		owner = &ownerCheck{TransportCredentials: identity.SameUser()}
+		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
+	}
+	client, err := dial(server, o.tls, options...)
+	if err != nil {
+		return nil, err
+	}
+	return &connection{Client: client, server: server, tls: o.tls, options: options, owner: owner}, nil
+}
+
+// dial creates a client for a comma-separated list of coordinators.
+func dial(server string, files identity.Files, more ...api.DialOption) (*api.Client, error) {
+	options := []api.DialOption{api.WithGRPC(
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+		grpc.WithUserAgent("millrace/"+Version),
+	)}
+	if files.Set() {
+		if err := files.Check(); err != nil {
+			return nil, usage("%w", err)
+		}
+		options = append(options, api.WithTLS(api.TLSFiles(files)))
+	}
+	client, err := api.Dial(server, append(options, more...)...)
+	if err != nil {
+		return nil, usage("%w", err)
+	}
+	return client, nil
+}
+
+// serverAddresses checks the addresses in --server, and adds missing ports.
+func serverAddresses(list string) (string, error) {
+	servers := strings.Split(list, ",")
+	for i, one := range servers {
+		address, err := serverAddress(strings.TrimSpace(one))
+		if err != nil {
+			return "", usage("--server %q: %w", list, err)
+		}
+		servers[i] = address
+	}
+	return strings.Join(servers, ","), nil
+}
+
+// serverAddress checks one address, and returns it as HOST:PORT.
+func serverAddress(text string) (string, error) {
+	host, port, err := net.SplitHostPort(text)
+	if err != nil {
+		_, port, _ = net.SplitHostPort(defaultListen)
+		host = strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
+		if strings.Contains(host, ":") && net.ParseIP(host) == nil {
+			return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
+		}
+	}
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsAny(host, "/ ") {
+		return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
+	}
+	return net.JoinHostPort(host, port), nil
+}
+
+var errNoAnswer = errors.New("no coordinator answers")
+
+// callError adds an exit status to the error from a coordinator request. If no coordinator answered,
+// callError also adds advice on starting one or setting --server.
+func (conn *connection) callError(ctx context.Context, err error) error {
+	if status, ok := isInterrupted(ctx); ok {
+		return &exitError{status, context.Cause(ctx)}
+	}
+	switch text := err.Error(); {
+	case isRun(conn.record) && api.CodeOf(err) == api.Unavailable:
+		return failed(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.record.GetJob().GetId()))
+	case strings.Contains(text, "unknown service millrace."):
+		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
+	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:
+		return failed(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportMessage(err)))
+	case strings.Contains(text, "error reading server preface"):
+		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
+	}
+	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
+		err = fmt.Errorf("%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", errNoAnswer, conn.server, transportMessage(err))
+	}
+	if api.CodeOf(err) == api.Invalid {
+		return &exitError{statusUsage, err}
+	}
+	return failed(err)
+}
+
+// transportMessage returns the message of a connection error, without gRPC's wrapping.
+func transportMessage(err error) string {
+	_, text, found := strings.Cut(err.Error(), `desc = "transport: `)
+	if !found {
+		return err.Error()
+	}
+	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
+}
+
+// withConnection connects to a coordinator, calls the given function, and closes the connection.
+func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*connection) error) error {
+	conn, err := a.connect(ctx, o)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return do(conn)
+}
+
+// connected turns cmd into a command that talks to a coordinator, and returns cmd. It adds the flags --server,
+// --pki and --tls-*. When cmd runs, it connects and then calls the given function.
+func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
+	o := addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return do(cmd.Context(), conn, args) })
+	}
+	return cmd
+}

@@ -1,0 +1,124 @@
+// Package describe produces the output of `millrace describe`. It describes an input from a plan, writes the query
+// that summarizes the columns, and formats the results as text. It runs no job and reads no file.
+package describe
+
+import (
+	"cmp"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Input describes the files of an input. Its JSON form is the output of --json.
+type Input struct {
+	Files int64 `json:"files"`
+	// Bytes is the size of the files as they are stored.
+	Bytes  int64  `json:"bytes"`
+	Format string `json:"format"`
+	// Version is the version of a Delta table, or the snapshot ID of an Iceberg table. It is nil for other formats.
+	Version *int64 `json:"version,omitempty,string"`
+	// Compression lists the compression formats of the input's first few files. It is empty if these files aren't
+	// compressed.
+	Compression []string `json:"compression"`
+	// CSV is the dialect of a CSV input. It is nil for other formats.
+	CSV *Dialect `json:"csv,omitempty"`
+	// Notes are the planner's remarks, such as warnings about doubtful guesses.
+	Notes   []string `json:"notes"`
+	Records int64    `json:"records"`
+	Columns []Column `json:"columns"`
+	// DistinctIsExact is true if the input is small enough to count its distinct values. Otherwise their
+	// number is estimated.
+	DistinctIsExact bool `json:"distinct_is_exact"`
+}
+
+// Dialect is the dialect of CSV files. Each field is named after its flag, such as --csv-skip.
+type Dialect struct {
+	Delimiter string   `json:"delimiter"`
+	Quote     string   `json:"quote"`
+	Escape    string   `json:"escape"`
+	Header    bool     `json:"header"`
+	Skip      uint32   `json:"skip"`
+	Comment   string   `json:"comment"`
+	Null      []string `json:"null,omitempty"`
+	Decimal   string   `json:"decimal,omitempty"`
+	Thousands string   `json:"thousands,omitempty"`
+}
+
+// Column describes one column.
+type Column struct {
+	Name string `json:"name"`
+	Type string `json:"type"`
+	// TimeFormat is the strftime format in which a text file writes the column's dates or times. It is empty for
+	// ISO 8601.
+	TimeFormat string `json:"time_format,omitempty"`
+	// Summary is nil until the data has been read. Only the first maxSummarized columns get a summary.
+	*Summary
+}
+
+// Summary describes the values of a column. A field is nil if it doesn't apply to these values.
+type Summary struct {
+	Nulls int64 `json:"nulls"`
+	// Distinct is the number of distinct values, not counting NULL.
+	Distinct int64    `json:"distinct"`
+	Min      *string  `json:"min"`
+	Max      *string  `json:"max"`
+	Mean     *float64 `json:"mean"`
+	// Stddev is the sample standard deviation.
+	Stddev *float64 `json:"stddev"`
+}
+
+// postgres is the value of Input.Format for a PostgreSQL table. Such an input has no files.
+const postgres = "postgres"
+
+// New describes an input, given the plan of the query `FROM input`. The caller passes the total size of all files
+// separately, because the plan lists only the first few files.
+func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
+	plan := explained.GetPlan()
+	in := &Input{
+		Files: explained.GetFragments(), Bytes: bytes, Format: jobspec.ShortName(plan.GetFormat()),
+		Compression: []string{}, Notes: note.Texts(plan.GetNotes()),
+	}
+	for _, f := range plan.GetFragments() {
+		if name := jobspec.ShortName(f.GetCompression()); jobspec.Compresses(f.GetCompression()) && !slices.Contains(in.Compression, name) {
+			in.Compression = append(in.Compression, name)
+		}
+	}
+	for _, s := range plan.GetSnapshots() {
+		in.Format, in.Version = jobspec.ShortName(s.GetFormat()), new(s.GetVersion())
+		if plan.GetFragments()[0].GetPath() == "" {
+			in.Files = 0
+		}
+	}
+	if files := plan.GetFragments(); len(files) > 0 && files[0].GetPostgres() != nil {
+		in.Format, in.Files = postgres, 0
+	}
+	if plan.GetFormat() == pb.Format_FORMAT_CSV {
+		in.CSV = dialectOf(plan.GetCsv())
+	}
+	// The query's result has the same columns as the input, but may use a substitute for some types, such as
+	// VARCHAR for TIMETZ. So take each column's type from the input if possible.
+	read := map[string]*workpb.Column{}
+	for _, c := range plan.GetColumns() {
+		read[c.GetName()] = c
+	}
+	for _, c := range plan.GetResultColumns() {
+		c = cmp.Or(read[c.GetName()], c)
+		in.Columns = append(in.Columns, Column{Name: c.GetName(), Type: c.GetType(), TimeFormat: c.GetTimeFormat()})
+	}
+	in.DistinctIsExact = bytes <= maxExactBytes
+	return in
+}
+
+func dialectOf(csv *pb.Csv) *Dialect {
+	d := &Dialect{
+		Delimiter: csv.GetDelimiter(), Quote: csv.GetQuote(), Escape: csv.GetEscape(), Header: csv.GetHeader(), Skip: csv.GetSkip(),
+		Comment: csv.GetComment(), Null: csv.GetNulls(), Decimal: csv.GetDecimal(), Thousands: csv.GetThousands(),
+	}
+	if d.Delimiter == jobspec.WhitespaceDelimiter {
+		d.Delimiter = "whitespace"
+	}
+	return d
+}

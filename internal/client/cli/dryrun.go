@@ -1,0 +1,81 @@
+package cli
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// makeDryRun changes a job so that it prints the commands of its first program instead of running them. The job
+// doesn't touch the outputs or the saved progress of real runs.
+func makeDryRun(job *newJob, o *runOptions) error {
+	spec := job.Spec
+	hasCommands := func(s *pb.Stage) bool { return jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch }
+	first := slices.IndexFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
+	switch {
+	case !slices.ContainsFunc(jobspec.Stages(spec), hasCommands) && (spec.GetFollow() != nil || spec.GetSink().GetWebhook() != nil):
+		printResults(job, o)
+		return nil
+	case first < 0 || !hasCommands(spec.Stages[first]):
+		return usage("--dry-run needs a stream, a webhook, or a --command with {}, ::: or --each-line that only queries precede: " +
+			"for other jobs, --explain shows the plan")
+	}
+	if spec.GetFollow() != nil {
+		printResults(job, o)
+	}
+	if o.DryRunOf = proto.CloneOf(spec); spec.GetIncremental() {
+		if to := spec.GetSink(); !jobspec.GoesToClient(to) && to.GetWebhook() == nil {
+			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
+			// it names a bookmark. So set a dummy name. The planner ignores it, and opens the bookmark of the real
+			// job.
+			spec.Bookmark = "dry-run"
+		}
+	} else {
+		o.Store = ""
+	}
+	stage := spec.Stages[first]
+	spec.Stages = append(spec.Stages[:first], &pb.Stage{
+		Reads: stage.GetReads(), Processor: stage.GetProcessor(),
+		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine(), Shell: stage.GetCommandOptions().GetShell()},
+	})
+	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
+	if spec.Batch != nil {
+		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
+	}
+	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
+	o.Key, o.IfChanged, o.Keep = "", "", 0
+	return nil
+}
+
+// dryRunHere implements `submit --dry-run`. It needs no cluster, and reads the files of this machine.
+func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
+	if job.Spec.GetIncremental() {
+		return usage("--dry-run runs on this machine, and can't read a cluster's bookmark: use --explain to see the new input")
+	}
+	o := &runOptions{dryRun: true}
+	if err := makeDryRun(job, o); err != nil {
+		return err
+	}
+	return a.run(ctx, job, o)
+}
+
+// printResults makes a stream, or a job with a webhook, print its results instead of writing or sending them.
+func printResults(job *newJob, o *runOptions) {
+	spec := job.Spec
+	if spec.GetSink().GetWebhook() == nil {
+		spec.Sink, job.report.file, job.report.overwrite = nil, "", false
+	}
+	if !spec.GetIncremental() {
+		spec.Bookmark, spec.IfChanged, spec.StartOver, o.Store = "", nil, false, ""
+	}
+	spec.Delay, o.Key, o.PrintsResults = nil, "", true
+	job.report.deadLetters = "" // don't overwrite the real job's --dead-letters file
+}
+
+// shellQuoted quotes a string so that a shell reads it as one word.
+func shellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }

@@ -1,0 +1,284 @@
+//go:build unix
+
+package cli
+
+import (
+	"bufio"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// threeItems has input files with the items a, b and c, and a script that logs and prints the item it gets. The
+// script fails on b until the file "fixed" exists.
+var threeItems = texts{
+	"a": "a\n", "b": "b\nb\n", "c": "c\n", "lines.txt": "a\nb\nc\n",
+	"p.sh": `x=${1:-$(head -1)}; echo $x >>ran; echo $x; [ $x != b -o -e fixed ] || exit 3`,
+}
+
+// waysToGetAnItem lists different command lines that all run p.sh for the items a, b and c. A test replaces %s
+// with further steps and flags.
+var waysToGetAnItem = map[string]string{
+	"standard input":      "--command 'sh p.sh' %s a b c",
+	"path":                "--command 'sh p.sh {}' %s a b c",
+	"line":                "--command 'sh p.sh' --each-line %s lines.txt",
+	"value":               "--command 'sh p.sh' %s ::: a b c",
+	"second step, input":  "--command 'cat {}' --command 'sh p.sh' %s a b c",
+	"second step, a line": "--command 'head -1' --command 'sh p.sh' --each-line %s a b c",
+}
+
+// eachWay runs a test for each of waysToGetAnItem.
+func eachWay(t *testing.T, test func(w *world, run func(more string) outcome)) {
+	for name, args := range waysToGetAnItem {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			test(w, func(more string) outcome { return w.run("", w.words("run "+fmt.Sprintf(args, more))...) })
+		})
+	}
+}
+
+// wantItemsRun checks which items p.sh has run on. The expected items must be sorted.
+func (w *world) wantItemsRun(want string) {
+	w.Helper()
+	log, _ := os.ReadFile(filepath.Join(w.dir, "ran"))
+	if got := strings.Join(slices.Sorted(strings.FieldsSeq(string(log))), ""); got != want {
+		w.Errorf("the runs were %s, want %s", got, want)
+	}
+}
+
+func TestFailedRunIsSetAside(t *testing.T) {
+	eachWay(t, func(w *world, run func(string) outcome) {
+		w.want(run(""), 1, "a\nc\n", "1 run failed", "exited with status 3")
+		w.wantItemsRun("abc")
+		w.want(w.run("", "retry", "--retries", "1"), 1, "a\nc\n", "1 run failed")
+		w.wantItemsRun("abbbc")
+	})
+}
+
+func TestFailedRunIsNotCombined(t *testing.T) {
+	needSQL(t)
+	eachWay(t, func(w *world, run func(string) outcome) {
+		w.want(run("--sql 'SELECT count(*) n FROM input' -o n.csv"), 1, "", "a later step combines", "--max-bad 1")
+		w.wantText("n.csv", "")
+		w.wantItemsRun("abc")
+		w.want(w.run("", "retry", "--max-bad", "1"), 1, "", "1 run failed")
+		w.wantText("n.csv", "n\n2\n")
+		w.wantItemsRun("abbc")
+	})
+}
+
+func TestFailedRunReplacesNothing(t *testing.T) {
+	for _, c := range []struct{ output, file, partial, whole string }{
+		{"out.txt", "out.txt", "a\nc\n", "a\nb\nc\n"},
+		{"out/ --output-name {name}", "out/c", "c\n", "c\n"},
+	} {
+		t.Run(c.file, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			args := w.words("run --command 'sh p.sh' a b c --overwrite -o " + c.output)
+			w.want(w.run("", args...), 1, "", "  b: exited") // there is nothing to replace yet
+			w.wantText(c.file, c.partial)
+			w.wantText("out/b", "")
+			w.write(c.file, "old")
+			w.write("ran", "")
+			w.want(w.run("", args...), 1, "", "would replace existing output")
+			w.want(w.run("", "retry"), 1, "", "would replace existing output")
+			w.wantText(c.file, "old")
+			w.write("fixed", "")
+			w.want(w.run("", "retry"), 0, "")
+			w.wantText(c.file, c.whole)
+			w.wantItemsRun("abbbc")
+		})
+	}
+}
+
+func TestFailedRunsStopAJobEarly(t *testing.T) {
+	files := texts{"z.log": "ERROR\n"}
+	for i := range 30 {
+		files[fmt.Sprint(i, ".log")] = "1\n2\n"
+	}
+	w := newWorld(t, files)
+	grep := runArgs("-j", "1", "--command", "grep ERROR", "*.log")
+	w.want(w.run("", grep...), 1, "", "stopped early", "20 runs failed", "--ok-exit")
+	w.want(w.run("", "retry"), 1, "ERROR\n", "30 runs failed")
+	w.want(w.run("", append(grep, "--max-bad", "1000")...), 1, "ERROR\n", "30 runs failed", "--ok-exit")
+}
+
+func TestFailedRunsAreAShareOfFiles(t *testing.T) {
+	w := newWorld(t, texts{"a": strings.Repeat("a\n", 100), "b": "b\n"})
+	w.want(w.run("", w.words("run --command 'grep a' a b --max-bad 40% -o out.txt")...), 1, "", "allows 40%")
+}
+
+func TestFailedRunGivesItsHintAtOnce(t *testing.T) {
+	w := newWorld(t, nil)
+	w.fifo("never")
+	cmd := w.command("run", "-j", "2", "--command", "grep x", ":::", os.DevNull, "never")
+	stderr, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cmd.Wait()
+	defer cmd.Process.Signal(os.Interrupt)
+	for lines := bufio.NewScanner(stderr); !strings.Contains(lines.Text(), "--ok-exit"); {
+		if !lines.Scan() {
+			t.Fatal("the job has ended without the hint")
+		}
+	}
+}
+
+func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
+	for _, command := range []string{"grep a", "grep a {}"} {
+		t.Run(command, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.run("", "run", "--command", command, "a", "b", "-o", "out/", "--output-name", "{name}"), 1, "")
+			repair := func(text string) { // the kernel's own timestamp may lag behind the job's end by a tick
+				w.write("b", text)
+				if err := os.Chtimes(filepath.Join(w.dir, "b"), time.Time{}, time.Now()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			repair("still wrong\n")
+			w.want(w.run("", "retry"), 1, "", "1 set aside again")
+			repair("ba\n")
+			w.want(w.run("", "retry"), 0, "")
+			w.wantText("out/b", "ba\n")
+		})
+	}
+}
+
+func TestRetryRefusesAFileThatTheFailedRunHasChanged(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run --shell --command 'test {} = a -o -e fixed || { : >{}; exit 1; }' a b -o out/"), 1, "")
+	w.write("fixed", "")
+	w.want(w.line("retry"), 1, "", "has changed")
+}
+
+func TestFailedRunByTimeout(t *testing.T) {
+	for _, before := range []string{"", "--command cat"} {
+		t.Run(before, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.run("", w.words("run a b "+before+" --command 'sleep 1000' --timeout 10ms")...), 1, "", "2 runs failed", " 0 retries")
+		})
+	}
+}
+
+func TestFailedRunsCanBeAccepted(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.write("out.txt", "old")
+	advice := w.provoke(w.words("run --command 'sh p.sh' a b c --overwrite -o out.txt"), note.RetryWithoutRuns)
+	w.want(w.run("", advice.GetRemedies()[0].GetCommand()[1:]...), 1, "", "1 run failed")
+	w.wantText("out.txt", "a\nc\n")
+}
+
+func TestFailedRunsOfALaterStepKeepTheEarlierOnes(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.run("", w.words("run a b c --command 'sh p.sh' --command 'test -e fixed -a {}' --each-line")...), 1, "", "no run succeeded")
+	w.write("fixed", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantItemsRun("abbc")
+}
+
+func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run --command 'sh p.sh' --each-line lines.txt -o out/"), 1, "")
+	w.write("lines.txt", "a\nxx\nc\n")
+	if got := w.line("retry"); !strings.HasSuffix(got.stderr, "-1 --if-changed keep\n") {
+		t.Errorf("the last advice is not the retry that works:\n%s", got.stderr)
+	}
+	w.want(w.line("retry --if-changed keep"), 0, "")
+	w.wantItemsRun("abcxx")
+}
+
+// When a retry changes the first step's output, the second step runs again for all lines. If it now fails on a
+// line, the earlier result for that line must not be lost.
+func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
+	for _, output := range []string{"out/", "out.txt"} {
+		t.Run(output, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.write("q.sh", `[ $1 != "$DOWN" ] && echo $1`)
+			first := w.line("run lines.txt --each-line --command 'sh p.sh' --command 'sh q.sh' -o " + output)
+			w.want(w.line("retry --env DOWN=a"), 1, "", "would replace the earlier result", "--max-bad 2")
+			w.write("fixed", "")
+			w.want(w.line("retry"), 1, "", "would replace the earlier result", "--max-bad 1")
+			w.want(w.line("run --command cat "+output), 0, "a\nc\n")
+			w.want(w.run("", w.continuing(first, "--env=DOWN=none")...), 0, "")
+			w.want(w.line("run --command cat "+output), 0, "a\nb\nc\n")
+			w.wantItemsRun("abbbc")
+		})
+	}
+}
+
+const twoSteps = "run lines.txt --each-line --command 'sh p.sh' --command 'sh p.sh 2{}' -o out/ "
+
+func TestFailedRunHintSaysWhatRunsAgain(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.provoke(w.words(twoSteps), note.RetryInFull, note.RetryRepeats)
+}
+
+func TestRetryOfAPipelineAppendsItsRecords(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := newWorld(t, threeItems)
+	w.write("f.py", "import os\ndef f(x):\n    assert x != 'b' or os.path.exists('fixed')\n    return {'x': x}\ndef g(r): return r\n")
+	w.provoke(w.words("run lines.txt --retries 0 --python f.py:f --python f.py:g --max-bad 1 -o out.csv"), note.RetryAppends)
+	w.write("fixed", "")
+	w.want(w.line("retry"), 0, "")
+	w.wantText("out.csv", "x\na\nc\nb\n")
+}
+
+func TestFailedRunBeforeNamedOutputs(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.provoke(w.words(twoSteps+"--output-name {}"), note.RetryRun)
+	w.want(w.line("retry"), 1, "", "1 set aside again")
+	w.write("fixed", "")
+	w.write("ran", "")
+	w.want(w.line("retry"), 0, "")
+	w.wantText("ran", "b\n2b\n")
+	w.want(w.line("run --command cat out/"), 0, "2a\n2b\n2c\n")
+}
+
+func TestFailedRunBeforeNamesThatMayBeTaken(t *testing.T) {
+	for flags, reason := range map[string]string{
+		"--output-name {#}":                    "change the numbers",
+		"--output-name {} --append":            "other jobs",
+		"--output-name {} --command 'echo {}'": "may change",
+	} {
+		t.Run(flags, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.line(twoSteps+flags), 1, "")
+			w.want(w.line("retry"), 1, "", reason)
+		})
+	}
+	w := newWorld(t, threeItems)
+	w.want(w.line(twoSteps+"--output-name {#} --skip-existing"), 2, "", "number changes")
+}
+
+func TestFailedRunsInTwoIncrementalSteps(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.write("q.sh", `[ $1 != c -o -e fixed ] && echo $1`)
+	const run = "run lines.txt --each-line --command 'sh p.sh' --command 'sh q.sh' -o out/ --incremental"
+	refusal := note.RetryCannotAdd.New().GetText()
+	w.provoke(w.words(strings.Replace(run, "out/", "other/", 1)), note.RetryCannotAdd)
+	w.want(w.line(run), 1, "", "\n  c: the command", refusal)
+	w.write("fixed", "")
+	w.want(w.line("retry"), 1, "", refusal)
+	w.want(w.line(run+" --overwrite"), 0, "")
+	w.want(w.line("run --command cat out/"), 0, "a\nb\nc\n")
+}
+
+func TestFailedRunHintsNameTheStep(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run a b --command cat --command 'grep a'"), 1, "a\n", `--ok-exit 0,1 right after the step "grep a"`)
+	w.want(w.line("run a --command cat --command 'sleep 1000' --timeout 10ms"), 1, "", "--timeout TIME --step 2")
+	w.want(w.line("retry --step 1 --timeout 1h"), 1, "", "--timeout TIME --step N")
+}

@@ -1,0 +1,102 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/millrace/millrace/internal/client/cli/jobflags"
+)
+
+// helpWidth is the maximum width of a help text, in characters.
+const helpWidth = 80
+
+// flagGroup is a titled section of flags in a command's full help.
+type flagGroup struct {
+	title string
+	flags []string
+}
+
+// otherLimits is a placeholder in flagGroup.flags. It stands for every flag that sets one of a job's limits.*
+// fields, unless some group already lists that flag by name.
+const otherLimits = "limits.*"
+
+// runGroups are the sections of flags in `run --help`. The other flags of a job are in helpTopics.
+var runGroups = []flagGroup{
+	{"Process the input", []string{"sql", "command", "python", "table"}},
+	{"Read the input", []string{"format", "types", "incremental", "follow"}},
+	{"Write the result", []string{"output", "output-format", "overwrite", "append", "partition-by", "output-name", "skip-existing"}},
+	{"Run programs and functions", []string{"concurrency", "rate", "each-line", "shell", "ok-exit", "env", "python-batches", "batch-size", "ssh"}},
+	{"Handle failures", []string{"max-bad", "allow-bad", "retries", otherLimits, "key"}},
+	{"Inspect the job", []string{"explain", "dry-run", "web", "quiet", "help"}},
+}
+
+// allRunGroups returns the sections of `run --help` and of all help topics. Together, they list each flag of `run`
+// exactly once.
+func allRunGroups() []flagGroup {
+	groups := slices.Clone(runGroups)
+	for _, topic := range helpTopics {
+		groups = append(groups, topic.groups...)
+	}
+	return groups
+}
+
+// usageTemplate returns cobra's usage template, changed so that its lines fit in helpWidth.
+func usageTemplate(cmd *cobra.Command) string {
+	wrapped := fmt.Sprintf("FlagUsagesWrapped %d", helpWidth)
+	return strings.NewReplacer("FlagUsages ", wrapped+" ", "for more information about a command", "for details").Replace(cmd.UsageTemplate())
+}
+
+// groupFlags makes cmd's help list its flags in the given sections. Any further arguments are texts to print at
+// the end of the help.
+func groupFlags(cmd *cobra.Command, groups []flagGroup, end ...string) {
+	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
+		_, err := fmt.Fprintf(cmd.OutOrStderr(), "Usage:\n  %s\n\nExamples:\n%s\n%s\nGlobal Flags:\n%s%s", cmd.UseLine(), cmd.Example,
+			flagSections(cmd, groups), cmd.InheritedFlags().FlagUsagesWrapped(helpWidth), strings.Join(end, ""))
+		return err
+	})
+}
+
+// flagSections returns one help section for each group, with only the flags that cmd has. An empty line precedes
+// each section.
+func flagSections(cmd *cobra.Command, groups []flagGroup) string {
+	var b strings.Builder
+	for _, group := range groups {
+		if flags := groupOf(cmd, group.names()); flags.HasAvailableFlags() {
+			fmt.Fprintf(&b, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
+		}
+	}
+	return b.String()
+}
+
+// names returns the names of g's flags. It expands the placeholder otherLimits into the flags for a
+// job's limits.* fields. The expansion skips flags that any group already lists by name.
+func (g flagGroup) names() []string {
+	at := slices.Index(g.flags, otherLimits)
+	if at < 0 {
+		return g.flags
+	}
+	var limits []string
+	all := allRunGroups()
+	for _, flag := range jobflags.Fields() {
+		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.Flag) })
+		if strings.HasPrefix(flag.Path, "limits.") && !named {
+			limits = append(limits, flag.Flag)
+		}
+	}
+	return slices.Concat(g.flags[:at], limits, g.flags[at+1:])
+}
+
+func groupOf(cmd *cobra.Command, names []string) *pflag.FlagSet {
+	set := pflag.NewFlagSet("", pflag.ContinueOnError)
+	set.SortFlags = false
+	for _, name := range names {
+		if flag := cmd.Flags().Lookup(name); flag != nil {
+			set.AddFlag(flag)
+		}
+	}
+	return set
+}

@@ -1,0 +1,92 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/cli/jobflags"
+	"github.com/millrace/millrace/internal/client/pool/ssh"
+	"github.com/millrace/millrace/internal/client/runner"
+	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// hostLabel is a worker label. It tells `millrace worker` that it was started by `run --ssh`, and doesn't belong
+// to a cluster.
+const hostLabel = "millrace-run"
+
+// useHosts sets up the options for running a job on the hosts in --ssh. Flags such as --slots and --max-memory
+// then apply to each host. A dry run ignores --ssh.
+func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
+	if err := holder.CheckPort(o.exchangePort); err != nil {
+		return usage("%w", err)
+	}
+	if o.hosts == "" || o.dryRun {
+		return nil
+	}
+	if spec.GetFollow() != nil {
+		return usage("--ssh can't follow a stream, which runs on one machine: leave out --ssh, or use millrace up ssh and millrace submit")
+	}
+	if o.Hosts, err = ssh.ParseHosts(o.hosts); err != nil {
+		return usage("--ssh: %w", err)
+	}
+	o.TimeZone = jobflags.LocalTimeZone()
+	o.HostArgs = []string{"--label=" + hostLabel + "=yes"}
+	if o.Slots > 0 {
+		o.HostArgs = append(o.HostArgs, fmt.Sprint("--slots=", o.Slots))
+	}
+	if o.MemoryBytes > 0 {
+		o.HostArgs = append(o.HostArgs, fmt.Sprint("--max-memory=", max(o.MemoryBytes, minWorkerMemory)))
+	}
+	if o.exchangePort != "" {
+		o.HostArgs = append(o.HostArgs, "--exchange-port="+o.exchangePort)
+	}
+	if o.gpuDevices != "" {
+		o.HostArgs = append(o.HostArgs, "--gpu-devices="+o.gpuDevices)
+	}
+	return nil
+}
+
+// runHost runs the worker on a host of `run --ssh`, in place of runChild. When asked to drain, this worker stops
+// at once, because the other hosts can rerun its batches.
+func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) error {
+	gpus, err := gpu.Find(c.GPUDevices)
+	if err == nil {
+		err = c.Supervisor.Started(s)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		select {
+		case <-c.Supervisor.Drain:
+		case <-c.Supervisor.Stop:
+		case <-ctx.Done():
+		}
+		stop()
+	}()
+	var arrivals agent.Arrivals
+	dial := func(string) (agent.Conn, error) {
+		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.Tunnel),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
+	}
+	err = runner.RunHost(ctx, agent.Config{
+		Name: c.Name, Host: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
+		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
+	})
+	// The worker was stopped. Return an error, so that the user's machine reassigns the worker's batches at once.
+	if ctx.Err() != nil {
+		return failed(errors.New("its worker was stopped"))
+	}
+	return failed(err)
+}

@@ -1,0 +1,76 @@
+package cli
+
+import (
+	"os"
+	"os/signal"
+	"slices"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/internal/base/awake"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/temp"
+)
+
+// obeyTerminal makes Ctrl-Z suspend a local run and Ctrl-\ quit it, as with any other program. The signal handlers
+// stay in effect until the process exits.
+func obeyTerminal(bar *progressBar) {
+	signals := make(chan os.Signal, 1)
+	if session, _ := unix.Getsid(0); session != syscall.Getpgrp() { // allow suspending only if a shell can resume the process
+		signal.Notify(signals, syscall.SIGTSTP)
+	}
+	// Handle SIGQUIT here, because by default Go would print the stacks of all goroutines.
+	if os.Getenv("GOTRACEBACK") == "" && inForeground() {
+		signal.Notify(signals, syscall.SIGQUIT)
+	}
+	go func() {
+		for by := range signals {
+			if by == syscall.SIGQUIT {
+				temp.Abandon()
+				os.Exit(interrupted{by}.status())
+			}
+			bar.hide()
+			command.Suspend(func() { awake.Pause(stopSelf) })
+			bar.unhide()
+		}
+	}()
+}
+
+// stopSelf suspends the process until it is resumed. It is needed because Go can't restore the default action of
+// SIGTSTP.
+func stopSelf() {
+	continued := make(chan os.Signal, 1)
+	signal.Notify(continued, syscall.SIGCONT)
+	defer signal.Stop(continued)
+	if syscall.Kill(os.Getpid(), syscall.SIGSTOP) == nil {
+		<-continued
+	}
+}
+
+// exit ends the process. After Ctrl-C, the process kills itself with SIGINT, because a shell aborts its loop or
+// script only if the child dies of that signal.
+func exit(status int) {
+	if status == (interrupted{os.Interrupt}).status() && inForeground() {
+		signal.Reset(os.Interrupt)
+		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
+		time.Sleep(time.Second / 4) // wait for the signal, which another thread may receive
+	}
+	os.Exit(status)
+}
+
+// inForeground reports whether one of the standard streams is a terminal, and this process is in that terminal's
+// foreground. If so, keys such as Ctrl-C send signals to this process.
+func inForeground() bool {
+	return slices.ContainsFunc([]int{syscall.Stdin, syscall.Stdout, syscall.Stderr}, func(fd int) bool {
+		group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)
+		return err == nil && group == syscall.Getpgrp()
+	})
+}
+
+// inBackground reports whether a file is this process's terminal, and another shell job is in the foreground.
+func inBackground(terminal *os.File) bool {
+	group, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPGRP)
+	return err == nil && group != syscall.Getpgrp()
+}

@@ -1,0 +1,109 @@
+package jobflags
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// batch adds --batch, which sets the size of batches and the maximum number of files in a batch.
+func (f *Flags) batch() {
+	const usage = "the size of each batch: 1000 records, 64MB, 10files, or 1/8 of the input; a limit on files can follow, as in 64MB,10files"
+	given := &pb.Batching{}
+	added := repeatable(f, "batch", "", "size", usage, func(s string) (*pb.Batching, error) {
+		for part := range strings.SplitSeq(s, ",") {
+			if err := addBatchLimit(given, strings.TrimSpace(part)); err != nil {
+				return nil, err
+			}
+		}
+		return given, nil
+	})
+	added.others = []string{"batch.batches", "batch.records", "batch.bytes", "batch.files"}
+	added.apply = func(spec *pb.JobSpec, _ any) {
+		if spec.Batch == nil {
+			spec.Batch = &pb.Batching{}
+		}
+		// Replace all three size fields, because the job file may give the size in a different unit than the flag.
+		if hasSize(given) {
+			spec.Batch.Batches, spec.Batch.Records, spec.Batch.Bytes = given.Batches, given.Records, given.Bytes
+		}
+		if given.Files > 0 {
+			spec.Batch.Files = given.Files
+		}
+	}
+}
+
+func hasSize(b *pb.Batching) bool { return b.Batches > 0 || b.Records > 0 || b.Bytes > 0 }
+
+// fileCount matches a limit such as 10files or 1file.
+var fileCount = regexp.MustCompile(`^(.*?) *files?$`)
+
+// addBatchLimit parses one part of the value of --batch, and adds it to b.
+func addBatchLimit(b *pb.Batching, text string) (err error) {
+	part := &pb.Batching{}
+	if files := fileCount.FindStringSubmatch(text); files != nil {
+		part.Files, err = parseUnsigned[uint32](files[1])
+	} else if batches, ok := strings.CutPrefix(text, "1/"); ok {
+		part.Batches, err = parseUnsigned[uint64](batches)
+	} else if strings.HasSuffix(text, "B") {
+		part.Bytes, err = jobspec.ParseBytes(text)
+	} else {
+		part.Records, err = parseUnsigned[uint64](text)
+	}
+	switch {
+	case err != nil, !hasSize(part) && part.Files == 0:
+		return fmt.Errorf("%q is not a size: write 1000 for records, 64MB for bytes, 10files, or 1/8 for eight batches", text)
+	case hasSize(part) && hasSize(b), part.Files > 0 && b.Files > 0:
+		return errors.New("a batch has one size, and at most one limit on files: keep one of each")
+	case part.Files > 0:
+		b.Files = part.Files
+	default:
+		b.Batches, b.Records, b.Bytes = part.Batches, part.Records, part.Bytes
+	}
+	return nil
+}
+
+const batchTypePath = "stages[].python_options.format"
+
+// batchTypes returns the types in which a Python function can receive a batch, such as pandas.
+func batchTypes() []string { return jobspec.Choices(fieldAt(batchTypePath)) }
+
+// pythonBatches adds --python-batches. Its optional value is the type of the function's argument.
+func (f *Flags) pythonBatches() {
+	const usage = "call the function with many records at once, as an Arrow table; =pandas, =polars or =numpy gives that type instead"
+	added := flag(f, "python-batches", "stages[].python_options.batches", "bool", usage, func(s string) (string, error) {
+		if _, err := strconv.ParseBool(s); err != nil && !slices.Contains(batchTypes(), s) {
+			return "", fmt.Errorf("%q is not one of %s", s, strings.Join(batchTypes(), ", "))
+		}
+		return s, nil
+	})
+	f.cmd.Flags().Lookup(added.name).NoOptDefVal = "true"
+	added.others = []string{batchTypePath}
+	added.apply = func(spec *pb.JobSpec, v any) {
+		on, _ := strconv.ParseBool(v.(string)) // false if the value names a type, such as pandas
+		batchType, hasType := jobspec.ParseEnum(fieldAt(batchTypePath).Enum(), v.(string))
+		for _, stage := range pythonStages(spec) {
+			setField(stage.ProtoReflect(), "python_options.batches", on || hasType)
+			if hasType {
+				setField(stage.ProtoReflect(), "python_options.format", batchType)
+			} else if !on {
+				setField(stage.ProtoReflect(), "python_options.format", nil)
+			}
+		}
+	}
+}
+
+// checkBatchSize refuses --batch-size in a job without a Python function. In such a job, the user probably means
+// --batch.
+func (f *Flags) checkBatchSize(spec *pb.JobSpec) error {
+	if f.anyGiven("batch-size") && !slices.ContainsFunc(jobspec.Stages(spec), isPython) {
+		return errors.New("--batch-size sets the records in each call of a Python function: for a program or a query, use --batch N")
+	}
+	return nil
+}

@@ -1,0 +1,66 @@
+package jobflags
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// IfChanged is the name of the flag --if-changed, which tells a job how to handle changes since an earlier run.
+const IfChanged = "if-changed"
+
+func (f *Flags) bookmark() {
+	f.field("incremental", "incremental", "read only the input that is new since the earlier runs, and add to their output")
+	enum := pb.IfChanged(0).Descriptor()
+	names := append(jobspec.ShortNames(enum), "restart")
+	var choices []any
+	const usage = "after a change since the earlier run: keep its work despite a new query, add or skip changed files, " +
+		"or restart an unfinished run on this machine (repeatable)"
+	repeatable(f, IfChanged, "if_changed", "action", usage, func(s string) ([]any, error) {
+		for name := range strings.SplitSeq(s, ",") {
+			if !slices.Contains(names, name) {
+				return nil, fmt.Errorf("%q is not one of %s", name, strings.Join(names, ", "))
+			}
+			if choice, isField := jobspec.ParseEnum(enum, name); !isField {
+				f.restarts = true
+			} else if !slices.Contains(choices, any(choice)) {
+				choices = append(choices, choice)
+			}
+		}
+		return choices, nil
+	})
+	// This can't fail, because the flag has no completion yet.
+	_ = f.cmd.RegisterFlagCompletionFunc(IfChanged, cobra.FixedCompletions(names, cobra.ShellCompDirectiveNoFileComp))
+}
+
+// repeats reports whether a job is incremental or a stream. Only such jobs can have a bookmark.
+func repeats(spec *pb.JobSpec) bool { return spec.GetIncremental() || spec.GetFollow() != nil }
+
+// takeIfChanged sets job.IfChanged to "restart" or "keep" if --if-changed is meant for a local run that continues
+// an unfinished job. It then removes "keep" from the job's spec.
+func (f *Flags) takeIfChanged(job *Job) {
+	onlyKeeps := slices.Equal(job.Spec.GetIfChanged(), []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP})
+	if f.restarts {
+		job.IfChanged = "restart"
+	} else if onlyKeeps && !repeats(job.Spec) {
+		job.IfChanged, job.Spec.IfChanged = "keep", nil
+	}
+}
+
+// TakeKey handles the value of --key. If the job can have a bookmark, TakeKey uses the key as the bookmark's name,
+// and returns "". For any other job, it returns the key unchanged. A temporary key is never used as a bookmark's
+// name.
+func (j *Job) TakeKey(key string, isTemporary bool) string {
+	if !repeats(j.Spec) {
+		return key
+	}
+	if key != "" && !isTemporary {
+		j.Spec.Bookmark = key
+	}
+	return ""
+}

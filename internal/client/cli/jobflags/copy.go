@@ -1,0 +1,215 @@
+package jobflags
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/runner/output"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// takeCopy rewrites a last stage of the form COPY (query) TO target. The target becomes the job's output, and the
+// stage keeps only the query.
+func takeCopy(job *Job) error {
+	stages := job.Spec.GetStages()
+	if len(stages) == 0 {
+		return nil
+	}
+	last := stages[len(stages)-1]
+	query, c, err := script.CutCopy(last.GetSql())
+	if c == nil {
+		return err
+	}
+	sink := job.Spec.GetSink()
+	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
+		// Treat a flag such as --append as an option of the COPY statement. The combination must work, because the
+		// error for a non-empty output folder recommends such flags.
+		c.Options = append(c.Options, script.Value{Name: jobspec.ShortName(choice), Text: "true"})
+	} else if sink != nil {
+		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
+	}
+	last.Processor = &pb.Stage_Sql{Sql: query}
+	to := &copyTarget{path: c.Path, format: source.FormatCalled(c.Path)}
+	for _, option := range c.Options {
+		if err := to.set(option); err != nil {
+			return fmt.Errorf("COPY: the option %s %w", strings.ToUpper(option.Name), err)
+		}
+	}
+	if err := to.apply(job); err != nil {
+		return fmt.Errorf("COPY: %w", err)
+	}
+	return nil
+}
+
+// copyTarget is the destination of a COPY, with its options.
+type copyTarget struct {
+	path        string
+	format      pb.Format
+	csv         output.Dialect
+	compression string         // in lower case; empty for the default
+	ofParts     pb.Compression // the compression of the text files in a folder
+	groupRows   uint64
+	partitionBy []string
+	perThread   bool
+	overwrite   *bool
+
+	appends, overwritesPartitions bool
+}
+
+var copyOptions = strings.Fields("format header delimiter compression row_group_size partition_by per_thread_output overwrite overwrite_partitions append")
+
+// fixedCopyOptions maps the options that have only one supported value to that value.
+var fixedCopyOptions = map[string]string{"quote": `"`, "escape": `"`, "null": "", "nullstr": "", "array": "false", "write_partition_columns": "false"}
+
+// copies reports whether a COPY statement can write the given format.
+func copies(r *formats.Row) bool { return formats.WritesColumns(r) || formats.Lake(r) }
+
+// set applies one option of the COPY statement. The caller puts the words "the option NAME" before the text of the
+// error.
+func (c *copyTarget) set(v script.Value) (err error) {
+	var yes bool
+	switch v.Name {
+	case "format":
+		n, known := jobspec.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
+		if c.format = pb.Format(n); !known || !copies(formats.Of(c.format)) {
+			return fmt.Errorf("is %q: write %s", v.Text, formats.Names(copies).Or())
+		}
+	case "header":
+		yes, err = v.Bool()
+		c.csv.NoHeader = !yes
+	case "delimiter", "delim", "sep", "separator":
+		text := strings.Replace(v.Text, `\t`, "\t", 1)
+		if len(text) != 1 || !strings.Contains(delimiters, text) {
+			return fmt.Errorf("is %q: write one of the characters %q", v.Text, delimiters)
+		}
+		c.csv.Delimiter = text[0]
+	case "compression", "codec":
+		c.compression = strings.NewReplacer("uncompressed", "none", "auto", "").Replace(strings.ToLower(v.Text))
+	case "row_group_size":
+		if c.groupRows, err = strconv.ParseUint(strings.ReplaceAll(v.Text, "_", ""), 10, 31); err != nil || c.groupRows == 0 {
+			return fmt.Errorf("is %q: write a number of rows", v.Text)
+		}
+	case "partition_by":
+		c.partitionBy = v.Texts()
+	case "per_thread_output":
+		c.perThread, err = v.Bool()
+	case "overwrite":
+		yes, err = v.Bool()
+		c.overwrite = &yes
+	case "append":
+		c.appends, err = v.Bool()
+	case "overwrite_partitions":
+		c.overwritesPartitions, err = v.Bool()
+	case "overwrite_or_ignore":
+		return errors.New("is not supported: write OVERWRITE to replace all files, OVERWRITE_PARTITIONS to replace the partitions that are written, or APPEND")
+	default:
+		if only, fixed := fixedCopyOptions[v.Name]; !fixed {
+			return errors.New("is not supported: the options are " + strings.Join(copyOptions, ", "))
+		} else if isDefault := strings.EqualFold(v.Text, only); !isDefault && v.Name == "array" {
+			return errors.New("is not supported: JSON is written with one object per line; for an array, pipe --output-format json through jq -s")
+		} else if !isDefault {
+			return fmt.Errorf("is supported only with its default, %q: leave it out", only)
+		}
+	}
+	return err
+}
+
+// delimiters are the allowed CSV delimiters. None of them occurs in numbers or times, which the CSV writer never
+// quotes.
+const delimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
+
+// apply sets a job's output. As in DuckDB, the default format is CSV, and a single file is replaced.
+func (c *copyTarget) apply(job *Job) error {
+	sink := &pb.Sink{Format: c.format}
+	if !formats.Of(c.format).HasColumns() {
+		sink.Format = pb.Format_FORMAT_CSV
+	}
+	if c.csv.Delimiter != 0 && sink.Format != pb.Format_FORMAT_CSV {
+		return errors.New("DELIMITER is for CSV, and the format is " + jobspec.ShortName(sink.Format))
+	}
+	if err := c.compress(sink); err != nil {
+		return err
+	}
+	job.Spec.Sink, job.Format = sink, jobspec.ShortName(sink.Format)
+	if sink.Format == pb.Format_FORMAT_CSV {
+		job.CSV = c.csv
+	}
+	switch {
+	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
+		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
+	case c.isFolder():
+		empties := c.overwrite != nil && *c.overwrite
+		// Refuse to empty the folder, because the same statement would delete no files in DuckDB.
+		if empties && !c.asksForFolder() {
+			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
+		}
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.ofParts}
+		if adds := c.appends || c.overwritesPartitions; adds && c.format == pb.Format_FORMAT_UNSPECIFIED {
+			sink.Files.DefaultFormat, sink.Format, job.Format = sink.Format, c.format, ""
+		}
+		for choice, given := range map[pb.IfExists]bool{
+			pb.IfExists_IF_EXISTS_OVERWRITE: empties, pb.IfExists_IF_EXISTS_APPEND: c.appends, pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
+		} {
+			if given && sink.Files.IfExists != pb.IfExists_IF_EXISTS_UNSPECIFIED {
+				return errors.New("keep one of OVERWRITE, OVERWRITE_PARTITIONS and APPEND")
+			} else if given {
+				sink.Files.IfExists = choice
+			}
+		}
+	case c.appends || c.overwritesPartitions:
+		return errors.New("APPEND and OVERWRITE_PARTITIONS add files to a folder: name one, as in TO 'out/'")
+	case job.Spec.GetFollow() != nil:
+		return errors.New("a stream adds a file at each checkpoint, so it can't write just one: write to a folder, as in TO 'out/'")
+	case c.path != "/dev/stdout":
+		job.OutputFile, job.Overwrite = c.path, c.overwrite == nil || *c.overwrite
+	}
+	return nil
+}
+
+// asksForFolder reports whether the COPY statement has an option, such as PARTITION_BY, that makes it write a
+// folder instead of a single file.
+func (c *copyTarget) asksForFolder() bool {
+	return c.perThread || len(c.partitionBy) > 0 || formats.Lake(formats.Of(c.format))
+}
+
+func (c *copyTarget) isFolder() bool {
+	return c.asksForFolder() || endsAsFolder(c.path) || strings.HasPrefix(filepath.Base(c.path), "*.")
+}
+
+// compress sets the compression options of a Parquet sink. For a single file in any other format, the file's name
+// determines the compression.
+func (c *copyTarget) compress(sink *pb.Sink) error {
+	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
+		codecs := pb.ParquetCodec(0).Descriptor()
+		n, known := jobspec.ParseEnum(codecs, c.compression)
+		if !known && c.compression != "" {
+			return fmt.Errorf("COMPRESSION is %q: write one of %s", c.compression, strings.Join(jobspec.ShortNames(codecs), ", "))
+		}
+		sink.Parquet = &pb.ParquetOptions{Compression: pb.ParquetCodec(n), RowGroupSize: uint32(c.groupRows)}
+		return nil
+	}
+	named, _ := jobspec.CompressionOf(c.path)
+	switch {
+	case c.groupRows > 0:
+		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + jobspec.ShortName(sink.GetFormat()))
+	case c.isFolder() && c.compression != "":
+		n, known := jobspec.ParseEnum(named.Descriptor(), c.compression)
+		if c.ofParts = pb.Compression(n); !known {
+			return fmt.Errorf("COMPRESSION is %q: write gzip, zstd or none", c.compression)
+		}
+	case !slices.Contains([]string{"", cmp.Or(jobspec.ShortName(named), "none")}, c.compression):
+		return fmt.Errorf("COMPRESSION is %s, but only a single file's name sets the compression of text: end it with .gz for gzip, or with .zst for zstd", c.compression)
+	}
+	return nil
+}

@@ -1,0 +1,291 @@
+package jobflags
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// Add defines the job flags of cmd, such as --sql and --output. After cmd has parsed its command line,
+// call Flags.Parse to get the job.
+func Add(cmd *cobra.Command) *Flags {
+	f := &Flags{cmd: cmd}
+	cmd.Flags().SortFlags = false
+	f.processors()
+	f.source()
+	f.bookmark()
+	f.stream()
+	f.sink()
+	f.batching()
+	f.limits()
+	f.command()
+	f.python()
+	f.needs()
+	return f
+}
+
+// AddInput defines only the job flags that say how the input is read. After cmd has parsed its command
+// line, call Flags.ParseInput.
+func AddInput(cmd *cobra.Command) *Flags {
+	f := &Flags{cmd: cmd}
+	f.source()
+	f.timeZone()
+	f.maxBad()
+	return f
+}
+
+// processorFlags lists the flags that create the job's stages.
+var processorFlags = []string{"sql", "command", "python", "function", "mapper", "reducer"}
+
+// apply updates spec with the flags that the user gave. It applies them in the order in which they were defined,
+// not in command-line order. Flags such as --mapper come first, because they create the stages that other flags
+// configure.
+func (f *Flags) apply(spec *pb.JobSpec) {
+	f.addStages(spec)
+	for _, flag := range f.all {
+		for _, u := range flag.uses {
+			f.applyUse(spec, flag, u)
+		}
+	}
+}
+
+// anyGiven reports whether one of the named flags is on the command line.
+func (f *Flags) anyGiven(names ...string) bool {
+	return slices.ContainsFunc(names, f.cmd.Flags().Changed)
+}
+
+func (f *Flags) processors() {
+	f.stepFlag("sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time")
+	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}, and writes standard output or {out}")
+	f.stepFlag("python", "FILE.py:FUNCTION", "call a Python function for each record")
+	f.stepFlag("function", "name", "call a Go function that is compiled into this binary")
+	f.mapReduce()
+	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(f.columnStages)
+	f.field("table", "tables", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)")
+	f.tableOptions()
+	f.timeZone()
+	f.text("name", "name", "name", "a name for the job, shown in lists")
+}
+
+func (f *Flags) timeZone() {
+	f.text("time-zone", "time_zone", "name", "the time zone for queries, such as Europe/Vienna (default local)")
+}
+
+func (f *Flags) source() {
+	f.field("format", "source.format", "the input format (detected by default); with files, each file is one record")
+	f.field("input-compression", "source.compression", "the input compression (detected by default)")
+	f.text("record-start", "source.record_start", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'")
+	f.csv()
+	f.text("types", "source.types", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'")
+	f.field("hidden", "source.hidden", "also read files and folders whose names begin with . or _")
+	f.field("all-text", "source.all_text", "read all columns as text (VARCHAR), except those in --types")
+	f.text("encoding", "source.encoding", "name", "the text encoding, such as latin-1 or utf-16 (default utf-8)")
+	f.field("hive-partitioning", "source.hive_partitioning", "read folder names such as country=AT as columns; =false turns this off")
+	f.field("union-by-name", "source.union_by_name", "combine CSV files that have different columns, matching them by name")
+	f.field("max-record", "source.max_record_bytes", "the maximum size of a record (default 16MiB)")
+}
+
+func (f *Flags) csv() {
+	flag(f, "csv-delimiter", "source.csv.delimiter", "text", `the field separator, such as ';', '||', '\t', '\x01' or whitespace`, parseDelimiter)
+	flag(f, "csv-quote", "source.csv.quote", "byte", "the quote character; '' for none", parseByte)
+	flag(f, "csv-escape", "source.csv.escape", "byte", "the character that escapes a quote inside a quoted field", parseByte)
+	f.field("csv-header", "source.csv.header", "the first line of each file is a header; =false if it is data")
+	f.field("csv-skip", "source.csv.skip", "skip this many lines at the start of each file")
+	flag(f, "csv-comment", "source.csv.comment", "byte", "the character that starts a comment line", parseByte)
+	f.list("csv-null", "source.csv.nulls", "text", "a value that means NULL, such as NA (repeatable)")
+	f.field("csv-null-padding", "source.csv.null_padding", "read missing fields at the end of a record as NULL")
+	flag(f, "csv-decimal", "source.csv.decimal", "byte", "the decimal mark of numbers, such as ','", parseByte)
+	flag(f, "csv-thousands", "source.csv.thousands", "byte", "the separator between groups of digits, such as '.'", parseByte)
+	f.dateFormats()
+	f.field("csv-strict", "source.csv.strict", "treat malformed CSV as bad records; =false reads it leniently")
+}
+
+// timeOfDay matches the strftime directives for a time of day, such as %H.
+var timeOfDay = regexp.MustCompile(`%-?[HIMSTXc]`)
+
+// dateFormats adds --csv-date-format. A format with a time of day applies to timestamps. Any other format applies
+// to dates.
+func (f *Flags) dateFormats() {
+	const usage = "the strftime format of dates, such as %d.%m.%Y, or of timestamps, such as '%d.%m.%Y %H:%M' (repeatable)"
+	const date, timestamp = "source.csv.date_format", "source.csv.timestamp_format"
+	formats := map[string]string{}
+	added := repeatable(f, "csv-date-format", date, "format", usage, func(s string) (string, error) {
+		path := date
+		if timeOfDay.MatchString(s) {
+			path = timestamp
+		}
+		if before, given := formats[path]; given && before != s {
+			return "", fmt.Errorf("%q is given too: keep one format for dates, and one for timestamps", before)
+		}
+		formats[path] = s
+		return s, nil
+	})
+	added.others = []string{timestamp}
+	added.apply = func(spec *pb.JobSpec, _ any) {
+		for path, format := range formats {
+			setField(spec.ProtoReflect(), path, format)
+		}
+	}
+}
+
+func (f *Flags) stream() {
+	f.boolean("follow", "follow", "keep running and process new input as it arrives").apply = func(s *pb.JobSpec, on any) {
+		if s.Follow = cmp.Or(s.Follow, &pb.Follow{}); !on.(bool) {
+			s.Follow = nil
+		}
+	}
+	f.field("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms)")
+	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
+	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s; if the records are over a minute old, their age)")
+	flag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
+	// The flag --until sets no field here. The method settleFollow applies it later.
+	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {}
+	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
+	f.field("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
+	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
+}
+
+func (f *Flags) sink() {
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name, iceberg://host/namespace/table, the folder of a Delta table), to a topic (kafka://host:9092/topic?key=column), or to standard output (-). A name without a format's extension is a folder. A new folder gets the input's format, or else CSV; -o 'lake/*.parquet' chooses one")
+	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
+	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
+	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")
+	f.field("unordered", "sink.unordered", "give results as the runs or calls end, instead of in the input's order")
+	f.boolean("keep-order", "", "keep the input's order, which is the default").apply = keepOrder
+	f.cmd.Flags().Lookup("keep-order").Hidden = true
+	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
+	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file for each input file, line or value, named with placeholders such as {dir}/{stem}.txt")
+	f.ifExists("skip-existing", pb.IfExists_IF_EXISTS_SKIP_EXISTING, "with --output-name, run only the items whose output is missing, and put each in place when it is done")
+	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
+	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
+	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
+}
+
+// keepOrder applies --keep-order (-k, as in GNU parallel), which overrides --unordered.
+func keepOrder(spec *pb.JobSpec, keep any) {
+	if keep.(bool) && spec.GetSink().GetUnordered() {
+		spec.Sink.Unordered = false
+	}
+}
+
+func (f *Flags) batching() {
+	f.batch()
+	f.field("partitions", "batch.partitions", "spread joins, groups and sorts over this many partitions (default: by size)")
+	f.field("start-after", "delay", "wait this long before the job starts; in a stream, each record waits until it is this old")
+}
+
+func (f *Flags) limits() {
+	f.field("retries", "retries", "retry a failed call or batch this many times (default 3, but 0 for a program's failed run); work that a lost or drained worker leaves also runs again, unless you give 0")
+	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
+	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
+	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
+	f.maxBad()
+	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, on all workers together (default: one per slot; 32 for async def)")
+	f.field("speculate", "speculate", "also start a slow batch in an idle slot and use the first result (default: only for queries)")
+}
+
+func (f *Flags) maxBad() {
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records or failed runs instead of failing; without this flag, the first bad record fails the job, but a program's other runs go on after a failed one; 0 stops at the first of either", parseValue[*pb.BadRecordLimit])
+}
+
+// AddSharing adds the flags that control how a job shares a cluster with other jobs, such as --priority.
+func (f *Flags) AddSharing() {
+	f.field("priority", "priority", "jobs with a higher priority run first; -1000 to 1000 (default 0)")
+	f.field("weight", "weight", "the job's share of slots among your jobs of the same priority (default 1)")
+	f.text("python-env", "stages[].python_options.environment", "name", "call the function in the Python environment that workers have under this name").inStages(pythonStages)
+	f.field("label", "labels", "run only on workers that have this label (repeatable; all must match)")
+}
+
+func (f *Flags) command() {
+	f.field("each-line", "stages[].command_options.each_line", "run the program once for each line or record, with its values for {}, {1} or {name}").inStages(mapperStages)
+	f.alias("colsep", "csv-delimiter", "each-line")
+	f.enum("command-format", "stages[].command_options.input_format", "convert the program's input to this format").inStages(mapperStages)
+	f.enum("command-output", "stages[].command_options.output_format", "the format of the program's output (default: text, in which JSON and CSV are detected)").inStages(commandStages)
+	f.field("tag", "stages[].command_options.tag", "put each run's values or file name before its output, as columns").inStages(mapperStages)
+	flag(f, "ok-exit", "stages[].command_options.ok_exit", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", parseStatuses).inStages(commandStages)
+	flag(f, "shell", "stages[].command_options.shell", "bool", "run the command with /bin/sh, for pipes, redirection and variables; --shell=bash uses bash with pipefail", parseShell).inStages(commandStages)
+	f.cmd.Flags().Lookup("shell").NoOptDefVal = "true"
+	f.field("warm", "stages[].command_options.warm", "reuse one process for many batches; it must read and write Arrow").inStages(commandStages)
+	f.field("env", "stages[].command_options.env", "set an environment variable for the program or Python function (repeatable)").apply = setEnv
+}
+
+func (f *Flags) python() {
+	f.pythonBatches()
+	f.alias("batch-format", "python-batches")
+	f.field("batch-size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
+	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
+	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
+	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
+}
+
+func (f *Flags) needs() {
+	f.field("cpus", "stages[].cpus", "give each process this many slots and threads (default 1)").inStages(processStages)
+	f.field("gpus", "stages[].gpus", "give each process this many GPUs, or a share of one such as 0.5").inStages(processStages)
+}
+
+// setEnv adds environment variables to every stage that runs a program or a Python function.
+func setEnv(spec *pb.JobSpec, env any) {
+	for _, stage := range processStages(spec) {
+		field := "command_options.env"
+		if isPython(stage) {
+			field = "python_options.env"
+		}
+		setField(stage.ProtoReflect(), field, env)
+	}
+}
+
+// processStages returns the stages that run a program or a Python function.
+func processStages(spec *pb.JobSpec) []*pb.Stage {
+	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
+}
+
+func commandStages(spec *pb.JobSpec) []*pb.Stage { return stagesOf(spec, isCommand) }
+func pythonStages(spec *pb.JobSpec) []*pb.Stage  { return stagesOf(spec, isPython) }
+
+// mapperStages returns the stages that run a program, except reducers.
+func mapperStages(spec *pb.JobSpec) []*pb.Stage {
+	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) && !isReducer(s) })
+}
+
+// batchStages returns the stages that call a Python function with batches.
+func batchStages(spec *pb.JobSpec) []*pb.Stage {
+	return stagesOf(&pb.JobSpec{Stages: pythonStages(spec)}, func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() })
+}
+
+// columnStages returns the stages that --columns applies to. In a chain of steps, these are all stages that run a
+// program or a Python function. For a job file, or for a mapper and a reducer, it returns only the last such
+// stage.
+func (f *Flags) columnStages(spec *pb.JobSpec) []*pb.Stage {
+	stages := processStages(spec)
+	if f.isChain() {
+		return stages
+	}
+	return stages[max(len(stages)-1, 0):]
+}
+
+// stagesOf returns the stages that match the predicate. If none match, it returns the first stage, so
+// that jobspec.Check can report a misplaced flag, such as --shell with --sql.
+func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
+	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
+	if len(stages) == 0 {
+		return spec.GetStages()[:min(len(spec.GetStages()), 1)]
+	}
+	return stages
+}
+
+func isCommand(s *pb.Stage) bool { return s.GetCommand() != "" }
+func isPython(s *pb.Stage) bool  { return s.GetPython() != "" }
+
+// ensureSource returns the job's source, and creates it if it is missing.
+func ensureSource(spec *pb.JobSpec) *pb.Source {
+	if spec.Source == nil {
+		spec.Source = &pb.Source{}
+	}
+	return spec.Source
+}

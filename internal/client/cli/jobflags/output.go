@@ -1,0 +1,213 @@
+package jobflags
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Stdout is the value of --output that means standard output.
+const Stdout = "-"
+
+// endsAsFolder reports whether a path ends with a slash, or is a whole bucket.
+func endsAsFolder(path string) bool {
+	return strings.HasSuffix(path, "/") || location.IsURL(path) && location.Of(path).Key == ""
+}
+
+// isFileName reports whether a value of --output names a file and not a folder.
+func isFileName(path string) bool {
+	if endsAsFolder(path) || location.IsCatalog(path) {
+		return false
+	}
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
+		return false
+	}
+	if path == os.DevNull {
+		return true
+	}
+	_, uncompressed := jobspec.CompressionOf(path)
+	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
+}
+
+// namesFolder reports whether a value of --output is a folder, or a pattern such as out/*.csv for the files in a
+// folder.
+func namesFolder(path string) bool {
+	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
+}
+
+// ifExistsPath is the field that --overwrite, --append and similar flags set.
+const ifExistsPath = "sink.files.if_exists"
+
+// ifExists adds a boolean flag that chooses what happens to an existing output. Setting the flag to false undoes
+// the same choice in a job file.
+func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
+	f.boolean(name, ifExistsPath, usage).apply = func(spec *pb.JobSpec, on any) {
+		if on.(bool) {
+			setField(spec.ProtoReflect(), ifExistsPath, choice.Number())
+		} else if jobspec.IfExistsOf(spec.GetSink()) == choice {
+			setField(spec.ProtoReflect(), ifExistsPath, nil)
+		}
+	}
+}
+
+// checkIfExists returns an error if the user gave two conflicting flags, such as --append and --overwrite.
+func (f *Flags) checkIfExists() error {
+	var chosen []string
+	for _, flag := range f.all {
+		if on, _ := flag.last().(bool); on && flag.field == ifExistsPath {
+			chosen = append(chosen, "--"+flag.name)
+		}
+	}
+	if len(chosen) > 1 {
+		return fmt.Errorf("%s are given: keep one", strings.Join(chosen, " and "))
+	}
+	return nil
+}
+
+// resolveWebhook handles a web address that is given as a sink's output folder. It moves the address to
+// sink.webhook.
+func resolveWebhook(sink *pb.Sink) error {
+	address := sink.GetFiles().GetFolder()
+	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
+		return errors.New("a webhook has no files: leave out flags such as --overwrite and --partition-by")
+	}
+	sink.Webhook = cmp.Or(sink.Webhook, &pb.Webhook{})
+	sink.Files, sink.Webhook.Url = nil, address
+	return nil
+}
+
+// resolveOutput handles an --output that names a single file or standard output. In both cases the client writes
+// the result, not the workers. Flags.apply has stored the path in job.Spec as the workers' output folder, so
+// resolveOutput removes it from there.
+func (f *Flags) resolveOutput(job *Job) error {
+	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
+	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
+	sendsMessages := isKafka(to.GetFolder()) || jobspec.SendsMessages(spec.GetSink())
+	switch path := to.GetFolder(); {
+	case overwrites && repeats(spec) && sendsMessages:
+		return errors.New("--overwrite can't take back the messages of a topic or a webhook: leave it out; a new --key sends all input again")
+	case isKafka(path):
+		return resolveTopic(spec.GetSink())
+	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
+		return resolveTable(spec.GetSink())
+	case spec.GetFollow() != nil && location.Of(path).IsWeb():
+		return resolveWebhook(spec.GetSink())
+	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
+		spec.Sink.Files, spec.StartOver = nil, true
+	case slices.Contains(documentExtensions, strings.ToLower(location.Ext(path))) && f.makesFolderByDefault(path):
+		return fmt.Errorf("can't write %s files: name a file such as out.csv, or redirect standard output; for a folder, write %s/", location.Ext(path), path)
+	case slices.Contains(formatWords, path) && f.makesFolderByDefault(path):
+		return fmt.Errorf("-o names the output, so -o %s would make a folder with that name: choose the format with --output-format, "+
+			"or name a file (-o out.parquet) or a folder (-o %[1]s/)", path)
+	case !f.anyGiven("output"), namesFolder(path):
+		return f.resolveFolder(spec.GetSink())
+	case f.anyGiven("output-name"):
+		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
+	case f.anyGiven("skip-existing"):
+		return errors.New("--skip-existing needs --output-name and a folder, as in -o out/ --output-name '{stem}.txt'")
+	case len(to.GetPartitionBy()) > 0:
+		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
+	case f.anyGiven("append", "overwrite-partitions"):
+		return errors.New("--append and --overwrite-partitions add files to a folder, so --output must be one, such as out/")
+	case path == Stdout && overwrites:
+		return errors.New("--overwrite can't replace standard output: leave it out, or give --output a file")
+	case path == Stdout:
+		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
+	case spec.GetFollow() != nil:
+		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
+	default:
+		job.OutputFile, job.Overwrite = path, overwrites
+		spec.StartOver = spec.GetStartOver() || overwrites && spec.GetIncremental()
+		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
+			spec.Sink = nil
+		}
+	}
+	return nil
+}
+
+// formatWords are the values with which -o chooses a format in tools such as kubectl.
+var formatWords = strings.Fields("json jsonl ndjson csv tsv parquet arrow table yaml markdown")
+
+// documentExtensions name text files that no format writes. Unlike those of source.Unwritable, they are allowed in
+// --output-name, where a query may write such files as lines.
+var documentExtensions = strings.Fields(".md .markdown .htm .rst .tex .toml .sql")
+
+// makesFolderByDefault reports whether --output is a new path, and no slash or flag shows that the user means a
+// folder.
+func (f *Flags) makesFolderByDefault(path string) bool {
+	if !f.anyGiven("output") || endsAsFolder(path) || location.IsURL(path) {
+		return false
+	}
+	info, err := os.Stat(path)
+	isFolder := err == nil && info.IsDir() || strings.Contains(path, "*")
+	choosesFormat := f.OutputFormat != nil && *f.OutputFormat != "" && slices.Contains(formatWords, path)
+	return !isFolder && !choosesFormat && !f.anyGiven("output-name", "partition-by", "single", "append", "overwrite-partitions")
+}
+
+// printsResult reports whether a sink from the flags stands for standard output. Such a sink has no options other
+// than if_exists, as set by --overwrite.
+func printsResult(to *pb.Sink) bool {
+	files := to.GetFiles()
+	isPlain := proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()})
+	return isPlain && cmp.Or(files.GetFolder(), Stdout) == Stdout
+}
+
+// repeatsName reports whether the given options are redundant. They are redundant if they only set the compression
+// that the file's name already implies, as in out.csv.gz.
+func repeatsName(o *pb.ParquetOptions, path string) bool {
+	named, plain := jobspec.CompressionOf(path)
+	return plain != path && o.GetRowGroupSize() == 0 && jobspec.ShortName(named) == jobspec.ShortName(o.GetCompression())
+}
+
+// resolveFolder interprets an output folder. It splits a pattern such as out/*.csv.gz into the folder and the
+// extension, and treats a folder such as orders.delta as a Delta table. It also stores --compression in the field
+// that applies to all formats, because the format may be chosen later from the folder's existing files.
+func (f *Flags) resolveFolder(sink *pb.Sink) error {
+	files := sink.GetFiles()
+	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {
+		if name[0] != '*' || !jobspec.IsExtension(name[1:]) {
+			return fmt.Errorf("the output %s can have a * only before an extension, as in 'out/*.csv.gz': for other names, use --output-name", files.GetFolder())
+		}
+		files.Folder, files.Extension = location.Dir(files.GetFolder()), name[1:]
+	}
+	isNamedDelta := strings.HasSuffix(location.Clean(files.GetFolder()), ".delta") && files.GetExtension() == "" && files.GetName() == ""
+	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalog(files.GetFolder()) {
+		sink.Format = pb.Format_FORMAT_DELTA
+	}
+	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
+	isNumbered := files != nil && files.GetName() == ""
+	if isNumbered && f.anyGiven("compression") && suitsText {
+		files.Compression, sink.Parquet.Compression = pb.Compression(number), pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
+		if proto.Size(sink.GetParquet()) == 0 {
+			sink.Parquet = nil
+		}
+	}
+	return nil
+}
+
+// resolveTable handles an output that is a PostgreSQL table. The flags --output, --append and --overwrite have set
+// fields of sink.files, so resolveTable moves their values to sink.postgres.
+func resolveTable(sink *pb.Sink) error {
+	files := sink.GetFiles()
+	if files == nil {
+		return nil
+	}
+	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
+		return errors.New("a table has no files: leave out --single, --output-name and --partition-by")
+	}
+	if files.GetFolder() != "" {
+		sink.Postgres = &pb.PostgresSink{Url: files.GetFolder()}
+	}
+	sink.Files, sink.Postgres.IfExists = nil, files.GetIfExists()
+	return nil
+}

@@ -1,0 +1,201 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// lacksNote runs a command, and checks that it gives no note of the given kind.
+func (w *world) lacksNote(line string, kind *note.Kind) {
+	w.Helper()
+	w.run("", w.words(line+" --events=events")...)
+	if n := kind.In(w.notesIn("events")); n != nil {
+		w.Errorf("%s: %s", line, n.GetText())
+	}
+}
+
+func TestSurplusFieldsGetANote(t *testing.T) {
+	needSQL(t)
+	const rows = "k,v\n1,7\n2,8\n3,9\n"
+	w := newWorld(t, map[string]string{
+		"plain.csv": rows + "4,1,lost\n", "quoted.csv": rows + "4,\"5\" pipe\",lost\n", "empty.csv": rows + "# a,b,c\n4,1,,\n",
+	})
+	const run = "run --csv-strict=false 'FROM input' "
+	w.provoke(w.words(run+"plain.csv"), note.SurplusFields)
+	w.provoke(w.words(run+"quoted.csv"), note.SurplusFields)
+	w.lacksNote(run+"empty.csv --csv-comment '#'", note.SurplusFields)
+}
+
+func TestARepeatedFileGetsANote(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})
+	if n := w.provoke(w.words("run --command cat a.txt b.txt a.txt"), note.RepeatedFiles); n.GetValues()["file"] != "a.txt" {
+		t.Errorf("the note is about another file: %v", n)
+	}
+	w.lacksNote("run --command cat a.txt '*.txt'", note.RepeatedFiles)
+}
+
+func TestSkipExistingWarnsOfIncompleteOutputs(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n", "b.csv": "k,v\n5,5\n"})
+	const run = "run --skip-existing --output-name {name} --max-bad 1 a.csv b.csv "
+	w.provoke(w.words(run+"--sql 'FROM input' -o rows"), note.IncompleteOutputs)
+	w.lacksNote(run+"--command 'grep 5 {}' -o runs", note.IncompleteOutputs)
+}
+
+func TestIncrementalRunsAddToTheDeadLetters(t *testing.T) {
+	needSQL(t)
+	const rows = "k,v\n1,7\n2,8\n3,9\n"
+	w := newWorld(t, nil)
+	for _, file := range [][2]string{{"1.csv", rows + "4,1,first\n"}, {"2.csv", rows}, {"3.csv", rows + "4,1,second\n"}} {
+		w.write(file[0], file[1])
+		w.want(w.run("", w.words("run --incremental 'FROM input' '*.csv' -o out/ --max-bad 1 --allow-bad --dead-letters dead")...), 0, "")
+	}
+	letters, err := os.ReadFile(filepath.Join(w.dir, "dead"))
+	if text := string(letters); err != nil || strings.Count(text, "4,1,first") != 1 || strings.Count(text, "4,1,second") != 1 {
+		t.Errorf("%v: %s", err, text)
+	}
+
+	w.write("1.csv", rows)
+	w.want(w.line("run --incremental 'FROM input' '*.csv' -o out/ --overwrite --max-bad 1 --allow-bad --dead-letters dead"), 0, "")
+	if text := w.contentOf("dead"); strings.Contains(text, "4,1,first") || strings.Count(text, "4,1,second") != 1 {
+		t.Errorf("after starting over: %s", text)
+	}
+}
+
+func TestCommandsAboutOneRunKeepTheLettersOfOthers(t *testing.T) {
+	c := retryCluster(t, map[string]string{"s.sh": `[ -e "$(dirname "$0")/$1.ok" ]`})
+	submit := append(c.words("submit --wait --incremental -o out/ --dead-letters dead --command"), c.script("s.sh")+" {}", ":::")
+	c.want(c.run("", append(submit, "first")...), 1, "")
+	earlier := c.listed()[0]
+	c.want(c.run("", append(submit, "second")...), 1, "")
+	id := slices.DeleteFunc(c.listed(), func(id string) bool { return id == earlier })[0]
+	for _, command := range []string{"get --watch", "retry", "retry", "get --watch"} {
+		c.line(command + " --dead-letters dead " + id)
+		if text := c.contentOf("dead"); !strings.Contains(text, `"first"`) {
+			t.Fatalf("after %s: %s", command, text)
+		}
+		if command == "retry" {
+			c.write("second.ok", "")
+		}
+	}
+}
+
+func TestADryRunWritesNoDeadLetters(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	got := w.run("a\n1\nx\n", w.words("run --dry-run --follow --format csv --types 'a INT' 'FROM input' - --allow-bad --dead-letters dead")...)
+	w.want(got, 0, "a\n1\n")
+	if _, err := os.Stat(filepath.Join(w.dir, "dead")); err == nil {
+		t.Error(w.contentOf("dead"))
+	}
+}
+
+func TestAPipeThatMayHideAFailureGetsANote(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "a\n"})
+	args := w.words("run --command 'cat {} missing | wc -l' a.txt --retries 0")
+	remedy := w.provoke(append(slices.Clone(args), "--shell"), note.PipelineStatus).GetRemedies()[0]
+	w.want(w.run("", append(args, remedy.GetFlags()...)...), 1, "", "missing")
+	w.provoke(w.words("run --shell --command 'cat - missing | wc -l' a.txt"), note.PipelineStatus)
+	for _, script := range []string{"cat {} | wc -l", "cat missing || cat {}", `echo "a|b" >&2; cat {}`} {
+		w.lacksNote("run --shell a.txt --command '"+script+"'", note.PipelineStatus)
+	}
+}
+
+func TestAMacroThatRoundsGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	for _, typ := range []string{"INT", "bigint", "DECIMAL(4,1)", "UINT8[]"} {
+		w.provoke([]string{"run", "CREATE MACRO m(n " + typ + ") AS n; SELECT m(NULL)"}, note.RoundedArgument)
+	}
+	w.lacksNote("run 'CREATE MACRO m(n INTERVAL, x DOUBLE) AS x; CREATE MACRO i(n INT) AS n; SELECT m(NULL, 1.5), i(2)'", note.RoundedArgument)
+}
+
+func TestUnitedNestedNumbersGetANote(t *testing.T) {
+	needSQL(t)
+	for _, c := range []struct {
+		first, second string
+		rounds        bool
+	}{
+		{"[9007199254740993]", "[0.5::DOUBLE]", true},
+		{"[16777217]", "[0.5::FLOAT]", true},
+		{"{a: 1, b: [9007199254740993]}", "{B: [0.5::DOUBLE]}", true},
+		{"MAP {1: 9007199254740993}", "MAP {1: 0.5::DOUBLE}", true},
+		{"[1]", "[0.5::DOUBLE]", false},
+		{"{a: 9007199254740993}", "{b: 0.5::DOUBLE}", false},
+	} {
+		w := newSerialWorld(t, nil)
+		w.want(w.run("", "run", "SELECT "+c.first+" AS v", "-o", "1.parquet"), 0, "")
+		w.want(w.run("", "run", "SELECT "+c.second+" AS v", "-o", "2.parquet"), 0, "")
+		const line = "run 'FROM input' 1.parquet 2.parquet --union-by-name"
+		if c.rounds {
+			w.provoke(w.words(line), note.ChangedOnRead)
+		} else {
+			w.lacksNote(line, note.ChangedOnRead)
+		}
+	}
+}
+
+func TestEditedCodeOfAnIncrementalJobGetsANote(t *testing.T) {
+	for _, c := range []struct{ stage, file, text string }{
+		{"--command 'sh step.sh'", "step.sh", "cat\n"},
+		{"--python step.py:f", "step.py", "def f(line): return line\n"},
+	} {
+		t.Run(c.file, func(t *testing.T) {
+			if _, err := exec.LookPath("python3"); err != nil {
+				t.Skip(err)
+			}
+			w := newWorld(t, map[string]string{c.file: c.text})
+			line := "run --incremental '*.txt' -o out/ " + c.stage
+			for _, name := range []string{"1.txt", "2.txt"} {
+				w.write(name, name+"\n")
+				w.lacksNote(line, note.CodeChanged)
+			}
+			w.write(c.file, c.text+"# edited\n")
+			w.provoke(w.words(line), note.CodeChanged) // the note appears even without new input
+			w.write("3.txt", "3\n")
+			w.provoke(w.words(line), note.CodeChanged)
+			w.lacksNote(line, note.CodeChanged)
+			w.write(c.file, c.text)
+			w.lacksNote(line+" --overwrite", note.CodeChanged)
+		})
+	}
+}
+
+func TestAStreamOverReplacedPartsGetsANote(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	addDay := func(day int) *exec.Cmd {
+		w.write(fmt.Sprintf("%d.csv", day), fmt.Sprintf("v,k\n%d,a\n", day))
+		w.want(w.line("run --incremental 'SELECT sum(v) AS v FROM input' '*.csv' -o totals/ --output-format csv"), 0, "")
+		w.want(w.line("run --incremental 'SELECT v FROM input' '*.csv' -o rows/ --output-format csv"), 0, "")
+		return w.command("run", "--follow", "--key", "both", "FROM input", "rows/", "totals/")
+	}
+	first := addDay(1)
+	w.afterFirstResult(first, func() {}, func() { _ = first.Process.Signal(syscall.SIGINT) })
+	kind := note.PartsReplaced
+	start, _, _ := strings.Cut(kind.Text, "$")
+	got := w.interrupted(addDay(2), start, syscall.SIGINT)
+	warns := func(folder string) bool {
+		return strings.Contains(got.stderr, kind.New("folder", folder).GetText())
+	}
+	if !warns("totals") || warns("rows") {
+		t.Error(got.stderr)
+	}
+}
+
+func TestQuietHidesOnlyRoutineWarnings(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a.txt": "a\n", "in/_b.txt": "b\n"})
+	const line = "run --quiet --command cat in -o out --output-name {name} --skip-existing"
+	w.provoke(w.words(line), note.SkippedHidden)
+	if got := w.line(line + " --hidden"); got.status != 0 || got.stderr != "" {
+		t.Errorf("a run that skips an existing output says: %s", got.stderr)
+	}
+}

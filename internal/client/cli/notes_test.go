@@ -1,0 +1,367 @@
+package cli
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+var noteFiles = map[string]string{
+	"a.csv": "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
+	"two.csv": "1,a;b\n2,c;d\n", "one.csv": "root:x:0\nbin:x:1\n", "names.csv": "AD,Andorra\nAT,Austria\n", "year.csv": "country,2024\nAustria,5\n",
+	"set.py":      "def f(r): return {'v': {1}}\n",
+	"version.csv": "v\n1.9\n1.10\n", "packed.lz4": "\x04\x22\x4d\x18", "meta.csv": "place;Graz\nland;AT\n\nday;low\n1;7\n",
+	"table.py": "import millrace\nif millrace.table('t'):\n async def f(x): pass\n",
+	"code.csv": "v\n900\n12e3\n", "many.csv": "a,b,c,d\n1.9,1.9,1.9,1.9\n1.10,1.10,1.10,1.10\n",
+	"day.csv": "d,n\n01/02/2026,1\n", "old.csv": "d,n\n7/25/62,1\n", "title.csv": "Report\nk,v\n1,7\n2,8\n3,9\n",
+	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
+	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
+	"export/a.csv": "k,v\n1,7\n", "export/README": "About\n",
+	"delta/_delta_log/0.json": "{}",
+	"t.json":                  `{"ts":"2020-01-01 00:00:01"}` + "\n", "results.py": "def mixed(r): return {'v': [1, 'a']}\ndef lists(b): return [{'v': [1]}]\n",
+	"uneven.py": "def keys(line): return {line: 1}\ndef types(line): return {'x': 1 if line == 'a' else 1.5}\n",
+	"f.py":      "def f(x): return x\ndef fail(x): raise ValueError\n",
+}
+
+// followed is the expected outcome of running a command again with a remedy, which is a fix that a note suggests.
+type followed struct {
+	choice string // the value to pass, if the remedy asks the user to choose one
+	stdout string
+	files  int // the number of files in the folder "out"; not checked if 0
+}
+
+func prints(outputs ...string) (list []followed) {
+	for _, text := range outputs {
+		list = append(list, followed{stdout: text})
+	}
+	return list
+}
+
+const perMinute = `--follow --format json --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
+
+// noteCases lists arguments of `millrace run` that cause a note. Each case also lists the expected outcome of each
+// fix (remedy) that the note suggests.
+var noteCases = []struct {
+	kind     *note.Kind
+	args     string
+	remedies []followed
+}{
+	{note.GuessedCSV, "'SELECT count(*) n FROM input' table", prints("n\n2\n", "n\n3\n")},
+	{note.GuessedLines, "'SELECT #1 a FROM input LIMIT 1' numbers", prints("a\n\"1,2,3\"\n", "a\n1\n")},
+	{note.GuessedDelimiter, "'SELECT max(#2) a FROM input' two.csv", prints("a\nd\n")},
+	{note.GuessedOneColumn, "'SELECT min(#1) a FROM input' one.csv", prints("a\nbin\n")},
+	{note.GuessedNoPreamble, "'SELECT count(*) n FROM input' meta.csv", prints("n\n1\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input' names.csv", prints("n\n2\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input, t' a.csv --table t=names.csv", prints("n\n4\n")},
+	{note.GuessedNoHeader, "'SELECT count(*) n FROM input' year.csv", prints("n\n1\n")},
+	{note.GuessedType, "'FROM input' version.csv", prints("v\n1.9\n1.10\n")},
+	{note.GuessedText, "'SELECT max(v)::INT v FROM input' code.csv", prints("v\n12000\n")},
+	{note.GuessedMoreTypes, "'SELECT d FROM input' many.csv", prints("d\n1.9\n1.10\n")},
+	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", prints("d\n2026-01-02\n")},
+	{note.GuessedCentury, "'SELECT d FROM input' old.csv", prints("d\n7/25/62\n", "d\n2062-07-25\n")},
+	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []followed{{choice: "v TIMESTAMP_NS", stdout: "n\n2\n"}}},
+	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", prints("v\n01220\n")},
+	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9 --allow-bad", prints("a\ntrue\n")},
+	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1 --allow-bad", prints("n\n3\n")},
+	{note.SkippedFolderNames, "'SELECT k FROM input' hive", prints("k\n5\n")},
+	{note.SkippedHidden, "--command cat in", nil},
+	{note.SkippedCompanions, "'FROM input' export", nil},
+	{note.SkippedSpecial, "--command cat in", nil},
+	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
+	{note.JoinedRuns, "--command echo --each-line --command cat a.csv", nil},
+	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
+	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
+	{note.MissingForQuery, "--python uneven.py:keys --sql 'FROM input WHERE a IS NULL' --python f.py:f --batch 1 a.txt", nil},
+	{note.TypesForQuery, "--python uneven.py:types --sql 'FROM input WHERE x > 0' --python f.py:f --batch 1 a.txt", nil},
+	{note.UnknownForQuery, "--python f.py:f --sql 'FROM input WHERE w IS NULL' --python f.py:f a.csv", nil},
+	{note.LostForms, "--python set.py:f --sql 'FROM input, range((SELECT count(*) FROM input))' a.csv", nil},
+	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
+	{note.ChangedForPython, "--sql 'SELECT to_months(k::INT) m FROM input' --python f.py:f a.csv", nil},
+	{note.ChangedResult, "--python results.py:mixed a.csv", nil},
+	{note.UndeclaredKey, "--python results.py:mixed --columns 'w INT' a.csv", nil},
+	{note.ListOfRecords, "--python results.py:lists --python-batches a.csv", nil},
+	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
+	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
+	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
+	{note.UntilStartsOver, "--until now --key k --command cat a.txt", prints("a\nb\n")},
+	{note.UnknownFlag, "--events=events --nope", nil},
+	{note.GuessedOutputHeader, `--command "printf 'a,b\nc,d'" a.txt --output-format csv`, prints("line\n\"a,b\"\n\"c,d\"\n")},
+	{note.GuessedOutputType, "--command cat --sql 'SELECT max(v) FROM input' version.csv", nil},
+	{note.MixedOutputs, "--command 'cat {}' --sql 'SELECT max(ts) FROM input' t.json a.txt", nil},
+	{note.OutputStaysLines, "--command cat --sql 'FROM input' a.txt --incremental -o new/", nil},
+	{note.LimitWaits, "--command cat --sql 'FROM input LIMIT 1' a.txt", nil},
+	{note.UnplannedAsync, "--python table.py:f a.txt --table t=a.csv", nil},
+	{note.PrintedNoTable, "--command cat --sql 'SELECT k FROM input' a.txt", nil},
+	{note.PackedInput, "--command 'wc -l' packed.lz4", nil},
+	{note.UnpackedInput, "--command cksum a.gz", nil},
+	{note.SkippedHeader, "--each-line --command echo ids.csv", prints("id\n1\n")},
+	{note.ReturnsBool, "--python bool.py:f a.txt", nil},
+	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
+	{note.ClientNotice, "--command cat a.txt --time-zone UTC", nil},
+	{note.NothingNew, "--command cat '*.new' --incremental -o new/", nil},
+	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
+	{note.BatchFailed, "--command false a.txt --batch 1/1 --retries 0", nil},
+	{note.ProgramExited, "--command false a.txt --retries 0", nil},
+	{note.NoBatchSucceeded, "--shell --command 'exit 3' a.txt --batch 1/1 --retries 1 --max-bad 5", nil},
+	{note.NoRunSucceeded, "--command false a.txt", nil},
+	{note.RunsMissing, "--command 'grep b' a.txt in/a.txt --overwrite --output=out/", nil},
+	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
+	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv --allow-bad", []followed{{choice: "1", stdout: "v\n17\n"}}},
+	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},
+	{note.NeedsWholeInput, "--follow --dry-run 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.OtherDialect, "--follow --dry-run 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []followed{{choice: "out/new.txt", files: 2}, {files: 2}}},
+	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []followed{{choice: "new/", files: 1}, {files: 2}, {files: 1}}},
+	{note.OutputDiffers, "'FROM input' a.csv --append --output-format json --output=out/", []followed{{choice: "new/", files: 1}}},
+	{note.OutputManaged, "'FROM input' a.csv --output=delta/a.parquet", []followed{{choice: "a.parquet"}}},
+	{note.Misnamed, "--command cat a.txt -o results.json", nil},
+	{note.Misnamed, "--command gzip a.csv -o new/", nil},
+	{note.ChildKilled, "--shell --command 'sleep 1000 >&- 2>&- &' a.txt", nil},
+	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
+	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
+	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
+	{note.SetAside, "'SELECT v::INT v FROM input' a.csv --allow-bad", []followed{{choice: "1", stdout: "v\n7\n"}}},
+	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --batch 1/1 --retries 1 --allow-bad`, []followed{{choice: "1", stdout: "a\n"}}},
+	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
+}
+
+// noteSetups prepare the inputs that can't be given as text in noteFiles.
+var noteSetups = map[*note.Kind]func(*world){
+	note.DroppedNanoseconds: func(w *world) {
+		w.write("late.csv", lateCSV("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
+	},
+	note.Restarted:       func(w *world) { w.write("late.csv", lateCSV("2000", "01220")) },
+	note.SkippedExisting: func(w *world) { w.want(w.runNamed("cat", "done", "{name}", "a.csv"), 0, "") },
+	note.SkippedSpecial:  func(w *world) { w.fifo("in/pipe") },
+	note.UnpackedInput:   func(w *world) { w.write("a.gz", w.output(w.runProgram("gzip", "a.txt"))) },
+	note.SkippedHeader:   func(w *world) { w.write("ids.csv", "id\n1\n") },
+	note.ReturnsBool:     func(w *world) { w.write("bool.py", "def f(line): return line == 'a'\n") },
+	note.ChangedOnRead:   writeZoned,
+	note.DroppedMetadata: writeZoned,
+}
+
+// writeZoned writes an Arrow file with a time zone and metadata.
+func writeZoned(w *world) {
+	fields := []arrow.Field{{Name: "t", Type: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Asia/Tokyo"}}}
+	var file strings.Builder
+	schema := arrow.NewSchema(fields, new(arrow.MetadataFrom(map[string]string{"owner": "me"})))
+	if err := ipc.NewWriter(&file, ipc.WithSchema(schema)).Close(); err != nil {
+		w.Fatal(err)
+	}
+	w.write("zone.arrow", file.String())
+}
+
+func (w *world) words(line string) []string {
+	words, err := jobspec.SplitCommand(line)
+	if err != nil {
+		w.Fatal(err)
+	}
+	return words
+}
+
+// notesIn returns all notes in a file of events.
+func (w *world) notesIn(name string) []*pb.Note {
+	events := w.events(name)
+	job := events.end().GetJob()
+	notes := note.Add(slices.Concat(job.GetNotes(), job.GetFailure().GetNotes()), events.end().GetRefusal())
+	for _, e := range events {
+		notes = note.Add(notes, e.GetNote())
+	}
+	return notes
+}
+
+// provoke runs a command that must give notes of the given kinds, and returns the first of those notes.
+func (w *world) provoke(args []string, kinds ...*note.Kind) *pb.Note {
+	w.Helper()
+	got := w.run("", append(args, "--events=events")...)
+	notes := w.notesIn("events")
+	for _, kind := range kinds {
+		if n := kind.In(notes); n == nil || n.Severity != note.Remark && !strings.Contains(got.stderr, strings.Split(n.Text, "\n")[0]) {
+			w.Fatalf("%s is missing, or not shown: %v\n%s", kind.Name, notes, got.stderr)
+		}
+	}
+	return kinds[0].In(notes)
+}
+
+// follow runs a command again with one of the fixes (remedies) that a note suggests. The command must now succeed,
+// and must not give that note again.
+func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
+	w.Helper()
+	r := n.GetRemedies()[remedy]
+	for _, flag := range r.GetFlags() {
+		name := strings.SplitAfter(flag, "=")[0]
+		if r.GetNeedsValue() {
+			flag = name + want.choice
+		}
+		args = append(slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, name) }), flag)
+	}
+	w.want(w.run("", append(args, "--events=events")...), 0, want.stdout)
+	if note.Contains(w.notesIn("events"), n) {
+		w.Errorf("with %s, the note stays: %s", r.GetText(), n.GetText())
+	}
+	if old, _ := os.ReadFile(filepath.Join(w.dir, "out/old.txt")); (string(old) != "old\n") != r.GetDeletesData() {
+		w.Errorf("after %v, the earlier output is %q", r, old)
+	}
+	if files, _ := fs.Glob(os.DirFS(w.dir), "out/[^._]*"); want.files > 0 && len(files) != want.files {
+		w.Errorf("after %s, the files are %q, want %d", r.GetText(), files, want.files)
+	}
+}
+
+func TestNotesAndTheirRemedies(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	for _, c := range noteCases {
+		t.Run(c.kind.Name, func(t *testing.T) {
+			w := newWorld(t, noteFiles)
+			if _, err := exec.LookPath("python3"); err != nil && strings.Contains(c.args, "--python") {
+				t.Skip(err)
+			}
+			if strings.Contains(c.args, "--python-batches") && exec.Command("python3", "-c", "import pyarrow").Run() != nil {
+				t.Skip("python3 lacks pyarrow")
+			}
+			if setup := noteSetups[c.kind]; setup != nil {
+				setup(w)
+			}
+			args := w.words("run " + c.args)
+			n := w.provoke(args, c.kind)
+			if len(n.GetRemedies()) != len(c.remedies) {
+				t.Fatalf("the case must follow each remedy of %v", n)
+			}
+			for i, want := range c.remedies {
+				w.follow(args, n, i, want)
+			}
+		})
+	}
+}
+
+func TestNotesAboutLines(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, noteFiles)
+	for i, text := range []string{"k\n1\n", "oops\n{\"k\":1}\n"} {
+		w.write("text", text)
+		args := w.words("run 'SELECT k FROM input' text --max-bad 1 --allow-bad")
+		w.follow(args, w.provoke(args, note.ReadAsLines), i, followed{stdout: "k\n1\n"})
+	}
+}
+
+func TestNotesOfStreams(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, noteFiles)
+	w.want(w.run("", w.words("run --command cat a.txt -o in/c.txt.gz")...), 0, "")
+	args := w.words("run --follow 'SELECT DISTINCT line, year(now()) > 0 a FROM input' in")
+	w.interrupted(w.command(append(args, "--events=events")...), "now()", syscall.SIGINT)
+	notes := w.notesIn("events")
+	skipped := note.SkippedCompressed.In(notes)
+	if skipped == nil || note.UnboundedDistinct.In(notes) == nil || note.StoppedClock.In(notes) == nil {
+		t.Fatal(notes)
+	}
+	w.follow(args, skipped, 0, followed{stdout: "line,a\na,true\nb,true\n"})
+
+	lateWith := func(flags ...string) *pb.Note {
+		cmd := w.command(append(w.words("run "+perMinute), flags...)...)
+		in, _ := cmd.StdinPipe() // StdinPipe can fail only after Start
+		w.afterFirstResult(cmd, func() { fmt.Fprintln(in, noteFiles["t.json"]+`{"ts":"2020-01-01 00:05:00"}`) }, func() {
+			fmt.Fprint(in, noteFiles["t.json"])
+			in.Close()
+		})
+		return note.DroppedLate.In(w.notesIn("events"))
+	}
+	if late := lateWith(); late == nil || lateWith(late.GetRemedies()[1].GetFlags()...) != nil {
+		t.Errorf("the note is missing, or stays after its remedy: %v", late)
+	}
+}
+
+// afterFirstResult starts a stream, and calls the first function. As soon as the stream has printed something, it
+// calls the second function.
+func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
+	stdout, stderr := &bytes.Buffer{}, &bytes.Buffer{}
+	cmd.Stderr = stderr
+	out, err := cmd.StdoutPipe()
+	if err = cmp.Or(err, cmd.Start()); err != nil {
+		w.Fatal(err)
+	}
+	begin()
+	if n, _ := io.CopyN(stdout, out, 1); n > 0 {
+		end()
+	}
+	_, _ = io.Copy(stdout, out) // ignore the error: the caller checks the output
+	return w.outcomeOf(cmd, cmd.Wait(), stdout, stderr)
+}
+
+func TestNotesOnACluster(t *testing.T) {
+	c := newWorld(t, noteFiles).cluster()
+	c.worker("w")
+	outside := newSerialWorld(t, map[string]string{"b.txt": "b\n", "out/old.txt": "old\n"})
+	submit := func(line string, more ...string) []string {
+		return c.client(append(c.words("submit --wait --retries 0 "+line), more...)...).Args[1:]
+	}
+	c.env = c.client().Env
+
+	args := submit("--command cat", filepath.Join(outside.dir, "b.txt"))
+	c.follow(args, c.provoke(args, note.UploadInput, note.NoEligibleWorker, note.InputNotFound), 0, followed{stdout: "b\n"})
+	c.provoke(submit("--command cat a.txt --upload -o", outside.dir+"/out/"), note.OutputOnWorkers, note.OutputUnreachable)
+
+	args = submit("--shell --command 'cat *.model' b.txt --upload")
+	outside.env = c.env
+	outside.write("b.model", "m\n")
+	outside.follow(args, outside.provoke(args, note.UploadFile), 0, followed{choice: "b.model", stdout: "m\n"})
+
+	c.provoke(submit("a.txt --command cat -j 1 --command cat"), note.SharedConcurrency)
+	c.env = append(c.env, "BASH_FUNC_mine%%=() { cat; }")
+	c.provoke(submit("a.txt --command mine"), note.FunctionNotSent)
+
+	c.write("s.sh", "exit 1")
+	retry := c.provoke(submit("a.txt --command", c.script("s.sh")), note.Retry)
+	if f := c.job(retry.GetValues()["job"]).GetFailure(); !note.StatusOne.Caused(f) || !note.Retry.Caused(f) {
+		t.Errorf("another client gets no advice: %v", f)
+	}
+	c.write("s.sh", "cat")
+	c.want(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...), 0, "a\nb\n", "s.sh has changed")
+	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")
+}
+
+func TestDocsListEveryNote(t *testing.T) {
+	lists := map[pb.Severity][]string{}
+	for _, k := range note.Kinds {
+		var values []string
+		for _, found := range regexp.MustCompile(`\$([a-z_]+)`).FindAllStringSubmatch(k.Text, -1) {
+			if !slices.Contains(values, found[1]) {
+				values = append(values, found[1])
+			}
+		}
+		entry := "`" + k.Name + "`"
+		if len(values) > 0 {
+			entry += " (" + strings.Join(values, ", ") + ")"
+		}
+		lists[k.Severity] = append(lists[k.Severity], entry)
+	}
+	var table string
+	for _, severity := range []pb.Severity{note.Error, note.Notice, note.Warning, note.Hint, note.Remark} {
+		slices.Sort(lists[severity])
+		table += fmt.Sprintf("### %s\n%s\n\n", jobspec.ShortName(severity), strings.Join(lists[severity], ",\n"))
+	}
+	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/client/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
+}
+
+// A large job must get advice too, although the ledger doesn't keep such a job's stages.
+func TestALargeJobGetsAdvice(t *testing.T) {
+	w := newWorld(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
+	w.want(w.run("", "run", "job.yaml"), 1, "", "--ok-exit")
+}

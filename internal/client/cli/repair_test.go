@@ -1,0 +1,187 @@
+//go:build unix
+
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// repairs prepares a job, and returns a function that runs or continues it. The job's program fails on each value
+// that is listed in the file "broken". If a value is listed with a slash in front, as in /a, the program skips
+// that value instead.
+func (w *world) repairs(flags string) func(broken string, status int, inStderr ...string) {
+	for _, v := range []string{"a", "b", "c"} {
+		w.write(v+".in", v+"\n")
+	}
+	w.write("rows.sh", `while read v; do grep -q /$v broken && continue; grep -q $v broken && exit 3; echo "{\"k\":\"$v\",\"v\":\"$v\"}"; done`)
+	w.write("job.yaml", "source: {files: ['?.in'], format: lines}\nlimits: {max_bad: 9}\nretries: 0\n"+
+		"stages: [{command: sh rows.sh, columns: 'k VARCHAR, v VARCHAR', command_options: {output_format: json}}]\n")
+	args := w.words("run job.yaml --output-format json " + flags)
+	return func(broken string, status int, inStderr ...string) {
+		w.Helper()
+		w.write("broken", broken)
+		got := w.run("", args...)
+		if w.want(got, status, "", inStderr...); status != 0 && !strings.Contains(flags, "--store") {
+			args = w.continuing(got)
+		}
+	}
+}
+
+// writeRow runs a separate job that writes a single row.
+func (w *world) writeRow(k, v, flags string) {
+	w.Helper()
+	w.want(w.run("", w.words(fmt.Sprintf(`run "SELECT '%s' k, '%s' v" --output-format json %s`, k, v, flags))...), 0, "")
+}
+
+func (w *world) wantValues(output, want string) {
+	w.Helper()
+	w.want(w.run("", "run", "SELECT string_agg(v, '' ORDER BY v) v FROM input", output), 0, "v\n"+want+"\n")
+}
+
+func TestARetryRepairsItsFolder(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const keyed, incremental, byK = "--store s --key k ", "--incremental --append ", " --partition-by k"
+	for _, c := range []struct{ flags, layout, want string }{
+		{keyed + "--overwrite", "", "abcy"},
+		{"--overwrite --single", "", "abcy"},
+		{"--append --output-name {stem}.jsonl", "", "abcxy"},
+		{keyed + "--append", byK, "abcxy"},
+		{"--overwrite-partitions", byK, "abcy"},
+		{incremental, byK, "abcxy"},
+	} {
+		t.Run(c.flags, func(t *testing.T) {
+			w, to := newWorld(t, nil), " -o out/"+c.layout
+			run := w.repairs(c.flags + to)
+			w.writeRow("c", "x", to)
+			run("bc", 1)
+			w.writeRow("a", "y", to+" --append")
+			run("c", 1)
+			run("", 0)
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
+func TestAStaleRetryIsRefused(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const partitions = "--partition-by k --overwrite-partitions"
+	for _, c := range []struct{ flags, broken, later, want string }{
+		{"", "c", "--overwrite", "x"},
+		{"--single", "c", "--overwrite", "x"},
+		{"--append", "/a/bc", "--overwrite", "x"},
+		{"--append --output-name {stem}.jsonl", "c", "--overwrite", "x"},
+		{partitions, "a", partitions, "bx"},
+		{partitions, "c", partitions, "abx"},
+	} {
+		t.Run(c.flags, func(t *testing.T) {
+			w := newWorld(t, nil)
+			run := w.repairs("--store s --key k -o out/ " + c.flags)
+			run(c.broken, 1)
+			// With --keep 0, this job leaves no record. Its only trace is in the output folder.
+			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later)
+			run("", 1, "was moved or replaced")
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
+func TestAFailedJobKeepsNewerPartitions(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const to = "-o out/ --partition-by k --overwrite-partitions"
+	for _, c := range []struct {
+		later, says, want string
+		status            int
+	}{{"a", "is newer than this job", "wx", 1}, {"z", "", "abcx", 0}} {
+		t.Run(c.later, func(t *testing.T) {
+			w := newWorld(t, nil)
+			w.writeRow("b", "w", to)
+			run := w.repairs("--max-bad 0 --store s --key k " + to)
+			run("c", 1)
+			w.writeRow(c.later, "x", to)
+			run("", c.status, c.says)
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
+// After a retry, the test puts back the run's earlier record. That simulates a retry that was killed right after
+// its commit.
+func TestARepeatedRetryDoublesNothing(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	w := newWorld(t, nil)
+	run := w.repairs("-o out/")
+	run("c", 1)
+	state, saved := filepath.Join(w.dir, "state"), filepath.Join(w.dir, "saved")
+	err := os.CopyFS(saved, os.DirFS(state))
+	run("", 0)
+	if err := errors.Join(err, os.RemoveAll(state), os.Rename(saved, state)); err != nil {
+		t.Fatal(err)
+	}
+	run("", 0)
+	w.wantValues("out", "abc")
+}
+
+func TestAStoredRunReplacesOnlyItsOwnFile(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	w := newWorld(t, nil)
+	run := w.repairs("--store s --key k -o out.jsonl")
+	run("bc", 1)
+	run("c", 1)
+	w.wantValues("out.jsonl", "ab")
+	w.writeRow("c", "x", "-o out.jsonl --overwrite")
+	run("", 1, "--overwrite")
+	w.wantValues("out.jsonl", "x")
+}
+
+func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
+	needSQL(t)
+	eachLake(t, func(w lake) {
+		out := w.bucket.URL("out")
+		denied := func(write func()) {
+			w.bucket.Hook(func(r storetest.Request) (f storetest.Fault) {
+				if r.Op == storetest.Delete && !strings.HasSuffix(r.Key, "_SUCCESS") {
+					f.Status = http.StatusForbidden
+				}
+				return f
+			})
+			defer w.bucket.Hook(nil)
+			write()
+		}
+		overwrite := func() {
+			w.want(w.run("", "run", "SELECT 'x' k, 'x' v", "--output-format=json", "--retries=0", "--overwrite", "-o", out), 1, "", "millrace admin finish "+out)
+		}
+		run := w.repairs("--store s --key k --single -o " + out)
+		run("bc", 1)
+		denied(func() { run("c", 1, "the retry failed") })
+		run("", 0)
+		w.wantValues(out, "abc")
+
+		denied(overwrite)
+		w.want(w.run("", "run", "FROM '"+out+"/*.jsonl'"), 1, "", "millrace admin finish "+out)
+		w.output(w.run("", "admin", "finish", out))
+		w.wantValues(out, "x")
+
+		denied(overwrite)
+		w.want(w.run("", "run", "SELECT 1", "-o", out), 1, "", "first finished the commit")
+
+		denied(overwrite)
+		w.provoke([]string{"run", "SELECT 'y' k, 'y' v", "--output-format=json", "--append", "-o", out}, note.FinishedCommit)
+		denied(func() { w.writeRow("z", "z", "--append -o "+out) })
+		w.wantValues(out, "xyz")
+	})
+}

@@ -1,0 +1,207 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/supervisor"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// `millrace worker` is two processes. The supervisor reads the settings, and holds the worker's name,
+// certificate and ports. Its child runs the batches, and is replaced if it crashes.
+
+// childSettings holds all settings of the child process of `millrace worker`. The child reads no flags and no
+// config file, so a child that is restarted after a crash gets the same settings.
+type childSettings struct {
+	Worker    server.Config
+	Command   string
+	Level     slog.Level
+	LogFormat string
+	JSON      bool
+}
+
+// memoryReserve returns the number of bytes by which a worker's process may exceed --max-memory. The reserve
+// covers Go's uncollected garbage, and the allocations that DuckDB doesn't count against its limit.
+func memoryReserve(maxMemory int64) int64 { return max(maxMemory/3, 768<<20) }
+
+// superviseWorker runs `millrace worker`.
+func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
+	ctx, stop := untilHangup(ctx)
+	defer stop()
+	ctx, tunnel, err := a.openTunnel(ctx, c)
+	if err != nil {
+		return failed(err)
+	}
+	logger, flush := a.processLogger()
+	defer flush()
+	if namesCluster := len(c.Join) > 0 || c.Token != "" || c.TLS.Set() || c.Tunneled; !namesCluster {
+		if _, _, err := findOwnCluster(""); err != nil {
+			return err
+		}
+	}
+	if err := a.workerConfig(c); err != nil {
+		return err
+	}
+	c.Logger = logger
+	if c.Token, err = readToken(c.Token); err != nil {
+		return err
+	}
+	a.drains.Store(true)
+	r, err := server.Reserve(ctx, *c)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	defer r.Release()
+	c = &r.Config
+	files := tunnel.files
+	if !c.Tunneled {
+		if files, err = c.Ports.Files(); err != nil {
+			return failed(err)
+		}
+	}
+	if len(c.AllowCommands) > 0 || c.Owner != "" {
+		c.Programs.Group, _ = box.DivideGroup() // ignore the error, because the child prints a warning about it
+	}
+	reserve := memoryReserve(c.MemoryBytes)
+	status, err := supervisor.Run(supervisor.Config{
+		Settings: childSettings{*c, a.command, a.level, a.logFormat, a.json}, Files: files,
+		MemoryBytes: c.MemoryBytes + reserve,
+		MemoryName:  fmt.Sprintf("its --max-memory of %d MiB plus a reserve of %d MiB", c.MemoryBytes>>20, reserve>>20),
+		Patience:    c.IdleExit,
+		Drain:       ctx.Done(), Stop: a.stopNow.Done(), Kill: tunnel.kill, Logger: logger.With("worker", c.Name),
+	})
+	if err != nil {
+		// Remove leftover temporary files now, because no further child will start and do so.
+		temp.Clean(c.TempDir)
+	}
+	switch {
+	case err != nil || a.stopNow.Err() != nil:
+		return a.stopError(a.stopNow, err)
+	case status != statusDone:
+		return &exitError{status, nil} // the child has printed the error
+	}
+	return nil
+}
+
+// childMain runs the child of `millrace worker`, and returns its exit status.
+func (a *app) childMain(ctx context.Context) int {
+	// Keep handling SIGHUP until the process exits. Otherwise a late SIGHUP would kill the child, and the
+	// supervisor would take that for a crash.
+	ctx, _ = untilHangup(ctx)
+	var s childSettings
+	child, err := supervisor.Join(&s)
+	if err != nil {
+		return a.report(failed(err))
+	}
+	a.command, a.level, a.logFormat, a.json = s.Command, s.Level, s.LogFormat, s.JSON
+	a.drains.Store(true)
+	if err = a.sendTraces(); err == nil {
+		err = a.runChild(ctx, child, s)
+	}
+	a.flushTraces()
+	// Tell the supervisor that this exit is orderly. The call is not deferred, because a panic must count as a
+	// crash.
+	child.Exits()
+	return a.report(inOneLine(err))
+}
+
+// runChild runs the worker in the child process. The worker drains or stops when the supervisor tells it to, and
+// also on a signal. A terminal or a service manager may signal the supervisor, the child, or both.
+func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSettings) (err error) {
+	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
+	defer log.Close()
+	c := s.Worker
+	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
+	bucket.SetLogger(c.Logger)
+	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
+	if c.TempDir, err = filepath.Abs(c.TempDir); err != nil {
+		return failed(err)
+	}
+	bucket.SetDownloads(c.TempDir, c.TempBytes)
+	if c.Tunneled {
+		err = joinTunnel(&c, child.Files[0])
+	} else {
+		c.Ports, err = gossip.Inherit(child.Files)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	// Save renewed keys for the next child. It may be unable to get new keys, because the token may have expired
+	// by then.
+	c.KeysRenewed = func(keys identity.Content) {
+		next := s
+		next.Worker.Keys = keys
+		_ = child.Started(next) // can't fail: these settings were encoded before
+	}
+	limitWorkerMemory(c.MemoryBytes)
+	if c.Tunneled && c.Labels[hostLabel] != "" {
+		return a.runHost(ctx, c, s)
+	}
+	w, err := server.New(ctx, c)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	// Save the actual addresses. If port 0 selected a free port, the next child then uses the same port.
+	s.Worker.Watch = telemetry.Addresses{Metrics: w.Watched().MetricsAddr(), Profiles: w.Watched().ProfilesAddr()}
+	if err = child.Started(s); err == nil && child.Crash == nil {
+		err = a.printStartupValues([]startupValue{{"name", w.Name()}, {"gossip", w.GossipAddr()}, {"metrics", s.Worker.Watch.Metrics}, {"pprof", s.Worker.Watch.Profiles}})
+	}
+	if err != nil {
+		return failed(err)
+	}
+	running, stop := context.WithCancelCause(a.stopNow)
+	defer stop(nil)
+	go func() {
+		select {
+		case <-ctx.Done():
+		case <-child.Drain:
+		case <-running.Done():
+			return
+		}
+		w.Drain(0)
+		select {
+		case <-child.Stop:
+			// Any signal will do as the cause, because the supervisor sets the exit status from the signal that it
+			// received.
+			stop(interrupted{os.Interrupt})
+		case <-running.Done():
+		}
+	}()
+	if err = w.Run(running); err != nil || running.Err() != nil {
+		return a.stopError(running, err)
+	}
+	return nil
+}
+
+// workerGC is the garbage collection target (GOGC) of `millrace worker`. It is higher than in
+// `millrace run`, because a dedicated worker can afford more memory in exchange for fewer
+// collections.
+const workerGC = 400
+
+// limitWorkerMemory configures DuckDB, read-ahead and Go's garbage collector for a worker with this --max-memory.
+func limitWorkerMemory(memoryBytes int64) {
+	duckdb.SetCeiling(memoryBytes)
+	source.LimitMemory(memoryBytes)
+	if os.Getenv("GOMEMLIMIT") != "" {
+		return
+	}
+	// This is a soft limit for Go's memory. It doesn't include the memory that DuckDB allocates.
+	debug.SetMemoryLimit(max(memoryBytes/2, minGoMemory))
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(workerGC)
+	}
+}

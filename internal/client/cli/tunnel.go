@@ -1,0 +1,55 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/client/pool/ssh"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/worker/server"
+)
+
+// workerTunnel holds the supervisor's state for the ssh tunnel through which a worker reaches its coordinator.
+// Only workers of `run --ssh` and `up ssh` have a tunnel.
+type workerTunnel struct {
+	files []*os.File    // the files that the child process inherits
+	kill  chan struct{} // closed when the child has taken too long to stop
+}
+
+// openTunnel opens the worker's ssh tunnel, if it has one. When the tunnel closes, the worker stops immediately,
+// without draining: both the returned context and a.stopNow are cancelled.
+func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context, workerTunnel, error) {
+	if !ssh.HasTunnel() {
+		return ctx, workerTunnel{}, nil
+	}
+	tunnel, err := ssh.OpenTunnel()
+	if err != nil {
+		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
+	}
+	c.Tunneled, c.Token, c.TunnelHost = true, tunnel.Token, ssh.LocalHost()
+	// Discard these settings, because they may come from a config file that this host has for another cluster.
+	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{}
+	ctx, drain := context.WithCancelCause(ctx)
+	stopNow, stop := context.WithCancelCause(a.stopNow)
+	a.stopNow = stopNow
+	kill := make(chan struct{})
+	go func() {
+		<-tunnel.Ended()
+		stop(interrupted{syscall.SIGHUP})
+		drain(interrupted{syscall.SIGHUP})
+		time.AfterFunc(ssh.KillAfter, func() { close(kill) })
+	}()
+	return ctx, workerTunnel{[]*os.File{tunnel.Socket}, kill}, nil
+}
+
+// joinTunnel makes a worker's child use its supervisor's tunnel.
+func joinTunnel(c *server.Config, socket *os.File) (err error) {
+	command.SetGrace(ssh.ProgramGrace)
+	c.Tunnel, err = ssh.Dialer(socket)
+	return err
+}

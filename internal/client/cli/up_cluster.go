@@ -1,0 +1,124 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"slices"
+	"syscall"
+
+	"github.com/millrace/millrace/coordinator/server"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/storage/store/open"
+)
+
+// withOwnCluster runs a coordinator for as long as the given function runs. The coordinator keeps running after
+// ctx ends, because draining workers still report to it.
+func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, upCluster) error) error {
+	folder, unlock, err := lockCluster(o.name, a.typed)
+	if err != nil {
+		return err
+	}
+	end := clusterNotStarted
+	defer func() { unlock(end) }()
+	if err := folder.makeKeys(o.owner()); err != nil {
+		return failed(fmt.Errorf("make the keys in %s: %w", folder.keys(), err))
+	}
+	logger, flush := a.alsoLogTo(folder.path(clusterLogFile), logger)
+	defer flush()
+	s, at, err := newOwnCoordinator(o, folder, logger)
+	if err != nil {
+		return startError(ctx, err)
+	}
+	if err := folder.saveAddresses(at); err != nil {
+		return failed(err)
+	}
+	client, err := dial(at.Local, folder.operator())
+	if err != nil {
+		return err
+	}
+	end = clusterCrashed // from here on, a panic or an early return counts as a crash
+	ctx, endPool := context.WithCancel(ctx)
+	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
+	served := make(chan error, 1)
+	go func() {
+		defer endPool()
+		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
+	}()
+	err = run(ctx, upCluster{
+		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
+		greeting: ownGreeting(o, folder, at), metrics: s.Watched().MetricsAddr(),
+		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
+	})
+	client.Close()
+	crashed, wasStopped := len(served) > 0, ctx.Err() != nil
+	stop()
+	switch failure := <-served; {
+	case failure != nil && (crashed || errors.Is(failure, errStuck)):
+		return failed(fmt.Errorf("the coordinator: %w", failure))
+	case wasStopped:
+		end = clusterStopped
+	default:
+		end = clusterNotStarted
+	}
+	return err
+}
+
+func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string {
+	text := fmt.Sprintf("The cluster is up at %s, and you are logged in as %s.\n", at.Advertised, o.owner())
+	if *o.client != (clientOptions{}) {
+		text += "Your settings name a server or keys, which override this login: see millrace config submit.\n"
+	} else if !loginTime().IsZero() {
+		text += "Your earlier login is kept. It applies with --server, and when you have stopped this command.\n"
+	}
+	return text + fmt.Sprintf("  state     %s\n  audit     %s\n", folder, folder.path(clusterLogFile))
+}
+
+// newOwnCoordinator creates the coordinator that `up` runs. It listens on the first ports that are free.
+func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) (s *server.Server, at clusterAddresses, err error) {
+	c := &o.coordinator.config
+	hasListen := c.Listen != ""
+	o.coordinator.pki = folder.keys()
+	if err := o.coordinator.finish(); err != nil {
+		return nil, at, err
+	}
+	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
+	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
+	// folder can read the store anyway.
+	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true
+
+	host, port, _ := net.SplitHostPort(c.Listen) // can't fail: the address is already validated
+	choices := [][2]string{{port, portOf(c.Gossip)}}
+	if !hasListen || port == "0" {
+		// Prefer the ports from the last time that the cluster ran, because workers and other users' logins still
+		// use them.
+		if last, err := folder.addresses(); err == nil {
+			choices = slices.Insert(choices, 0, [2]string{portOf(last.Local), last.GossipPort})
+		}
+		choices = append(choices, [2]string{"0", "0"})
+	}
+	for _, ports := range choices {
+		c.Listen, c.Gossip = net.JoinHostPort(host, ports[0]), net.JoinHostPort(host, ports[1])
+		if s, err = server.New(*c); !errors.Is(err, syscall.EADDRINUSE) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, at, err
+	}
+	if host == "" || net.ParseIP(host).IsUnspecified() {
+		host = "127.0.0.1"
+	}
+	machine, _ := os.Hostname()
+	return s, clusterAddresses{Machine: machine, Local: net.JoinHostPort(host, portOf(s.ListenAddr())), Advertised: s.Addr(), GossipPort: portOf(s.GossipAddr())}, nil
+}
+
+// portOf returns the port of HOST:PORT.
+func portOf(address string) string {
+	_, port, _ := net.SplitHostPort(address)
+	return port
+}

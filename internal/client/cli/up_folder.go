@@ -1,0 +1,231 @@
+package cli
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/cluster/gossip"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// clusterFolder is the folder that holds the keys, the store and the addresses of a cluster that `up` runs. While
+// the folder has a lock file, the user's other commands connect to this cluster with these keys. So `up` never has
+// to change the login that `millrace login` saved. An orderly stop removes the lock file. If the file exists but
+// is not locked, the cluster has crashed.
+type clusterFolder string
+
+// The files in a clusterFolder.
+const (
+	clusterLockFile    = "lock"
+	clusterAddressFile = "addresses.json"
+	clusterLogFile     = "coordinator.log"
+)
+
+func (f clusterFolder) path(name string) string { return filepath.Join(string(f), name) }
+func (f clusterFolder) keys() string            { return f.path("keys") }
+
+func (f clusterFolder) operator() identity.Files {
+	return mtls.FilesIn(f.keys(), string(identity.Operator))
+}
+
+// clusterEnd says how `up` has ended.
+type clusterEnd int
+
+const (
+	clusterCrashed clusterEnd = iota
+	clusterStopped
+	clusterNotStarted // the cluster never started; a lock file from an earlier crash stays in place
+)
+
+// lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which other processes can test without
+// taking it. This process must not call isUp afterwards, because isUp closes the lock file, which would release
+// the lock. The last argument is the user's command line. It is used to suggest another command in an error.
+func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clusterEnd), err error) {
+	path, err := store.MakeStateFolder(upName, name)
+	if err != nil {
+		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
+	}
+	folder := clusterFolder(path)
+	hadCrashed := folder.isOwn()
+	lock, err := os.OpenFile(folder.path(clusterLockFile), os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return "", nil, failed(err)
+	}
+	err = syscall.FcntlFlock(lock.Fd(), syscall.F_SETLK, &syscall.Flock_t{Type: syscall.F_WRLCK})
+	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
+		lock.Close()
+		at, _ := folder.addresses()
+		return "", nil, usage("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
+			name, at.Machine, secondPoolCommand(typed, name+"-2", at.Advertised))
+	}
+	return folder, func(end clusterEnd) {
+		if end == clusterStopped || end == clusterNotStarted && !hadCrashed {
+			os.Remove(lock.Name())
+		}
+		lock.Close()
+	}, nil
+}
+
+// secondPoolCommand rewrites the user's `up` command line into a command that adds a second pool to the running
+// cluster.
+func secondPoolCommand(typed []string, name, server string) string {
+	end := slices.Index(typed, "--")
+	if end < 0 {
+		end = len(typed)
+	}
+	words := []string{"millrace"}
+	for i := 0; i < end; i++ {
+		flag, _, hasValue := strings.Cut(typed[i], "=")
+		if flag, ok := strings.CutPrefix(flag, "--"); !ok || flag != "name" && !slices.Contains(upCoordinatorFlags, flag) {
+			words = append(words, typed[i])
+		} else if !hasValue {
+			i++
+		}
+	}
+	words = slices.Concat(words, []string{"--name", name, "--server", server}, typed[end:])
+	for i, word := range words {
+		if word == "" || strings.ContainsAny(word, " \t\n'\"\\$`*?[]{}()<>|&;#~!") {
+			words[i] = shellQuoted(word)
+		}
+	}
+	return strings.Join(words, " ")
+}
+
+// isOwn reports whether the folder's lock file exists, which means that the cluster is running or has crashed.
+func (f clusterFolder) isOwn() bool { return !modTime(f.path(clusterLockFile)).IsZero() }
+
+// isUp reports whether another process runs the cluster. On a file system without locks, it reports whether the
+// lock file exists.
+func (f clusterFolder) isUp() bool {
+	file, err := os.Open(f.path(clusterLockFile))
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+	lock := syscall.Flock_t{Type: syscall.F_RDLCK}
+	return syscall.FcntlFlock(file.Fd(), syscall.F_GETLK, &lock) != nil || lock.Type != syscall.F_UNLCK
+}
+
+// makeKeys creates the cluster's keys if they are missing. It always issues a new certificate for the cluster's
+// owner, with the role of operator.
+func (f clusterFolder) makeKeys(owner string) error {
+	m := &keyMaker{folder: f.keys(), options: &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}}
+	m.authority()
+	m.certificate(string(identity.Coordinator), identity.Coordinator)
+	m.key("gossip.key")
+	m.key("lease.key")
+	if m.err != nil {
+		return m.err
+	}
+	operator := f.operator()
+	// Remove the old files first. If the owner is named "operator", identity.Issue writes to these same paths.
+	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key)
+	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
+	if err != nil {
+		return err
+	}
+	return errors.Join(os.Rename(made.Key, operator.Key), os.Rename(made.Cert, operator.Cert))
+}
+
+// clusterAddresses says where a cluster's coordinator runs, or ran last.
+type clusterAddresses struct {
+	Machine    string // the host name of the coordinator's machine
+	Local      string // the HOST:PORT for clients on the coordinator's machine
+	Advertised string // the HOST:PORT for other machines, which may share the home folder
+	GossipPort string
+}
+
+func (f clusterFolder) saveAddresses(at clusterAddresses) error {
+	text, err := json.Marshal(at)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(f.path(clusterAddressFile), text, 0o600)
+}
+
+func (f clusterFolder) addresses() (at clusterAddresses, err error) {
+	text, err := os.ReadFile(f.path(clusterAddressFile))
+	if err == nil {
+		err = json.Unmarshal(text, &at)
+	}
+	return at, err
+}
+
+func (at clusterAddresses) isHere() bool {
+	machine, _ := os.Hostname()
+	return machine == at.Machine
+}
+
+// nearest returns the coordinator's address for clients on this machine.
+func (at clusterAddresses) nearest() string {
+	if at.isHere() {
+		return at.Local
+	}
+	return at.Advertised
+}
+
+// matches reports whether a value of --server names this coordinator.
+func (at clusterAddresses) matches(server string) bool {
+	server, _ = serverAddresses(server) // an invalid address matches nothing
+	sameMachine := gossip.HostOf(server) == at.Machine || at.isHere() && identity.IsLocal(server)
+	return sharesServer(server, at.Advertised+","+at.nearest()) || sameMachine && portOf(server) == portOf(at.Local)
+}
+
+// findOwnCluster looks for a cluster that the user started with `up`, and returns its folder and address. The
+// folder is "" if there is no such cluster. With --server, it looks for the cluster at that address. Otherwise it
+// picks the cluster that started last, unless the user has logged in elsewhere since then. It fails if the cluster
+// has crashed, so that jobs are not sent to another cluster by accident.
+func findOwnCluster(server string) (found clusterFolder, address string, err error) {
+	state, err := store.StateFolder()
+	if err != nil {
+		return "", "", nil
+	}
+	entries, _ := os.ReadDir(filepath.Join(state, upName)) // the folder is missing before the first `up`
+	latest := loginTime()
+	for _, entry := range entries {
+		folder := clusterFolder(filepath.Join(state, upName, entry.Name()))
+		at, err := folder.addresses()
+		isNamed := err == nil && at.matches(server)
+		switch started := modTime(folder.path(clusterAddressFile)); {
+		case !folder.isOwn():
+		case isNamed && folder.isUp():
+			return folder, server, nil
+		case isNamed: // keep looking: another cluster may be running at the same address
+			found, address = folder, server
+		case server == "" && started.After(latest):
+			found, address, latest = folder, at.nearest(), started
+		}
+	}
+	if found != "" && !found.isUp() {
+		return "", "", failed(fmt.Errorf("your cluster %s %w\n"+
+			"Run the same millrace up again, and its jobs continue. To stop using this cluster, delete %s",
+			filepath.Base(string(found)), errUpIsDown, found.path(clusterLockFile)))
+	}
+	return found, address, nil
+}
+
+var errUpIsDown = errors.New("is down: its millrace up has crashed or was killed")
+
+// loginTime returns the time of the last `millrace login`. It is zero without a saved login.
+func loginTime() time.Time {
+	dir, _ := loginFolder()
+	return modTime(filepath.Join(dir, loginServer))
+}
+
+// modTime returns when a file was written. It is zero for a missing file.
+func modTime(path string) time.Time {
+	info, err := os.Stat(path)
+	if err != nil {
+		return time.Time{}
+	}
+	return info.ModTime()
+}

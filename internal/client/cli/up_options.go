@@ -1,0 +1,234 @@
+package cli
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/cli/settings"
+	"github.com/millrace/millrace/internal/client/pool"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/worker/server"
+)
+
+const (
+	// defaultPoolMax is the default of --max.
+	defaultPoolMax = 10
+	// maxPoolWorkers is the highest --max.
+	maxPoolWorkers = 10_000
+)
+
+// poolName matches a valid --name. Its length limit leaves room for the rest of a worker's name in a DNS label.
+var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
+
+// These are the flags of `up`. Some of them reuse the flag definitions of `millrace worker` and `millrace
+// coordinator`.
+var (
+	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
+	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
+		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within", "exchange-port"}
+	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "keep-jobs", "max-jobs", "max-upload", "quota", "max-batch-time",
+		"access", "wait-for-worker", "metrics"}
+
+	upFlagsInBrief = []commonFlag{
+		{"max", "the most workers at once"},
+		{"min", "keep this many workers without any job"},
+		{"data-root", "let jobs use the files below this folder"},
+		{"allow-command", "let all users run this program"},
+		{"name", "the pool's name"},
+		{"server", "only add a pool to this cluster"},
+	}
+)
+
+// upOptions are the options that all launchers share. A launcher may change them before it calls app.up.
+type upOptions struct {
+	cmd         *cobra.Command
+	name        string
+	min, max    int
+	idleExit    time.Duration
+	worker      *server.Config
+	coordinator *coordinatorOptions
+	client      *clientOptions
+
+	// These fields have no flag.
+	hosts  []string // see pool.Config.Hosts
+	script string   // the path of the user's launcher
+	// keepsWorkers leaves the workers running when the command ends, so that the pool's next process can take them
+	// over.
+	keepsWorkers bool
+}
+
+// addUpFlags adds the flags that all subcommands of `up` share. The subcommand must add its own flags first.
+func addUpFlags(cmd *cobra.Command) *upOptions {
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	var own []string
+	f.VisitAll(func(flag *pflag.Flag) { own = append(own, flag.Name) })
+
+	worker, coordinator := &cobra.Command{}, &cobra.Command{}
+	o := &upOptions{cmd: cmd, worker: addWorkerFlags(worker), coordinator: addCoordinatorFlags(coordinator), client: addClientFlags(cmd)}
+	f.Count(&o.min, "min", "", 0, "keep this many workers without any job")
+	f.Count(&o.max, "max", "10, or one for each host", 1, "the most workers at once")
+	f.Duration(&o.idleExit, "idle-exit", "15s; 10m for the workers of --min", time.Second, "a worker leaves after this time without a batch")
+	f.StringVar(&o.name, "name", cmd.Name(), "the pool's `name`; without --server, each name is a cluster of its own")
+	f.AddFlagSet(groupOf(worker, upWorkerFlags))
+	f.AddFlagSet(groupOf(coordinator, upCoordinatorFlags))
+	for name, text := range map[string]string{
+		"owner":    "you, on your own cluster without --allow-command",
+		"only-for": "you if jobs can reach your keys, else all users",
+		"sandbox":  "auto if only the owner runs programs, else on",
+		"listen":   sharedListen + ", or a free port",
+		"store":    "a folder in $XDG_STATE_HOME/millrace/up",
+	} {
+		describeDefault(f.Lookup(name), text)
+	}
+	f.Lookup("server").Usage = "start no coordinator, and add the pool to this cluster"
+	groupFlags(cmd, []flagGroup{
+		{"The pool", slices.Concat(own, upPoolFlags)}, {"Its workers", upWorkerFlags}, {"The coordinator", upCoordinatorFlags},
+		{"Join a cluster that exists", clientFlags}, {"Other flags", []string{"help"}},
+	})
+	return o
+}
+
+// describeDefault replaces the "(default: ...)" part of a flag's help text. `up` uses it for flags that it takes
+// from other commands.
+func describeDefault(flag *pflag.Flag, text string) {
+	meaning, _, _ := strings.Cut(flag.Usage, " (default: ")
+	flag.Usage = meaning + " (default: " + text + ")"
+	settings.Mark(flag, text)
+}
+
+// joins reports whether the pool joins an existing cluster. Only the --server flag counts, because MILLRACE_SERVER
+// and the config file are meant for clients.
+func (o *upOptions) joins() bool { return o.cmd.Flags().Changed("server") }
+
+// finish checks the options, and fills in defaults. It may be called again.
+func (o *upOptions) finish() error {
+	o.max = cmp.Or(o.max, len(o.hosts), max(defaultPoolMax, o.min))
+	if len(o.hosts) > 0 {
+		o.max = min(o.max, len(o.hosts))
+	}
+	_, hasPoolLabel := o.worker.Labels[protocol.PoolLabel]
+	switch {
+	case !poolName.MatchString(o.name):
+		return usage("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.name)
+	case o.min > o.max:
+		return usage("--min is %d, but the pool has at most %d workers (--max)", o.min, o.max)
+	case o.max > maxPoolWorkers:
+		return usage("--max: a pool has at most %d workers", maxPoolWorkers)
+	case hasPoolLabel:
+		return usage("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
+	}
+	unused, when := clientFlags, "without"
+	if o.joins() {
+		unused, when = upCoordinatorFlags, "with"
+	}
+	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
+		return usage("--%s has no effect %s --server: leave it out", unused[i], when)
+	}
+	return cmp.Or(o.checkPublic(), o.makePathsAbsolute())
+}
+
+// connectRule roughly checks the syntax of --allow-connect; the workers do the full check. Paths must be absolute,
+// because the workers start in another folder or on another machine.
+var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|read=true|tls=false))*$`)
+
+// checkPublic returns an error if the options contain credentials. The options end up in Kubernetes manifests and
+// on command lines, where others can read them.
+func (o *upOptions) checkPublic() error {
+	for _, root := range o.worker.DataRoots {
+		if _, _, err := bucket.ParseSettings(strings.TrimSuffix(root, ":ro")); err != nil {
+			return usage("--data-root %s: %w", location.Redacted(root), err)
+		}
+	}
+	if _, _, err := bucket.ParseSettings(o.coordinator.config.Store); err != nil {
+		return usage("--store: %w", err)
+	}
+	for _, rule := range o.worker.AllowConnect {
+		if !connectRule.MatchString(rule) {
+			return usage("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment; " +
+				"after ?, give cert, key and ca as absolute paths on the workers")
+		}
+	}
+	return nil
+}
+
+// makePathsAbsolute makes the paths in the workers' settings absolute, because the workers start in another
+// folder.
+func (o *upOptions) makePathsAbsolute() (err error) {
+	absolute := func(given string) string {
+		path := strings.TrimSuffix(given, ":ro")
+		if path == "" {
+			return given
+		}
+		resolved, failure := location.Abs(path)
+		err = cmp.Or(err, failure)
+		return resolved + given[len(path):]
+	}
+	w := o.worker
+	w.TempDir, w.Programs.Cache = absolute(w.TempDir), absolute(w.Programs.Cache)
+	for _, paths := range [][]string{w.DataRoots, w.Programs.Read} {
+		for i, path := range paths {
+			paths[i] = absolute(path)
+		}
+	}
+	for name, path := range w.PythonEnvs {
+		// Leave a name without a slash unchanged, because the worker may find it on its PATH.
+		if strings.HasPrefix(path, ".") || strings.Contains(path, "/") {
+			w.PythonEnvs[name] = absolute(path)
+		}
+	}
+	return err
+}
+
+// owner returns the user name that the current user gets in a cluster that `up` starts.
+func (o *upOptions) owner() string {
+	return cmp.Or(o.worker.Owner, strings.ReplaceAll(loginName(), `\`, "-"), "owner")
+}
+
+// trust lets the cluster's owner run any program, unless --allow-command lists the allowed programs. Only the
+// owner gets this right: the workers check which user submitted each job.
+func (o *upOptions) trust(owner string) {
+	if w := o.worker; len(w.AllowCommands) == 0 {
+		w.Owner = cmp.Or(w.Owner, owner)
+	}
+}
+
+// args returns the named flags as arguments for another process. It omits flags that have their default values.
+func (o *upOptions) args(names ...[]string) (args []string) {
+	groupOf(o.cmd, slices.Concat(names...)).VisitAll(func(f *pflag.Flag) {
+		if value := f.Value.String(); value != f.DefValue {
+			args = append(args, "--"+f.Name+"="+value)
+		}
+	})
+	return args
+}
+
+// workerArgs returns the workers' settings as command-line arguments. The arguments also tell the workers to read
+// no config file. A config file could give jobs more access than `up` has told the user about.
+func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
+
+func (o *upOptions) poolConfig(id string) pool.Config {
+	kind := &pb.WorkerKind{Labels: map[string]string{protocol.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
+	maps.Copy(kind.Labels, o.worker.Labels)
+	switch devices := o.worker.GPUDevices; devices {
+	case "", "all": // the number of GPUs is unknown until the first worker reports it
+	case "none":
+		kind.Gpus = new(uint32(0))
+	default:
+		kind.Gpus = new(uint32(strings.Count(devices, ",") + 1))
+	}
+	return pool.Config{
+		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
+		Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
+	}
+}

@@ -1,0 +1,12 @@
+// Package client has no code of its own. Its subpackages are what a user runs: they start, follow and show jobs, and
+// start the processes of a cluster. They may import every other layer.
+//
+//	cli       commands and flags
+//	web       the web page
+//	view      texts about jobs and workers, such as the columns of `list`
+//	runner    starts a job, follows it, and emits events
+//	record    past runs: their stores, keys, locks and expiry
+//	embedded  a coordinator and a worker in this process
+//	origin    the user's files, for the hosts of `run --ssh`
+//	pool      starts workers by ssh, Slurm, Kubernetes or a script
+package client

@@ -1,0 +1,210 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/client/pool/ssh"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	originpb "github.com/millrace/millrace/internal/gen/originv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/bucket"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// content is large enough to need several chunks.
+var content = strings.Repeat("0123456789", chunkBytes/4)
+
+// connect starts an origin whose job reads *.txt in a new folder, and returns a host's client for it.
+func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
+	dir = t.TempDir()
+	for _, name := range []string{"a.txt", ".hidden.txt", "secret"} {
+		must(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
+	}
+	scope, err := source.ScopeOf(&pb.Source{Folder: dir, Files: []string{"*.txt"}})
+	must(t, err)
+	coord, err := coordinator.New(coordinator.Config{})
+	must(t, err)
+	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
+	s := newServer(Config{
+		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
+	}, coord, store.NewMemory())
+	listener := bufconn.Listen(1 << 20)
+	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
+	conn, err = grpc.NewClient("passthrough:///origin", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+	must(t, err)
+	t.Cleanup(func() { conn.Close(); s.grpc.Stop() })
+	c, err = Connect(t.Context(), conn, t.TempDir())
+	must(t, err)
+	return c, conn, dir
+}
+
+func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
+	c, _, dir := connect(t)
+	read := func(file bucket.Object) ([]byte, error) {
+		from, err := c.Read(t.Context(), file, 3, file.Size)
+		must(t, err)
+		defer from.Close()
+		return io.ReadAll(from)
+	}
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	if got, err := read(file); err != nil || string(got) != content[3:] {
+		t.Errorf("read %d bytes: %v", len(got), err)
+	}
+	must(t, os.Truncate(file.Key, 5))
+	if _, err := read(file); !errors.Is(err, bucket.ErrChanged) {
+		t.Errorf("a changed file: %v", err)
+	}
+	for _, name := range []string{"secret", ".hidden.txt", "a.txt/../secret", "missing"} {
+		_, unseen := c.Stat(t.Context(), dir+"/"+name)
+		if _, err := read(bucket.Object{Key: dir + "/" + name}); !errors.Is(err, bucket.ErrRefused) || !errors.Is(unseen, bucket.ErrRefused) {
+			t.Errorf("%s: %v, %v", name, err, unseen)
+		}
+	}
+}
+
+func TestHostWritesOnlyIntoStaging(t *testing.T) {
+	c, _, dir := connect(t)
+	job := &workpb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
+	marker, err := sink.In(nil, job).Mark(t.Context())
+	must(t, err)
+	stage := func(job, marker, name string) error {
+		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name}, false)
+		must(t, err)
+		_, err = io.WriteString(to, content)
+		return errors.Join(err, to.Close())
+	}
+	must(t, stage("j-1", marker, "ab-1-2"))
+	if got, err := os.ReadFile(dir + "/_millrace-j-1/ab-1-2"); string(got) != content {
+		t.Errorf("staged %d bytes: %v", len(got), err)
+	}
+	for _, bad := range [][3]string{{"j-1", "", "ab-1-2"}, {"j-1", marker, "../secret"}, {"j-1", marker, "undo"}, {"x/../_millrace-j-1", marker, "ab-1-2"}} {
+		if err := stage(bad[0], bad[1], bad[2]); !errors.Is(err, bucket.ErrRefused) {
+			t.Errorf("%q: %v", bad, err)
+		}
+	}
+}
+
+func TestHostCantMakeTheOriginWork(t *testing.T) {
+	_, conn, _ := connect(t)
+	if _, err := pb.NewJobServiceClient(conn).SubmitJob(t.Context(), &pb.SubmitJobRequest{}); status.Code(err) != codes.Unimplemented {
+		t.Errorf("submit: %v", err)
+	}
+	for _, request := range []*workpb.SessionRequest{
+		{Attach: &workpb.Attach{Worker: "embedded"}},
+		{Attach: &workpb.Attach{Worker: "bufconn"}, Outcomes: []*workpb.Outcome{{Plan: &workpb.Plan{}}}},
+	} {
+		session, err := workpb.NewWorkerServiceClient(conn).Session(t.Context())
+		must(t, err)
+		must(t, session.Send(request))
+		if _, err := session.Recv(); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%v: %v", request, err)
+		}
+	}
+}
+
+func TestHostNeedsALeaseForTheStore(t *testing.T) {
+	_, conn, _ := connect(t)
+	_, err := workpb.NewStoreServiceClient(conn).DeleteObject(t.Context(), &workpb.DeleteObjectRequest{Name: "jobs/1/files/list"})
+	if status.Code(err) != codes.PermissionDenied {
+		t.Errorf("delete the planner's list of files: %v", err)
+	}
+}
+
+func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
+	c, _, dir := connect(t)
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	borrow := func() func() {
+		_, release, err := c.Borrow(t.Context(), file, "a.txt")
+		must(t, err)
+		return release
+	}
+	first, second := borrow(), borrow()
+	if first(); versionOf(c.Path(file.Key)) == nil || c.findWritten() != "" {
+		t.Error("a copy in use is gone, or counts as written")
+	}
+	if second(); versionOf(c.Path(file.Key)) != nil {
+		t.Error("an unused copy stays")
+	}
+	release := borrow()
+	must(t, os.Truncate(c.Path(file.Key), 5))
+	release()
+	if must(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
+		t.Error("a program's change is lost")
+	}
+}
+
+func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
+	c, _, dir := connect(t)
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	must(t, c.hold(t.Context(), fileOf(file))) // keep a copy on the host, as for a file from --upload-file
+	temp := filepath.Dir(c.keepAs)
+	for path, days := range map[string]int{
+		c.Path(dir + "/out/written"): 0, c.Path(dir + "/__pycache__/a.pyc"): 0,
+		temp + "/" + keptPrefix + "old/file": keptDays + 1, temp + "/" + keptPrefix + "new/file": keptDays - 1, temp + "/other/file": 99,
+	} {
+		must(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		must(t, os.WriteFile(path, nil, 0o600))
+		must(t, os.Chtimes(filepath.Dir(path), time.Time{}, time.Now().AddDate(0, 0, -days)))
+	}
+	must(t, c.KeepWritten())
+	for path, want := range map[string]bool{
+		c.keepAs + dir + "/out/written": true, c.keepAs + dir + "/a.txt": false, c.keepAs + dir + "/__pycache__": false,
+		temp + "/" + keptPrefix + "old": false, temp + "/" + keptPrefix + "new/file": true, temp + "/other/file": true,
+	} {
+		if exists := versionOf(path) != nil; exists != want {
+			t.Errorf("%s exists: %t, want %t", path, exists, want)
+		}
+	}
+}
+
+func TestOriginFindsRecords(t *testing.T) {
+	c, _, dir := connect(t)
+	const first = "1,\"a\n2,b\n\"\n"
+	must(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
+	if start, err := c.FindRecord(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
+		t.Errorf("the second record starts at %d: %v", start, err)
+	}
+	secret, changed, endless := file, file, csv
+	secret.Key, changed.Size, endless.MaxRecord = dir+"/secret", 5, 1<<40
+	for i, r := range []struct {
+		file    bucket.Object
+		dialect reader.Dialect
+	}{{secret, csv}, {changed, csv}, {file, endless}, {file, reader.Dialect{}}} {
+		if _, err := c.FindRecord(t.Context(), r.file, &r.dialect, 0, 2); err == nil {
+			t.Errorf("request %d is answered", i)
+		}
+	}
+}

@@ -1,0 +1,110 @@
+package record
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// Objects returns the whole store, which also holds the bookmarks. The caller must not close it.
+func (s *Store) Objects() store.Store { return s.objects }
+
+// LockBookmark reserves a job's bookmark for this process. The lock only avoids wasted work. If two jobs reach the
+// same bookmark under different names, both get a lock, but one fails at its commit.
+func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock func(), err error) {
+	if h.Identity.GetBookmark() == 0 {
+		return func() {}, nil
+	}
+	unlock, err = Lock(ctx, s.objects, s.at, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmark()))
+	if !errors.Is(err, ErrLocked) {
+		return unlock, err
+	}
+	busy := s.refuseIfRunning(ctx, func(r *Record) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
+	// The other run may keep no record. In that case busy is nil, and the error can't name that run.
+	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err))
+}
+
+// refuseIfRunning returns an error if a running job uses a certain bookmark. The function uses reports whether a
+// job uses that bookmark.
+func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) error {
+	running, err := s.Running(ctx)
+	if i := slices.IndexFunc(running, uses); i >= 0 {
+		n := note.BookmarkBusy.New("job", running[i].id())
+		return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
+	}
+	return err
+}
+
+// Unfinished returns an earlier, unfinished run that the new incremental job h must finish first. It returns nil
+// if there is none.
+func (s *Store) Unfinished(ctx context.Context, h *recordpb.Header) (newest *Record) {
+	s.eachIncomplete(ctx, h, func(r *Record) {
+		hasWork := r.Job.GetRetriable() && (r.killed || r.Job.GetStats().GetBatchesDone() > 0)
+		if hasWork && r.Committed == nil && jobspec.Continues(r.Identity, h.Identity) {
+			newest = cmp.Or(newest, r)
+		}
+	})
+	return newest
+}
+
+// Bookmarks returns the store's bookmarks.
+func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
+	found, err := bookmark.List(ctx, s.objects)
+	for i, b := range found {
+		all = append(all, b.Public())
+		all[i].Local = true
+	}
+	return all, err
+}
+
+// RemoveBookmark deletes a bookmark, and the run records that were kept for it. It returns ErrNotFound if there is
+// no such bookmark.
+func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
+	state, err := bookmark.Load(ctx, s.objects, id)
+	if err == nil && state.GetId() == "" {
+		return ErrNotFound
+	}
+	if err := s.refuseIfRunning(ctx, func(r *Record) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
+		return err
+	}
+	if err := bookmark.Remove(ctx, s.objects, id); err != nil {
+		return err
+	}
+	for _, job := range state.GetDone().GetKeptJobs() {
+		if r, err := s.Find(ctx, job.GetJobId()); err == nil {
+			_ = r.Remove(ctx) // if this fails, the record expires later
+		}
+	}
+	return nil
+}
+
+// isAwaited reports whether a bookmark may still need this run's record, so that the job's dead letters can be
+// retried.
+func (r *Record) isAwaited(ctx context.Context) bool {
+	if r.AwaitedBy == "" || r.Removed {
+		return false
+	}
+	state, err := bookmark.Load(ctx, r.store.objects, r.AwaitedBy)
+	return err != nil || slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
+}
+
+// leftPendingCommit reports whether the job may have died while it was committing its bookmark. The next run must
+// finish that commit, because readers may already have consumed some of the output files.
+func (r *Record) leftPendingCommit(ctx context.Context) bool {
+	if !r.killed || !r.Identity.GetIncremental() {
+		return false
+	}
+	all, err := bookmark.List(ctx, r.store.objects)
+	return err != nil || slices.ContainsFunc(all, func(b bookmark.Summary) bool { return b.GetPending().GetJobId() == r.id() })
+}

@@ -1,0 +1,320 @@
+// Package record remembers the runs of this machine's user, in the state folder or in --store. It decides where a
+// record is stored, which process may change it, when a retry is stale, and how long each part is kept. Package
+// runner runs the jobs.
+//
+//	runs/ID/log/, jobs/            a coordinator's store with one job
+//	runs/ID/detail                 the job's last JobDetail
+//	runs/index/headers/ID.N        a Header; N alternates, because an object can't be replaced
+//	runs/index/locks/ID.…          the lock of the process that runs or changes the job
+//	runs/index/locks/HASH.…        the lock of the process that uses a bookmark
+//	runs/index/keys/HASH           the ID of the job that has this key
+//	runs/index/outputs/HASH/ID     an incomplete job that writes to this output
+//	runs/index/pruned              rewritten at each pruning, to record the time
+//	bookmarks/                     see package bookmark
+//
+// A run looks up every object that it needs by name, so its cost doesn't depend on the number of records.
+package record
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"iter"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/base/location"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	"github.com/millrace/millrace/internal/storage/bookmark"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/open"
+	framing "github.com/millrace/millrace/internal/storage/store/output"
+)
+
+const (
+	// IndexPrefix is the prefix of the objects that index the runs, such as headers, locks and keys.
+	IndexPrefix  = store.RunsPrefix + "index/"
+	lockPrefix   = IndexPrefix + "locks/"
+	headerPrefix = IndexPrefix + "headers/"
+	prunedName   = IndexPrefix + "pruned"
+)
+
+func keyName(key string) string {
+	return fmt.Sprintf("%skeys/%x", IndexPrefix, sha256.Sum256([]byte(key)))
+}
+func outputPrefix(h *recordpb.Header) string {
+	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
+}
+
+// outputOf returns the hash under which an incomplete job is indexed, so that later jobs can find it. It returns 0
+// if the job isn't indexed. The hash normally identifies the job's bookmark, or else its output. A job that writes
+// to a folder is always indexed by that output, because its uncommitted files can block other jobs there.
+func outputOf(h *recordpb.Header) uint64 {
+	if h.Folder != "" {
+		return h.Identity.GetOutput()
+	}
+	return cmp.Or(h.Identity.GetBookmark(), h.Identity.GetOutput())
+}
+
+// ErrNotFound means that a store has no such record.
+var ErrNotFound = errors.New("no such run")
+
+// Store holds the records of runs.
+type Store struct {
+	objects store.Store
+	at      string // an absolute path, or a URL
+	isHome  bool   // the store is the user's state folder
+}
+
+// Open opens the store at a path or URL. An empty string selects the state folder. Open creates the folder if it
+// is missing. Writes to the state folder aren't synced, so they survive a crash of the process, but not of the
+// machine.
+func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, at != "") }
+
+// OpenSynced is Open with writes that survive a crash of the machine.
+func OpenSynced(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, true) }
+
+// Existing is like OpenSynced, but returns an error that wraps fs.ErrNotExist if the folder has never had a record
+// or a bookmark.
+func Existing(ctx context.Context, at string) (_ *Store, err error) {
+	folder := at
+	if at == "" {
+		if folder, err = store.StateFolder(); err != nil {
+			return nil, err
+		}
+	}
+	if !location.IsURL(at) {
+		_, noBookmarks := os.Stat(filepath.Join(folder, bookmark.Root))
+		if _, err := os.Stat(filepath.Join(folder, IndexPrefix)); err != nil && noBookmarks != nil {
+			return nil, err
+		}
+	}
+	s, err := OpenSynced(ctx, at)
+	if at != "" || !errors.Is(err, syscall.EROFS) {
+		return s, err
+	}
+	objects, err := store.ViewFolder(folder)
+	if err != nil {
+		return nil, err
+	}
+	return &Store{objects: objects, at: folder, isHome: true}, nil
+}
+
+func openStore(ctx context.Context, at string, synced bool) (s *Store, err error) {
+	if s = (&Store{at: at, isHome: at == ""}); s.isHome {
+		s.at, err = store.MakeStateFolder()
+	} else if !location.IsURL(at) {
+		s.at, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory
+	}
+	switch {
+	case err != nil:
+	case synced:
+		s.objects, err = open.Store(ctx, s.at)
+	default:
+		s.objects, err = store.OpenScratch(s.at)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// Close closes the store. Its records can't be used afterwards.
+func (s *Store) Close() error { return s.objects.Close() }
+
+// Spare returns how many more bytes the store can take.
+func (s *Store) Spare() int64 { return store.Spare(s.objects) }
+
+// Find returns the record with an ID, or ErrNotFound.
+func (s *Store) Find(ctx context.Context, id string) (*Record, error) {
+	r, err := s.read(ctx, id)
+	if err == nil {
+		err = r.refresh(ctx)
+	}
+	if err != nil {
+		return nil, err
+	} else if r.IsGone() {
+		return nil, ErrNotFound
+	}
+	return r, nil
+}
+
+// OfKey returns the record of the job with the given key, or ErrNotFound. The record may have been removed or
+// expired: see IsGone.
+func (s *Store) OfKey(ctx context.Context, key string) (*Record, error) {
+	id, err := framing.ReadSingle(ctx, s.objects, keyName(key), framing.MaxFrame)
+	if errors.Is(err, store.ErrMissing) {
+		return nil, ErrNotFound
+	} else if err != nil {
+		return nil, err
+	}
+	r, err := s.read(ctx, string(id))
+	if errors.Is(err, ErrNotFound) {
+		err = &store.Damage{Object: keyName(key), Problem: "the header of its job is gone"}
+	}
+	return r, err
+}
+
+// All yields the records, most recently written first. It skips damaged records.
+func (s *Store) All(ctx context.Context) iter.Seq2[*Record, error] {
+	return s.since(ctx, headerPrefix, time.Time{})
+}
+
+// Running returns the records of the jobs that run now.
+func (s *Store) Running(ctx context.Context) (running []*Record, _ error) {
+	for r, err := range s.since(ctx, lockPrefix, time.Time{}) {
+		if err != nil {
+			return nil, err
+		} else if r.runs() {
+			running = append(running, r)
+		}
+	}
+	return running, nil
+}
+
+// Newest returns the record of the job that was started last in a working directory, or ErrNotFound.
+func (s *Store) Newest(ctx context.Context, workDir string) (newest *Record, _ error) {
+	entries, err := s.entries(ctx, headerPrefix)
+	if err != nil {
+		return nil, err
+	}
+	for _, entry := range entries {
+		if newest != nil && entry.Changed.Add(maxSkew).Before(newest.submitted()) {
+			break
+		}
+		r, err := s.Find(ctx, entry.Name)
+		if isUnusable(err) {
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		if r.RanIn(workDir) && (newest == nil || r.submitted().After(newest.submitted())) {
+			newest = r
+		}
+	}
+	if newest == nil {
+		return nil, ErrNotFound
+	}
+	return newest, nil
+}
+
+// Put writes or replaces a record that has only a header.
+func (s *Store) Put(ctx context.Context, h *recordpb.Header) error {
+	if !isID(h.GetJob().GetId()) {
+		return fmt.Errorf("%q is not the ID of a job", h.GetJob().GetId())
+	}
+	r := &Record{Header: h, store: s}
+	if old, err := s.read(ctx, r.id()); err == nil {
+		r.slot = old.slot
+	}
+	defer s.pruneIfDue(ctx, 0)
+	return r.Save(ctx)
+}
+
+// maxSkew is how far a store's clock may be behind this machine's.
+const maxSkew = 15 * time.Minute
+
+// since yields the record for each index entry under prefix, most recently written first. It may skip entries that
+// were written before the time oldest.
+func (s *Store) since(ctx context.Context, prefix string, oldest time.Time) iter.Seq2[*Record, error] {
+	return func(yield func(*Record, error) bool) {
+		entries, err := s.entries(ctx, prefix)
+		if err != nil {
+			yield(nil, err)
+		}
+		for _, entry := range entries {
+			if entry.Changed.Add(maxSkew).Before(oldest) {
+				return
+			}
+			r, err := s.Find(ctx, entry.Name)
+			if !isUnusable(err) && !yield(r, err) {
+				return
+			}
+		}
+	}
+}
+
+func isUnusable(err error) bool {
+	return errors.Is(err, ErrNotFound) || errors.Is(err, store.ErrDamaged)
+}
+
+// entries lists a folder of the index, most recently written first. It reduces each entry's name to the job ID,
+// and removes duplicates.
+func (s *Store) entries(ctx context.Context, prefix string) (entries []store.Object, _ error) {
+	for o, err := range s.objects.List(ctx, prefix, "") {
+		if err != nil {
+			return nil, err
+		}
+		o.Name, _, _ = strings.Cut(path.Base(o.Name), ".")
+		entries = append(entries, o)
+	}
+	entries = slices.CompactFunc(entries, func(a, b store.Object) bool { return a.Name == b.Name })
+	slices.SortFunc(entries, func(a, b store.Object) int { return b.Changed.Compare(a.Changed) })
+	return entries, nil
+}
+
+// isID reports whether a text has the form of a job's ID. No other name in a store's runs/ has that form.
+func isID(id string) bool {
+	log, number, _ := strings.Cut(id, "-")
+	return number != "" && strings.Trim(number, "0123456789") == "" && !strings.ContainsAny(log, "./") && len(id) < 100 && store.CheckName(log) == nil
+}
+
+func headerName(id string, slot int) string { return fmt.Sprint(headerPrefix, id, ".", slot) }
+
+// read returns a record as it is stored. The header is under one of two names, ID.0 or ID.1. Both exist only
+// during a Save, and either one is valid then.
+func (s *Store) read(ctx context.Context, id string) (*Record, error) {
+	if !isID(id) {
+		return nil, ErrNotFound
+	}
+	var damage error
+	// Try slot 0 again at the end, because a Save may move the header from slot 1 to slot 0 between the first two
+	// reads.
+	for _, slot := range []int{0, 1, 0} {
+		r := &Record{Header: &recordpb.Header{}, store: s, slot: slot}
+		switch err := s.get(ctx, headerName(id, slot), r.Header); {
+		case err == nil && r.id() == id:
+			return r, nil
+		case errors.Is(err, store.ErrDamaged):
+			damage = err
+		case err != nil && !errors.Is(err, store.ErrMissing):
+			return nil, err
+		}
+	}
+	return nil, cmp.Or(damage, ErrNotFound)
+}
+
+func (s *Store) get(ctx context.Context, name string, m proto.Message) error {
+	content, err := framing.ReadSingle(ctx, s.objects, name, framing.MaxFrame)
+	if err != nil {
+		return err
+	}
+	return proto.Unmarshal(content, m)
+}
+
+func (s *Store) create(ctx context.Context, name string, content []byte) error {
+	return s.objects.Create(ctx, name, bytes.NewReader(framing.Single(content)))
+}
+
+// replace writes an object that may already exist. It deletes the old object first, so the name is briefly
+// missing.
+func (s *Store) replace(ctx context.Context, name string, m proto.Message) error {
+	content, err := proto.Marshal(m)
+	if err == nil {
+		err = s.create(ctx, name, content)
+	}
+	if errors.Is(err, store.ErrExists) {
+		err = cmp.Or(s.objects.Delete(ctx, name), s.create(ctx, name, content))
+	}
+	return err
+}

@@ -1,0 +1,101 @@
+package runner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/origin"
+	"github.com/millrace/millrace/internal/cluster/holder"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+// RunHost is the host's side of `run --ssh`: it runs batches for a job that another machine has started, until ctx
+// ends. The config has the worker's name, resources and connection. RunHost changes the working directory and the
+// environment of the process.
+func RunHost(ctx context.Context, config agent.Config) error {
+	conn, err := config.Dial("")
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return temp.WithIn(config.TempDir, func(folder string) error {
+		if config.TempDir, err = filepath.Abs(folder); err != nil {
+			return err
+		}
+		client, err := origin.Connect(ctx, conn, config.TempDir)
+		if err != nil {
+			return err
+		}
+		if err := checkNeeds(client.Setup.GetSpec(), len(config.GPUs)); err != nil {
+			return err
+		}
+		if err := enterWorkDir(ctx, client); err != nil {
+			return fmt.Errorf("copy the program's files: %w", err)
+		}
+		if config.Exchange, err = hostExchange(config.Exchange.Listen, client.Setup.GetKeys()); err != nil {
+			return err
+		}
+		worker, err := agent.New(hostConfig(ctx, config, client))
+		if err != nil {
+			return err
+		}
+		return errors.Join(worker.Run(ctx), client.KeepWritten())
+	})
+}
+
+// hostExchange returns the network over which the hosts of one run exchange data. It is secured with the keys that
+// the origin has sent.
+func hostExchange(listen string, keys identity.Content) (holder.Network, error) {
+	if len(keys) == 0 {
+		return holder.Network{}, nil
+	}
+	_, keeper, err := identity.OwnInMemory(keys, nil)
+	if err != nil {
+		return holder.Network{}, fmt.Errorf("read the keys for exchanges: %w", err)
+	}
+	return holder.Secured(listen, keeper), nil
+}
+
+// enterWorkDir fetches the programs' files from the origin. It then sets this process's working directory and
+// environment, so that programs find the same files and time zone as on the origin.
+func enterWorkDir(ctx context.Context, client *origin.Client) error {
+	if err := client.FetchPrograms(ctx); err != nil {
+		return err
+	}
+	if folders := slices.Clone(client.Setup.GetPythonPath()); len(folders) > 0 {
+		for i := range folders {
+			folders[i] = client.Path(folders[i])
+		}
+		if err := os.Setenv("PYTHONPATH", strings.Join(append(folders, filepath.SplitList(os.Getenv("PYTHONPATH"))...), ":")); err != nil {
+			return err
+		}
+	}
+	workDir := client.Path(client.Setup.GetWorkDir())
+	return errors.Join(os.Chdir(workDir), os.Setenv("PWD", workDir), os.Setenv("TZ", client.Setup.GetSpec().GetTimeZone()))
+}
+
+// hostConfig configures a host's worker like the worker of a local run, except that it uses the origin's files.
+func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agent.Config {
+	setup, spec := client.Setup, client.Setup.GetSpec()
+	local := Local{Slots: c.Slots, AddSlots: setup.GetAddSlots(), GPUs: c.GPUs}
+	slots, _ := slotsForConcurrency(spec, local)
+	c.Slots, c.Cores = max(slots, slotsForNeeds(spec, local)), c.Slots
+	c.SingleUser, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
+	c.ReadsEdited = setup.GetReadsEdited()
+	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
+	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
+		c.AfterAttempt = func() { client.CheckWritten(ctx) }
+	}
+	return c
+}

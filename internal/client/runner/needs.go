@@ -1,0 +1,52 @@
+package runner
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/needs"
+)
+
+// slotsForNeeds returns the number of slots that a job needs so that each stage gets the cores it asks for, and
+// all GPUs are used.
+func slotsForNeeds(spec *pb.JobSpec, local Local) int {
+	if !local.AddSlots {
+		return local.Slots
+	}
+	cpus, leases, concurrency := 0, 1, 0
+	for _, stage := range jobspec.Stages(spec) {
+		cpus += int(stage.GetCpus()) // add up the cores, because the stages may run together in one lease
+		if stage.GetCpus() > 0 {
+			concurrency = max(concurrency, int(jobspec.LimitsOf(spec, stage).GetConcurrency()))
+		}
+		if share := needs.Share(needs.OfSpec(stage).GetMilliGpus()); share > 0 {
+			leases = max(leases, share.FitsInto(len(local.GPUs)))
+		}
+	}
+	if cpus > 1 {
+		leases = max(leases, concurrency)
+	}
+	return min(max(cpus, 1)*leases, embedded.MaxSlots)
+}
+
+// checkNeeds returns an error if a job needs GPUs or a Python environment that this process lacks.
+func checkNeeds(spec *pb.JobSpec, gpus int) error {
+	for _, stage := range jobspec.Stages(spec) {
+		switch name := stage.GetPythonOptions().GetEnvironment(); {
+		case name != "":
+			return invalid("only workers know the Python environment %s: use millrace submit, or name a Python with --python-interpreter", name)
+		case stage.GetGpus() > 0 && gpus == 0:
+			return invalid("the job needs a GPU (--gpus %v), and none was found in CUDA_VISIBLE_DEVICES or /dev: use --gpus 0, or name the devices with --gpu-devices", stage.GetGpus())
+		case stage.GetGpus() > float64(gpus):
+			return invalid("each process needs %v GPUs, and this machine has %d: lower --gpus, or name the devices with --gpu-devices", stage.GetGpus(), gpus)
+		}
+	}
+	return nil
+}
+
+// dropStageLabels removes the labels of a job's stages, because a local run has no choice of workers.
+func dropStageLabels(spec *pb.JobSpec) {
+	for _, stage := range jobspec.Stages(spec) {
+		stage.Labels = nil
+	}
+}

@@ -1,0 +1,248 @@
+package output
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Values of Writer.Format.
+const (
+	CSV     = "csv"
+	JSON    = "json"
+	Parquet = "parquet"
+	// Table is an aligned text table for people to read. The client draws it from the job's Arrow
+	// records.
+	Table = "table"
+)
+
+// Formats lists all values of Writer.Format.
+func Formats() []string { return append(formats.Names(formats.Writable), Table) }
+
+// FolderFormats lists the additional formats that Prepare accepts for a folder, such as csv.gz.
+func FolderFormats() (names []string) {
+	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
+		names = append(names, name+".gz", name+".zst")
+	}
+	return append(append(names, formats.Names(formats.Lake)...), formats.Of(pb.Format_FORMAT_FILES).Name())
+}
+
+// HoldsMetadata reports whether the writer's format can hold metadata beside the records.
+func (w *Writer) HoldsMetadata() bool { return formats.Of(parseFormat(w.Format)).Metadata }
+
+// parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
+// name.
+func parseFormat(name string) pb.Format {
+	number, _ := jobspec.ParseEnum(pb.Format(0).Descriptor(), name)
+	return pb.Format(number)
+}
+
+// Prepare chooses w.Format for a new job, and records in spec which format the job must produce. Call it
+// before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
+// that function returns records or text.
+func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
+	if err := w.takeCompression(spec.GetSink().GetFiles()); err != nil {
+		return err
+	}
+	if spec.GetSink().GetPostgres() != nil {
+		if w.Format != "" {
+			return rpc.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
+		}
+		return nil
+	}
+	if formats.Lake(formats.Of(parseFormat(w.Format))) && spec.GetSink().GetFiles() == nil {
+		return rpc.Errorf(api.Invalid, "--output-format %s writes a table: name it, as in -o FOLDER/ for Delta or -o iceberg://HOST/NAMESPACE/TABLE", w.Format)
+	}
+	if !jobspec.GoesToClient(spec.GetSink()) {
+		return w.prepareSink(spec)
+	}
+	stages := jobspec.Stages(spec)
+	last := stages[len(stages)-1]
+	records := makesRecords(last, functions)
+	switch {
+	case w.file == nil:
+	case records:
+		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_ARROW))
+	case last.GetColumns() != "":
+		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_CSV))
+	case w.leavesFormatToJob(spec, last):
+		spec.Sink = cmp.Or(spec.Sink, &pb.Sink{})
+		spec.Sink.Extension = w.file.extension()
+	default:
+		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
+	}
+	w.Format = cmp.Or(w.Format, jobspec.ShortName(spec.GetSink().GetFormat()))
+	if w.parquet = spec.GetSink().GetParquet(); w.parquet != nil && w.Format != Parquet {
+		return rpc.Errorf(api.Invalid, "%s", jobspec.NotParquet)
+	}
+	if spec.GetFollow() != nil {
+		return w.prepareStream(spec, last, records)
+	}
+	declaredCSV := programWrites(last, pb.Format_FORMAT_CSV) && last.GetColumns() != ""
+	switch {
+	case w.Format != "":
+	case w.terminal != nil && (records || declaredCSV):
+		w.Format = Table
+	case records:
+		w.Format = CSV
+	default:
+		return nil // no format is needed: the last stage's output is copied unchanged
+	}
+	SetJobFormat(spec, w.formatToProduce(last))
+	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
+		// The job doesn't write Parquet itself. The client applies the Parquet options when it encodes the file.
+		spec.Sink.Parquet = nil
+	}
+	return nil
+}
+
+// leavesFormatToJob reports whether the job, rather than the client, should choose how to produce the output
+// format. That is the case if the last stage is a program, and only the output file's extension asks for CSV or
+// JSON. The program may already print that format.
+func (w *Writer) leavesFormatToJob(spec *pb.JobSpec, last *pb.Stage) bool {
+	isChosen := w.Format != "" || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
+	return last.GetCommand() != "" && !isChosen && formats.Of(source.FormatCalled(w.file.path)).Types == formats.Guessed
+}
+
+// takeCompression removes the compression suffix from w.Format, such as .gz from csv.gz. It sets that compression
+// in the given file sink, which may be nil.
+func (w *Writer) takeCompression(files *pb.FileSink) error {
+	compression, plain := jobspec.CompressionOf(w.Format)
+	name := files.GetName()
+	if w.file != nil {
+		name = w.file.path
+	}
+	switch named, _ := jobspec.CompressionOf(name); {
+	case plain == w.Format, named == compression:
+	case files == nil || name != "":
+		return rpc.Errorf(api.Invalid, "--output-format %s is for a folder of numbered files, such as -o out/: for other files, end the name in .%[1]s", w.Format)
+	case cmp.Or(files.GetCompression(), compression) != compression:
+		return rpc.Errorf(api.Invalid, "--output-format %s and --compression differ: keep one", w.Format)
+	default:
+		files.Compression = compression
+	}
+	w.Format = plain
+	return nil
+}
+
+// prepareSink is Prepare for a job whose workers write the output. It copies w.Format into
+// spec.
+func (w *Writer) prepareSink(spec *pb.JobSpec) error {
+	if w.Format == Table {
+		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(formats.Names(formats.Writable), ", "))
+	}
+	if w.Format != "" {
+		SetJobFormat(spec, parseFormat(w.Format))
+	}
+	return nil
+}
+
+// prepareStream is Prepare for a streaming job. A stream needs a format that can be written record by
+// record. The parameter records says whether the last stage produces records with columns.
+func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) error {
+	switch {
+	case w.Format != "":
+	// Without declared columns, keep JSON, because a CSV header would need the columns in advance.
+	case programWrites(last, pb.Format_FORMAT_JSON) && last.GetColumns() == "":
+		w.Format = JSON
+	case records || programWrites(last, pb.Format_FORMAT_CSV):
+		w.Format = CSV
+	case programWrites(last, pb.Format_FORMAT_JSON):
+		w.Format = JSON
+	}
+	if w.Format == Table || formats.Of(parseFormat(w.Format)).Binary() {
+		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream prints records as they come: use %s, or write files with -o FOLDER/", w.Format, formats.Names(formats.Text).Or())
+	}
+	SetJobFormat(spec, parseFormat(w.Format))
+	return nil
+}
+
+// SetJobFormat sets the format of a job's result in its spec.
+func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
+	if spec.Sink == nil {
+		spec.Sink = &pb.Sink{}
+	}
+	spec.Sink.Format = format
+}
+
+// formatToProduce returns the format in which the job must deliver its result. That format is Arrow if
+// the client has to encode the records itself.
+func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
+	// The client writes the CSV if the columns aren't known in advance, or if the dialect isn't the
+	// default. Workers can't handle these two cases.
+	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || last.GetPython() != ""
+	clientCSV := w.Format == CSV && (unknownColumns || w.file.options().Delimiter != 0 || w.CSV != Dialect{})
+	if w.Format == Table || !formats.Of(parseFormat(w.Format)).Piped || clientCSV {
+		return pb.Format_FORMAT_ARROW
+	}
+	return parseFormat(w.Format)
+}
+
+// formatOfResult returns the format in which to write a result, given the format that the job has
+// produced. An empty format means that the bytes are copied unchanged. It returns an error if the result
+// can't be converted to the requested format.
+func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
+	format := w.Format
+	if w.file != nil && format == "" {
+		format = w.file.formatFor(produced)
+	}
+	isCSV := produced == pb.Format_FORMAT_CSV
+	switch {
+	case produced == pb.Format_FORMAT_ARROW:
+		return cmp.Or(format, w.defaultRecordFormat()), nil
+	case isCSV && w.file.options().Delimiter != 0:
+		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
+	// A table needs Arrow records, so a CSV result stays CSV.
+	case isCSV && (format == "" || format == Table):
+		return CSV, nil
+	case format != "" && format != jobspec.ShortName(produced):
+		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
+			cmp.Or(jobspec.ShortName(produced), "bytes"), format)
+	}
+	return format, nil
+}
+
+func (w *Writer) defaultRecordFormat() string {
+	if w.terminal != nil {
+		return Table
+	}
+	return CSV
+}
+
+// makesRecords reports whether a stage produces records with columns rather than text.
+func makesRecords(stage *pb.Stage, functions *function.Registry) bool {
+	switch p := stage.GetProcessor().(type) {
+	case *pb.Stage_Sql, *pb.Stage_Python:
+		return true
+	case *pb.Stage_Command:
+		return programWrites(stage, pb.Format_FORMAT_ARROW)
+	case *pb.Stage_Function:
+		info, ok := functions.Lookup(p.Function)
+		return ok && len(info.Columns) > 0
+	}
+	return false
+}
+
+// programWrites reports whether a stage is a program or a Python function whose output has the
+// given format.
+func programWrites(stage *pb.Stage, format pb.Format) bool {
+	switch {
+	case stage.GetPython() != "" && stage.GetPythonOptions().GetBatches():
+		return format == pb.Format_FORMAT_ARROW
+	case stage.GetPython() != "":
+		return format == pb.Format_FORMAT_JSON
+	case stage.GetCommand() == "":
+		return false
+	case stage.GetCommandOptions().GetWarm():
+		return format == pb.Format_FORMAT_ARROW
+	}
+	return format == stage.GetCommandOptions().GetOutputFormat()
+}

@@ -1,0 +1,133 @@
+// Package output writes a job's result to a single file or to an io.Writer, such as standard output. It
+// decides the format of the output, and the format that the job must produce. The caller decides when the
+// result is read.
+package output
+
+import (
+	"io"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/note"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+)
+
+// Terminal describes the terminal that a result is written to.
+type Terminal struct {
+	// Width is the terminal's width in characters.
+	Width int
+	// Untrusted reports whether control characters in a job's result must be replaced, so that the
+	// result can't send commands to the terminal. Untrusted may be nil.
+	Untrusted func(*pb.Job) bool
+}
+
+// Writer is the destination of a result. It keeps the first write error, so that a failed write
+// can be distinguished from a failed read.
+type Writer struct {
+	// Format is the output format, one of the values that Formats returns. If it is empty, the writer
+	// chooses a format.
+	Format string
+	// CSV is the dialect in which records are written as CSV.
+	CSV Dialect
+
+	to       io.Writer
+	terminal *Terminal          // nil unless the output goes to a terminal
+	file     *file              // the output file of a Writer from Create; otherwise nil
+	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
+	notes    []*pb.Note         // notes about columns that the output format changes
+	filter   bool               // Write replaces control characters with question marks
+	// showsAll means that a table is printed in full instead of being cut to fit the terminal. An incremental job
+	// needs this, because no later run prints the same rows.
+	showsAll bool
+	preview  *Preview // may be nil
+	err      error
+}
+
+// Dialect says how CSV is written.
+type Dialect struct {
+	// Delimiter separates the fields. If it is 0, the file's name determines the delimiter.
+	Delimiter byte
+	NoHeader  bool
+}
+
+// New returns a Writer that writes to an io.Writer, such as standard output. Pass a nil terminal if the
+// destination is a pipe or a file.
+func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
+
+// Describe returns the settings that Prepare has chosen, so that a later run can write the result in the same way.
+// See Restore.
+func (w *Writer) Describe() *recordpb.Output {
+	o := &recordpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
+	if w.file != nil {
+		o.File = w.file.path
+	}
+	// Don't save the table format, because the later run may not write to a terminal.
+	if w.Format == Table && w.terminal != nil {
+		o.Format = ""
+	}
+	return o
+}
+
+// Restore applies the settings that Describe has returned. Call it instead of Prepare.
+func (w *Writer) Restore(o *recordpb.Output) {
+	w.Format, w.CSV, w.parquet = o.GetFormat(), Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}, o.GetParquet()
+}
+
+// Guard tells the Writer which job's data it will write next. If the output is a terminal and Terminal.Untrusted
+// returns true for the job, Write replaces control characters with question marks.
+func (w *Writer) Guard(job *pb.Job) {
+	w.filter = w.terminal != nil && w.terminal.Untrusted != nil && w.terminal.Untrusted(job)
+}
+
+// Write writes bytes without converting their format. After a write has failed, all later calls return
+// the same error.
+func (w *Writer) Write(p []byte) (n int, err error) {
+	if w.err != nil || len(p) == 0 {
+		return 0, w.err
+	}
+	w.preview.addText(p)
+	if w.filter {
+		_, w.err = io.WriteString(w.to, view.PlainLines(string(p)))
+		return len(p), w.err
+	}
+	n, w.err = w.to.Write(p)
+	return n, w.err
+}
+
+// Err returns the first error that occurred while writing the output, or nil.
+func (w *Writer) Err() error { return w.err }
+
+// Notes returns the notes about columns that had to be changed to fit the output format.
+func (w *Writer) Notes() []*pb.Note { return w.notes }
+
+func (w *Writer) note(n *pb.Note) { w.notes = note.Add(w.notes, n) }
+
+// WriteResult converts a job's result to the writer's format, and writes it.
+func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
+	w.Guard(job)
+	produced := result.Header().GetFormat()
+	format, err := w.formatOfResult(produced)
+	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)
+	// An empty result needs no conversion, so ignore the error. This happens when an incremental job finds no new
+	// input.
+	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) {
+		return nil
+	}
+	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {
+		w.file.addition.header = []byte{}
+	}
+	switch {
+	case err != nil:
+		return err
+	case produced == pb.Format_FORMAT_ARROW:
+		return w.writeArrow(result, format)
+	}
+	_, err = result.WriteTo(w)
+	return err
+}
+
+func isEmpty(r io.Reader) bool {
+	_, err := io.CopyN(io.Discard, r, 1)
+	return err == io.EOF
+}

@@ -1,0 +1,164 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// A receipt is the record that the client saves when it submits a job to a cluster. It is a header with the paths
+// of the job's code and output file. A retry takes local paths only from the receipt, so a coordinator can't make
+// the client read or write other files.
+
+// clusterID matches the job IDs that a coordinator assigns. No receipt is saved under any other ID, because such
+// an ID could name a local run's record, or a path.
+var clusterID = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
+
+// startReceipt saves the receipt of the job that was just submitted.
+func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Upload) {
+	workDir, err := os.Getwd()
+	if err != nil || s.Receipt == nil || r.Explain || !clusterID.MatchString(r.latest.Load().GetId()) {
+		return
+	}
+	h := s.Receipt
+	h.WorkDir, h.Key, h.Modules = workDir, s.Key, pythonFiles(r.spec, workDir)
+	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) && s.Key != "" {
+		h.Output, h.Obstacle = nil, fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
+	}
+	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), StartsOver: r.spec.GetStartOver()}
+	h.Code = sharedScripts(r.spec)
+	temporary := attachments(r.spec)
+	for _, file := range uploads {
+		if file.GetProgram() && !slices.Contains(temporary, file.GetPath()) {
+			h.Programs = append(h.Programs, file)
+		}
+	}
+	r.receipt, h.Job = h, &pb.Job{Id: r.latest.Load().GetId()}
+	if s.Key != "" {
+		keepFirstPaths(ctx, h, r.latest.Load())
+	}
+	r.saveReceipt(ctx, false)
+}
+
+// keepFirstPaths handles a submission that repeats an earlier key. It copies the paths from the job's first
+// receipt into h. The job still refers to its Python stages by those paths, and `millrace retry` looks for the job
+// in the first working directory.
+func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
+	records, err := record.Existing(ctx, "")
+	if err != nil {
+		return
+	}
+	defer records.Close()
+	first, err := records.Find(ctx, job.GetId())
+	if err != nil || first.Key != h.Key || !proto.Equal(first.Job.GetSubmitted(), job.GetSubmitted()) {
+		return
+	}
+	h.Modules = first.Modules
+	// If programs were uploaded, keep the new working directory, because their names are relative to it.
+	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 {
+		return
+	}
+	if h.Output.GetFile() != "" {
+		h.Output.File = absolute(h.WorkDir, h.Output.File)
+	}
+	h.WorkDir = first.WorkDir
+}
+
+// sharedScripts returns the versions of the scripts that commands name by an absolute path. Workers read these
+// scripts directly.
+func sharedScripts(spec *pb.JobSpec) map[string]string {
+	versions := map[string]string{}
+	for _, stage := range jobspec.Stages(spec) {
+		for _, path := range filesOf(stage, pythonPath()).code {
+			if filepath.IsAbs(path) && strings.Contains(stage.GetCommand(), path) {
+				versions[path] = FileVersion(path)
+			}
+		}
+	}
+	return versions
+}
+
+// editedScripts returns the paths of the scripts in a receipt that have changed since the receipt was saved. It
+// also updates their versions in the receipt.
+func editedScripts(h *recordpb.Header) []string {
+	before := maps.Clone(h.GetCode())
+	for path := range before {
+		h.Code[path] = FileVersion(path)
+	}
+	return changedCode(before, h.GetCode())
+}
+
+// saveReceipt updates the job's receipt, if it has one. The parameter succeeded says that the client has
+// followed the job to its end, without an error.
+func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
+	h, job := r.receipt, r.latest.Load()
+	if h == nil {
+		return
+	}
+	h.Job = &pb.Job{Id: h.Job.Id, Title: job.GetTitle(), User: job.GetUser(), Submitted: job.GetSubmitted(), State: job.GetState()}
+	h.Complete = h.Complete || succeeded && job.GetState() == pb.JobState_JOB_STATE_DONE
+	if h.Output != nil && r.Output != nil && r.Output.Saved() != nil {
+		h.Output.Replaces = FileVersion(absolute(h.WorkDir, h.Output.File))
+	}
+	ctx = context.WithoutCancel(ctx)
+	if records, err := record.Open(ctx, ""); err == nil {
+		defer records.Close()
+		// Ignore the error, because submitting must work without a home folder. A later retry reports that the
+		// receipt is missing.
+		_ = records.Put(ctx, h)
+	}
+}
+
+// maxResent is the number of program files up to which a retry request lists all of them. Above that, it lists
+// only the files whose size or time has changed, so that the request stays small.
+const maxResent = 1000
+
+// addCode adds the current versions of the job's code files to a retry request. The receipt h names these files.
+func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
+	request.Modules = map[string]string{}
+	var unreadable error
+	for stage, path := range h.GetModules() {
+		text, err := readModule(path)
+		if unreadable = cmp.Or(unreadable, err); err == nil {
+			request.Modules[stage] = text
+		}
+	}
+	u := newUploadList(h.GetWorkDir())
+	for _, file := range h.GetPrograms() {
+		var err error
+		switch info, statErr := os.Stat(file.GetPath()); {
+		case statErr != nil:
+			unreadable = statErr
+		case info.Size() != file.GetSizeBytes() || info.ModTime().UnixNano() != file.GetModifiedUnixNanos():
+			err = u.addWithImports(file.GetPath())
+		case len(h.GetPrograms()) <= maxResent:
+			err = u.addProgramFile(file.GetPath())
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if unreadable != nil {
+		r.notef("the job keeps its earlier version of a file: %v", unreadable)
+	}
+	for _, file := range u.files {
+		// Clear SameAs, because it is an index into this list, which differs from the job's list.
+		file.SameAs = 0
+	}
+	request.Programs = u.files
+	return nil
+}

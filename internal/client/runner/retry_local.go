@@ -1,0 +1,437 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/client/record"
+	"github.com/millrace/millrace/internal/client/view"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Reopened is a local run that can be continued. To continue it, pass it to Run as Local.Retries.
+type Reopened struct {
+	// Spec is the job with the retry's changes.
+	Spec *pb.JobSpec
+
+	record  *record.Record
+	request *pb.RetryJobRequest
+}
+
+// Reopen prepares the retry of a locked record, or returns an error that says why no retry is possible. It adds
+// the text of any edited Python files to the request in the parameter changes.
+func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest) (*Reopened, error) {
+	spec, err := specToRetry(ctx, rec)
+	if err != nil {
+		return nil, err
+	}
+	changes.Modules = map[string]string{}
+	for _, stage := range jobspec.Stages(spec) {
+		if err := checkWithoutSession(rec, spec, stage); err != nil {
+			return nil, err
+		}
+		if path := rec.Modules[stage.GetPython()]; path != "" {
+			text, err := readModule(path)
+			if err != nil {
+				return nil, invalid("the Python function %s: %v", stage.GetPython(), err)
+			}
+			changes.Modules[stage.GetPython()] = text
+		}
+	}
+	return reopen(rec, spec, changes)
+}
+
+// checkWithoutSession refuses to retry a stage that can only run with the Python session that submitted it. An
+// incremental job with a sink can run without that session, unless its function was too large to embed in the
+// spec.
+func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) error {
+	wayOut := fmt.Sprintf("repeat that call with key=%q", rec.Key)
+	switch {
+	case !isGenerated(stage):
+		return nil
+	case !spec.GetIncremental():
+	case !jobspec.GoesToClient(spec.GetSink()) && jobspec.Directive(stage, "attach") == "":
+		return nil
+	case rec.Committed == nil:
+		wayOut = "repeat that call"
+	default:
+		wayOut = "put its bad records into a new input file, from: millrace dead export " + rec.Job.GetId()
+	}
+	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", rec.Job.GetId(), wayOut)
+}
+
+func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
+	changes.Id, changes.User = rec.Job.GetId(), ""
+	spec, faults := jobspec.Retried(spec, changes)
+	return &Reopened{spec, rec, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
+}
+
+// errNeverBegan means that a run was killed before it submitted its job.
+var errNeverBegan = errors.New("the run was killed before its job began: run its command again")
+
+// specToRetry returns the spec of a record's job, if that job can be continued.
+func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
+	id, wayOut := rec.Job.GetId(), "start a new job"
+	if rec.Key != "" {
+		wayOut += " with another --key"
+	}
+	if rec.Committed != nil && rec.Identity.GetOutput() != 0 {
+		wayOut = "its output lacks only the records that millrace dead export " + id + " saves; run those as a new job"
+	}
+	cannot := func(reason string) error {
+		return rpc.Errorf(api.Conflict, "job %s can't be retried, because %s: %s", id, reason, wayOut)
+	}
+	// Look for running jobs before committed jobs, because a running job may commit between the two checks.
+	running := rec.RunningSuccessor(ctx)
+	switch later, err := rec.Successor(ctx); {
+	case rec.Job.GetFollows() && (!rec.Job.GetRetriable() || rec.Version != protocol.PlanVersion):
+		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one. "+
+			"To process records that it has set aside, add them to its input again: millrace dead export %[1]s prints them", id)
+	case note.RetryCannotAdd.In(rec.Job.GetNotes()) != nil:
+		return nil, refusal(api.Conflict, note.RetryCannotAdd.New())
+	case rec.Complete && recordsSetAside(rec.Job) > 0:
+		return nil, rpc.Errorf(api.Conflict, "the bad records of job %s would fail in the same way again: "+
+			"save them with millrace dead export %[1]s, correct them, and run them as new input", id)
+	case rec.Complete:
+		return nil, rpc.Errorf(api.Conflict, "job %s is complete: there is nothing to try again", id)
+	case err != nil:
+		return nil, err
+	case later != "":
+		return nil, refusal(api.Conflict, note.StaleRetry.New("job", id, "later", later))
+	case running != "":
+		return nil, rpc.Errorf(api.Conflict, "job %s is writing the output of job %s now: let it finish, or cancel it", running, id)
+	case rec.IsGone():
+		return nil, refusal(api.Conflict, note.KeyExpired.New("key", rec.Key, "job", id))
+	case !rec.Job.GetRetriable():
+		return nil, cannot(cmp.Or(rec.Obstacle, "it was killed, and a query survives that only with --key or --store"))
+	case rec.Version != protocol.PlanVersion:
+		return nil, cannot("another version of millrace has planned it")
+	}
+	switch stored, err := rec.Stored(ctx); {
+	case err != nil:
+		return nil, err
+	case stored == nil && rec.Job.GetStats() != nil:
+		return nil, cannot("its log is gone")
+	case stored == nil:
+		return nil, errNeverBegan
+	case stored.Consumed():
+		return nil, cannot(resultNotKept)
+	default:
+		return stored.Spec(ctx)
+	}
+}
+
+func refusal(code api.Code, n *pb.Note) error {
+	return &api.Error{Code: code, Message: n.GetText(), Note: n}
+}
+
+// runReopened continues the job of Local.Retries.
+func (r *run) runReopened(ctx context.Context, local Local) error {
+	c := &recording{run: r, local: local, store: local.Retries.record.Store()}
+	if err := c.adopt(local.Retries); err != nil {
+		return err
+	}
+	unlock, err := c.store.LockBookmark(ctx, c.header)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	return r.runEmbedded(ctx, local, c.runOn)
+}
+
+// adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
+func (c *recording) adopt(o *Reopened) error {
+	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
+	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
+	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir {
+		return nil
+	}
+	if !o.record.RanIn(".") {
+		c.hintf("job %s continues in %s", c.header.Job.GetId(), c.header.WorkDir)
+	}
+	if err := changeDirectory(c.header.WorkDir); err != nil {
+		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
+	}
+	return nil
+}
+
+func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
+
+// findKey looks up the job that has the run's key. If that job is incomplete, this run continues it. If it is
+// complete, findKey returns true, and the run has nothing more to do.
+func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
+	h := c.header
+	if !h.TemporaryKey {
+		h.Input = inputVersion(ctx, c.spec)
+	}
+	old, err := c.store.OfKey(ctx, h.Key)
+	if errors.Is(err, record.ErrNotFound) {
+		return false, nil
+	} else if err != nil {
+		return false, fmt.Errorf("read the job of the key %q: %w", h.Key, err)
+	}
+	if fields := jobspec.Compare(old.Identity, h.Identity); len(fields) > 0 {
+		return false, refusal(api.Invalid, note.KeyTaken.New("key", h.Key, "job", old.Job.GetId(), "fields", strings.Join(fields, ", ")))
+	}
+	if !old.Complete {
+		if err := old.Lock(ctx); err != nil {
+			return false, err
+		}
+		c.record = old
+	}
+	changed := changedCode(old.Code, h.Code)
+	inputChanged := old.Input != "" && h.Input != "" && old.Input != h.Input
+	if inputChanged {
+		changed = append(changed, "the input")
+	}
+	onlyFailed := note.NoRunSucceeded.Caused(old.Job.GetFailure()) && len(c.spec.GetStages()) == 1
+	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0 || onlyFailed
+	switch {
+	case old.Complete:
+		return true, c.repeatResult(ctx, old, changed)
+	case len(changed) > 0 && c.local.IfChanged == Restart:
+		return false, c.restart(ctx, changed)
+	case inputChanged && !plansAgain:
+		c.notef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
+	}
+	if err = c.adoptLike(ctx, old); errors.Is(err, errNeverBegan) {
+		return false, c.erase(ctx)
+	}
+	old.Keep, old.Definitions, old.TemporaryKey = h.Keep, h.Definitions, old.TemporaryKey && h.TemporaryKey
+	return false, err
+}
+
+// adoptLike makes this run continue the job of a locked record, with this run's limits, variables and code.
+func (c *recording) adoptLike(ctx context.Context, old *record.Record) error {
+	spec, err := specToRetry(ctx, old)
+	if err != nil {
+		return err
+	}
+	reopened, err := reopen(old, spec, &pb.RetryJobRequest{Like: jobspec.Changeable(c.spec)})
+	if err != nil {
+		return err
+	}
+	return c.adopt(reopened)
+}
+
+// restart discards the earlier job that has the run's key, so that a new job can start. It refuses if the new job
+// would duplicate the earlier job's output.
+func (c *recording) restart(ctx context.Context, changed []string) error {
+	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
+	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
+		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
+	}
+	c.notef("starting over: %s", haveChanged(changed))
+	return c.erase(ctx)
+}
+
+// erase frees the run's key for a new job.
+func (c *recording) erase(ctx context.Context) error {
+	old := c.record
+	defer old.Unlock()
+	c.record = nil
+	return old.Erase(ctx)
+}
+
+// repeatResult handles a run whose key belongs to a job that is already complete. If the result goes to standard
+// output, it prints the result again.
+func (c *recording) repeatResult(ctx context.Context, old *record.Record, changed []string) error {
+	id := old.Job.GetId()
+	var detail string
+	if len(changed) > 0 {
+		detail = ", although " + haveChanged(changed) + " since: choose another --key to run the job again"
+	}
+	if to := cmp.Or(c.local.OutputFile, c.header.Folder); to != "" && !location.IsURL(to) {
+		if _, err := os.Stat(to); errors.Is(err, os.ErrNotExist) {
+			detail = ", although " + to + " is gone: choose another --key to run the job again"
+		}
+	}
+	c.note(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
+	c.started = time.Now()
+	if c.latest.Store(old.Job); !old.IsGone() {
+		c.summary.Local.Record = id
+	}
+	if !c.printsResult(c.local) {
+		c.summary.WallTime = durationpb.New(0)
+		return nil
+	}
+	if old.IsGone() || !old.HasBatches {
+		return rpc.Errorf(api.Conflict, "the result of job %s was not kept, so it can't be printed again: choose another --key to run the job again", id)
+	}
+	client, disconnect, err := old.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer disconnect()
+	c.client = client
+	return orInterrupted(ctx, c.follow(ctx, ctx))
+}
+
+// goOn continues the job that the embedded cluster has loaded from its log, and waits for the job to end. If the
+// job's result is already complete, goOn only delivers the result.
+func (c *recording) goOn(ctx, calls context.Context) error {
+	c.started = time.Now()
+	job, err := c.client.Get(calls, c.retry.GetId())
+	if err != nil {
+		return err
+	}
+	c.latest.Store(job)
+	// With --retries 0, an interrupted job continues only on an explicit retry. The same command may have been
+	// repeated just because its container was restarted.
+	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) {
+		return refusal(api.Conflict, note.StartedOnce.New("job", job.GetId(), "store", location.Redacted(c.local.Store)))
+	}
+	retry := &pb.RetryJobResponse{Job: job}
+	retriesRecords := job.GetRetriable() && !c.lacksCommit()
+	if api.Ended(job.GetState()) && (retriesRecords || !api.HasResult(job)) {
+		if retry, err = c.client.RetryWith(calls, c.retry); err != nil {
+			return err
+		}
+		c.latest.Store(retry.GetJob())
+	}
+	c.announce(retry)
+	if hasRuns := jobspec.HasRuns(c.spec, jobspec.RunsPerFile) || jobspec.HasRuns(c.spec, jobspec.RunsPerRecord); hasRuns && wasInterrupted(job) {
+		c.hintf("interrupted runs start again; very short runs, and runs for -o FOLDER/, share batches, so the last finished ones may run again too")
+	}
+	defer c.cancelOnInterrupt(ctx, calls)()
+	err = c.follow(ctx, calls)
+	if c.summarizeRetry(retry); retry.GetFolder() != "" {
+		// Leave the output out of the summary, because its totals would include the earlier run's files.
+		if c.summary.Output = nil; err == nil {
+			c.notef("%s", view.RetrySummary(c.summary))
+		}
+	}
+	return err
+}
+
+// wasInterrupted reports whether a job was cancelled, or its process was killed.
+func wasInterrupted(job *pb.Job) bool {
+	return !api.Ended(job.GetState()) || job.GetState() == pb.JobState_JOB_STATE_CANCELLED || note.StartedOnce.Caused(job.GetFailure())
+}
+
+// readsEdited reports whether a continued job reads its unfinished files as they are now. Without --if-changed keep,
+// it does so only if each file is one item, which then has no output yet, and if the user has edited a file since the
+// job ended. An earlier change may be damage by the failed program. An incremental job is excluded, because its
+// bookmark has the old version.
+func (c *recording) readsEdited(ctx context.Context) bool {
+	switch job := c.header.Job; {
+	case c.retry == nil:
+		return false
+	case c.local.IfChanged == Keep:
+		return true
+	case !takesWholeFiles(c.spec), c.spec.GetIncremental(), wasInterrupted(job):
+		return false
+	default:
+		ended := job.GetEnded().AsTime().UnixNano()
+		return slices.ContainsFunc(inputFiles(ctx, c.spec), func(f *workpb.Fragment) bool { return f.GetModifiedUnixNanos() > ended })
+	}
+}
+
+// takesWholeFiles reports whether each file of a job's input is one run of a program, or one record.
+func takesWholeFiles(spec *pb.JobSpec) bool {
+	src := spec.GetSource()
+	isText := func(pattern string) bool { return !formats.IsMedia(location.Ext(pattern)) }
+	switch {
+	case len(src.GetFiles()) == 0:
+		return false
+	case jobspec.GivesPaths(spec), src.GetFormat() == pb.Format_FORMAT_FILES, !slices.ContainsFunc(src.GetFiles(), isText):
+		return true
+	}
+	first := spec.GetStages()[0]
+	return first.GetCommand() != "" && jobspec.RunsOf(spec, first) == jobspec.RunsPerBatch && spec.GetBatch() == nil
+}
+
+// lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its set-aside
+// records only adds to that result.
+func (c *recording) lacksCommit() bool { return c.spec.GetIncremental() && c.header.Committed == nil }
+
+// announce tells the user how a job continues.
+func (c *recording) announce(retry *pb.RetryJobResponse) {
+	text := "continuing job " + retry.GetJob().GetId()
+	if n := retry.GetRecords(); n > 0 {
+		unit := "failed record"
+		if view.OnlyRunsFailed(c.header.Job.GetStats()) {
+			unit = "failed run"
+		}
+		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"
+	} else if retry.GetJob().GetFollows() {
+		text += " from its checkpoint"
+	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
+		text += " after " + view.Items(stats)
+	}
+	printsAgain := c.printsResult(c.local) && (!c.spec.GetIncremental() || c.lacksCommit())
+	if fromPython := slices.ContainsFunc(jobspec.Stages(c.spec), isGenerated); printsAgain && !fromPython {
+		text += "; standard output is printed again from its start"
+	}
+	c.notef("%s", text)
+	code := fingerprintWith(c.spec, nil).Code
+	c.noteNewCode(changedCode(c.header.Code, code))
+	c.header.Code = code
+}
+
+// inputVersion returns a string that changes whenever the files of a job's input or tables change. It doesn't
+// depend on how their paths are spelled.
+func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
+	limits := duckdb.DefaultLimits
+	// Don't end the process if a query exceeds DuckDB's limits here. The job itself reports such a query.
+	limits.Exceeded = nil
+	files := inputFiles(duckdb.WithLimits(ctx, limits), spec)
+	for _, f := range files {
+		f.Path = filepath.Base(f.Path)
+	}
+	return fingerprintWith(nil, files).Input
+}
+
+// MayReplace reports whether a run with a key may start although its output file exists. That is allowed if the
+// earlier job with this key wrote the file. It is also allowed if that job is complete, because the run then
+// writes nothing.
+func (l Local) MayReplace(ctx context.Context) bool {
+	if l.Key == "" || FileVersion(l.OutputFile) == "" {
+		return false
+	}
+	s, err := record.Existing(ctx, l.Store)
+	if err != nil { // drop the error, because the run itself reports a store that it can't open
+		return false
+	}
+	defer s.Close()
+	old, err := s.OfKey(ctx, l.Key)
+	return err == nil && (old.Complete || old.Output.GetReplaces() == FileVersion(l.OutputFile))
+}
+
+// FileVersion returns a string that changes whenever a file is written. The file may be in a bucket. For a missing
+// file, it returns "".
+func FileVersion(path string) string {
+	if !location.IsURL(path) {
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
+		}
+		return ""
+	}
+	var anywhere *roots.Roots
+	b, key, err := anywhere.Bucket(path)
+	if err != nil {
+		return ""
+	}
+	// On an error the version is empty, which means that the file won't be replaced.
+	o, _ := b.Stat(context.Background(), key)
+	return o.Version
+}

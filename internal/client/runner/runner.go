@@ -1,0 +1,255 @@
+// Package runner starts a job, follows it and reads its result, in this process or on a cluster. It
+// decides when a result is read, what an interruption does, and which error describes the outcome. It
+// reports everything as events. The caller prints the events and chooses an exit status.
+//
+// [Run], [Submit], [Follow] and [Retry] differ only in how they obtain a job. The last event of each
+// call is an End event, which describes the error that the call returns. Cancelling the context
+// interrupts the call; the error then wraps the context's cause. The error code [api.Invalid] means that
+// the request is wrong, and [api.Failed] means that the job failed.
+package runner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/runner/output"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Options are common to all ways of running a job.
+type Options struct {
+	// Emit receives the events, one at a time, and must not change them. The job may stall while
+	// Emit blocks.
+	Emit func(*pb.Event)
+	// Output receives the job's result. Before Run or Submit, call Output.Prepare with the job's spec.
+	// If Output is nil, Follow and Retry don't read the result.
+	Output *output.Writer
+	// Stdin is the job's standard input.
+	Stdin *os.File
+	// Explain makes Run and Submit plan the job without running it.
+	Explain bool
+	// Explained receives the job's plan if Explain is set.
+	Explained func(*workpb.ExplainJobResponse)
+	// Analyzed receives the details of a job that is done. It may be nil.
+	Analyzed func(*pb.JobDetail)
+	// Observe, if set, is called when a job has started. The observer may use the client until the runner first
+	// calls the returned function.
+	Observe func(client *api.Client, id string) (end func())
+
+	// Each Want field turns on one kind of event. These events are optional, because they need extra
+	// calls to the coordinator.
+	WantWaiting       bool
+	WantProgramOutput bool
+	WantDeadLetters   bool
+}
+
+// run is the state of one call of Run, Submit, Follow or Retry.
+type run struct {
+	Options
+	client *api.Client
+	spec   *pb.JobSpec // nil in Follow and Retry, whose job was submitted earlier
+	// copies maps the path of a temporary copy to the input name that the user gave. Pipes are
+	// copied to files before the job reads them.
+	copies  map[string]string
+	started time.Time
+	summary *pb.Summary            // the content of the final event, filled in as the call proceeds
+	latest  atomic.Pointer[pb.Job] // the job's last known status
+	// undelivered means that the job is done, but its result didn't reach Output.
+	undelivered bool
+	// earlierOutput is the programs' output from before a retry, which is not emitted again.
+	earlierOutput map[logKey]bool
+
+	// takesEarlierResult means that the job's last retry has failed, and this command only fetches the result from
+	// before that retry. Another command started the retry, so the retry's failure doesn't fail this command.
+	takesEarlierResult bool
+
+	told    []*pb.Note // the job's notices that were already emitted
+	letters lettersRead
+
+	answer      *pb.SubmitJobResponse // nil until a job is submitted
+	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
+	nothingToDo bool                  // the key belongs to a complete job, whose result is already in the output
+
+	isDry   bool   // see Local.isDry
+	abandon func() // stops a local job if its store can't record the cancellation; may be nil
+
+	observing      sync.Mutex // held while Observe runs, so that an interruption can't miss endObservation
+	endObservation func()     // the function that the latest call of Observe returned
+
+	emitting sync.Mutex
+	notices  []*pb.Note // the first few notices that were emitted, to be saved in the run's record
+	ended    bool       // the final event was emitted, so later events are dropped
+}
+
+func newRun(client *api.Client, spec *pb.JobSpec, o Options) *run {
+	return &run{Options: o, client: client, spec: spec, copies: map[string]string{}, summary: &pb.Summary{}}
+}
+
+// Follow waits for a job that was submitted earlier. An interruption leaves the job running.
+func Follow(ctx context.Context, client *api.Client, id string, o Options) error {
+	r := newRun(client, nil, o)
+	job, err := client.Get(ctx, id)
+	if err != nil {
+		return r.end(ctx, orInterrupted(ctx, err))
+	}
+	r.takesEarlierResult = job.GetHasEarlierResult() && r.readsResult()
+	r.started = job.GetSubmitted().AsTime()
+	// The wall time is measured until now. Move its start forward by the time since the job ended, so that only
+	// the job's own duration counts.
+	if job.GetEnded() != nil {
+		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
+	}
+	return r.end(ctx, r.followOnCluster(ctx, job, false))
+}
+
+func outcomeOf(retry *pb.RetryJobResponse) *pb.RetryOutcome {
+	return &pb.RetryOutcome{Records: retry.GetRecords(), Folder: retry.GetFolder(), Whole: retry.GetWhole()}
+}
+
+// summarizeRetry adds a retry's outcome to r.summary.
+func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
+	outcome := outcomeOf(retry)
+	r.summary.Retry = outcome
+	switch last := r.latest.Load(); {
+	case api.Finished(last.GetState()):
+		setAsideAgain := recordsSetAside(last) - recordsSetAside(retry.GetJob())
+		outcome.Succeeded = max(outcome.Records-setAsideAgain, 0)
+	case api.Ended(last.GetState()):
+		outcome.Folder, outcome.Whole = "", false
+	}
+}
+
+// emit passes an event to Options.Emit. It drops events that arrive after the end event.
+func (r *run) emit(event *pb.Event) {
+	r.emitting.Lock()
+	defer r.emitting.Unlock()
+	if !r.ended {
+		r.ended = event.GetEnd() != nil
+		event.Time = timestamppb.Now()
+		if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.notices) < note.MaxGathered {
+			r.notices = append(r.notices, n)
+		}
+		r.Emit(event)
+	}
+}
+
+func (r *run) note(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
+
+// notice emits a note with the severity Notice, which --quiet doesn't hide.
+func (r *run) notice(n *pb.Note) {
+	n = proto.CloneOf(n)
+	n.Severity = note.Notice
+	r.note(n)
+}
+
+// notef emits a note about what the client is doing. For a message with a remedy, define a note.Kind instead.
+func (r *run) notef(format string, args ...any) {
+	r.note(note.ClientNotice.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
+}
+
+// hintf is like notef, but --quiet hides the note.
+func (r *run) hintf(format string, args ...any) {
+	r.note(note.ClientHint.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
+}
+
+func (r *run) emitActivity(activity *pb.Activity) {
+	r.emit(&pb.Event{Kind: &pb.Event_Activity{Activity: activity}})
+}
+
+func (r *run) emitProgramOutput(entry *pb.LogEntry) {
+	if text := r.withNames(entry.GetText()); text != entry.GetText() {
+		entry = proto.CloneOf(entry) // edit a copy, because the worker may still use the entry
+		entry.Text = text
+	}
+	r.emit(&pb.Event{Kind: &pb.Event_ProgramOutput{ProgramOutput: entry}})
+}
+
+// activityInterval is the time between two progress events of a client-side activity, such as an upload.
+const activityInterval = 100 * time.Millisecond
+
+// startActivity reports the progress of a client-side activity, such as an upload. It gets the progress
+// from the given function, and emits an event every activityInterval. Calling the returned function emits
+// one last event.
+func (r *run) startActivity(current func() *pb.Activity) (stop func()) {
+	return background(context.Background(), func(ctx context.Context) {
+		for ticks := time.Tick(activityInterval); ; {
+			r.emitActivity(current())
+			select {
+			case <-ticks:
+			case <-ctx.Done():
+				r.emitActivity(current())
+				return
+			}
+		}
+	})
+}
+
+// background runs a task in a goroutine. The returned function cancels the task's context, and waits for
+// the task to return.
+func background(ctx context.Context, task func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() { task(ctx) })
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+// maxTextBytes limits the text of a note or an error in an event.
+const maxTextBytes = 64 << 10
+
+// end emits the final event, which holds the job's summary and err. It returns err.
+func (r *run) end(ctx context.Context, err error) error {
+	r.summary.Job = r.latest.Load()
+	if ctx.Err() != nil && errors.Is(err, context.Cause(ctx)) {
+		SetError(r.summary, api.Cancelled, err)
+	} else if err != nil {
+		SetError(r.summary, api.CodeOf(err), err)
+	}
+	r.emit(&pb.Event{Kind: &pb.Event_End{End: r.summary}})
+	return err
+}
+
+// SetError records an error in a summary.
+func SetError(summary *pb.Summary, code api.Code, err error) {
+	summary.Error, summary.ErrorCode = protocol.Clip(err.Error(), maxTextBytes), code.String()
+	summary.Refusal = api.AsError(err).Note
+}
+
+// orInterrupted returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.
+func orInterrupted(ctx context.Context, err error) error {
+	if err != nil && ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// interruptedError reports that the user interrupted the command, and that the job still exists. Its
+// message says how to continue.
+type interruptedError struct {
+	message string
+	cause   error
+}
+
+func (e *interruptedError) Error() string { return e.message }
+func (e *interruptedError) Unwrap() error { return e.cause }
+
+// invalid returns an error with the code api.Invalid, which means that the request is wrong.
+func invalid(format string, args ...any) error { return rpc.Errorf(api.Invalid, format, args...) }
+
+func recordsSetAside(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }

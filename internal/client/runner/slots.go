@@ -1,0 +1,118 @@
+package runner
+
+import (
+	"slices"
+	"syscall"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/embedded"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+)
+
+const (
+	// filesPerProcess is how many open files a batch needs for one program: its pipes, input and output.
+	filesPerProcess = 10
+	// spareFiles is how many open files the rest of this process needs.
+	spareFiles = 64
+)
+
+// slots returns the number of slots for a local job. It emits a note if there are too few for the job's
+// concurrency.
+func (r *run) slots(local Local) int {
+	slots, limit := slotsForConcurrency(r.spec, local)
+	if limit != "" {
+		stages, wanted := slotStages(r.spec)
+		unless := ", unless the function is async"
+		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return writtenKind(s) == outline.Plain }) {
+			unless = ""
+		}
+		r.notef("-j is %d, but %s allows only %d at once%s", wanted, limit, slots, unless)
+	}
+	return slots
+}
+
+// slotsForConcurrency returns the number of slots that a job needs for its concurrency. If a limit allows fewer
+// slots, it returns that smaller number and the name of the limit.
+func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
+	stages, wanted := slotStages(spec)
+	overlapping := pipelineSlots(spec, local.Slots)
+	if max(wanted, overlapping) <= local.Slots {
+		return local.Slots, ""
+	}
+	most, cause := embedded.MaxSlots, "one machine"
+	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * max(len(stages), 1)); fit < most {
+		most, cause = max(fit, local.Slots), "the limit of open files (ulimit -n)"
+	}
+	if !local.AddSlots {
+		most, cause = local.Slots, "--slots"
+	}
+	if wanted > most {
+		return most, cause
+	}
+	return max(wanted, min(overlapping, most)), ""
+}
+
+// pipelineSlots returns the number of slots that lets all of a job's Python functions run at their full
+// concurrency at once. Functions without a concurrency setting share the cores.
+func pipelineSlots(spec *pb.JobSpec, cores int) int {
+	own, common := 0, 0
+	for _, s := range jobspec.Stages(spec) {
+		switch limit := int(jobspec.LimitsOf(spec, s).GetConcurrency()); {
+		case s.GetPython() == "" || spec.GetFollow() != nil:
+		case sharesProcess(s):
+			own++
+		case limit > 0:
+			own += limit
+		default:
+			common = cores
+		}
+	}
+	return own + common
+}
+
+// slotStages returns the stages that need one slot for each concurrent call, and the highest concurrency among
+// these stages.
+func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
+	for _, s := range jobspec.Stages(spec) {
+		if jobspec.RunsUsersCode(s) && !sharesProcess(s) {
+			stages, concurrency = append(stages, s), max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
+		}
+	}
+	return stages, concurrency
+}
+
+func sharesProcess(s *pb.Stage) bool {
+	return s.GetPythonOptions().GetThreads() || writtenKind(s) == outline.Async
+}
+
+// writtenKind returns the kind of a stage's Python function, such as plain or async, as far as the function's own
+// file shows it. Unlike the planner, it doesn't look at other files.
+func writtenKind(s *pb.Stage) outline.Kind {
+	if _, name, ok := jobspec.SplitPython(s.GetPython()); ok && !isGenerated(s) {
+		return outline.Of(s.GetPythonOptions().GetModule()).Names[name]
+	}
+	return outline.Plain
+}
+
+// hostStages returns a copy of a job's stages for one host. Each stage's concurrency is divided by the number of
+// hosts.
+func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
+	own := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
+	for _, s := range jobspec.Stages(own) {
+		s.Limits = &pb.StepLimits{Concurrency: (jobspec.LimitsOf(spec, s).GetConcurrency() + hosts - 1) / hosts}
+	}
+	return own.Stages
+}
+
+// maxOpenFiles returns this process's limit on open files. Go has already raised it as far as the system allows.
+func maxOpenFiles() int {
+	const plenty = 1 << 30
+	var limit syscall.Rlimit
+	if syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) != nil {
+		return plenty
+	}
+	return int(min(limit.Cur, plenty))
+}

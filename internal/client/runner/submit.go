@@ -1,0 +1,233 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/cluster/telemetry"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/temp"
+	recordpb "github.com/millrace/millrace/internal/gen/recordv1"
+)
+
+// Submission configures a job that runs on a cluster.
+type Submission struct {
+	// Key makes the submission safe to repeat. A repeated submission finds the same job, and continues the job if
+	// it is incomplete. Key may be empty.
+	Key string
+	// Receipt is the local record of this submission, for later retries. The caller sets the server and the
+	// output, and Submit fills in the rest and saves it. It may be nil.
+	Receipt *recordpb.Header
+	// Delivered is the ID of a complete job whose result is already in the output file, or "".
+	Delivered string
+	// Request holds further options for api.Client.Submit, such as the user's name.
+	Request []api.SubmitOption
+	// Upload sends the job's input, tables and programs to the cluster.
+	Upload bool
+	// Files are additional files and folders to upload for the job's programs. If there are any, Upload is
+	// implied.
+	Files []string
+	// Tables names the tables to upload even without Upload.
+	Tables []string
+	// Wait makes Submit wait until the job ends, and read the job's result.
+	Wait bool
+	// CancelOnInterrupt cancels the job if the user interrupts the wait. If it is false, an interruption
+	// leaves the job running.
+	CancelOnInterrupt bool
+}
+
+// Submit submits a job to a cluster. It may modify spec.
+func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submission, o Options) error {
+	r := newRun(client, spec, o)
+	if err := r.submitWithInputs(ctx, s); err != nil {
+		return r.end(ctx, orInterrupted(ctx, err))
+	}
+	if s.Wait && r.nothingToDo {
+		r.summarize(r.latest.Load())
+	}
+	if !s.Wait && !r.Explain || r.nothingToDo {
+		return r.end(ctx, nil)
+	}
+	job := r.latest.Load()
+	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
+	r.saveReceipt(ctx, err == nil)
+	if (s.Upload || len(s.Files) > 0) && note.OutputUnreachable.Caused(r.latest.Load().GetFailure()) {
+		r.note(note.OutputOnWorkers.New())
+	}
+	if r.Explain {
+		_ = client.Remove(ctx, job.GetId()) // the job was only planned, so don't leave it in the cluster's job list
+	}
+	return r.end(ctx, err)
+}
+
+// submitWithInputs makes the job's inputs available to the workers, and submits the job.
+func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
+	s.Upload = s.Upload || len(s.Files) > 0
+	if err := cmp.Or(checkIncremental(r.spec), checkClusterInputs(r.spec, s.Upload)); err != nil {
+		return err
+	}
+	if ReadsStdin(r.spec) && !s.Upload {
+		if err := r.inlineStdin(ctx); err != nil {
+			return err
+		}
+	}
+	if err := makePathsAbsolute(r.spec); err != nil {
+		return err
+	}
+	if !s.Upload && len(s.Tables)+len(attachments(r.spec)) == 0 {
+		return r.submitToCluster(ctx, s, nil)
+	}
+	return temp.With(func(folder string) error {
+		if err := r.copyPipes(ctx, folder); err != nil {
+			return err
+		}
+		toUpload := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
+		for _, name := range s.Tables {
+			if toUpload.Tables[name] = r.spec.GetTables()[name]; toUpload.Tables[name] == "" {
+				return invalid("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
+			}
+		}
+		if s.Upload {
+			toUpload = r.spec
+		}
+		files, err := r.collectUploads(ctx, toUpload, s.Files...)
+		if err != nil {
+			return err
+		}
+		return r.submitWithUploads(ctx, s, files, folder)
+	})
+}
+
+func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
+	ctx, span := telemetry.StartSpan(ctx, "submit")
+	defer span.End()
+	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads))...); err != nil {
+		return err
+	}
+	if s.Key != "" && r.answer.GetExisted() {
+		if err := r.joinExisting(ctx, s, r.answer); err != nil || r.nothingToDo || r.onlyPrintsAgain(s) {
+			return err
+		}
+	}
+	r.startReceipt(ctx, s, uploads)
+	return nil
+}
+
+// submit sends r.spec to the coordinator, and stores the returned job in r.latest.
+func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOption) (err error) {
+	r.started = time.Now()
+	if r.Output.CanReset() {
+		options = append(options, api.Rereading())
+	}
+	addsToFile := r.spec.GetIncremental() && !r.spec.GetStartOver()
+	if jobspec.HasProgram(r.spec) && !addsToFile && FileVersion(r.Output.Path()) != "" {
+		options = append(options, api.ReplacingFile())
+	}
+	var job *pb.Job
+	if r.Explain {
+		job, err = r.client.Plan(ctx, r.spec, options...)
+	} else {
+		r.answer, err = r.client.Ensure(ctx, r.spec, key, options...)
+		job = r.answer.GetJob()
+	}
+	r.latest.Store(job)
+	return err
+}
+
+// checkClusterInputs returns an error if the job reads a pipe that can't reach a cluster's workers. The
+// parameter upload says whether the user passed --upload.
+func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
+	isStream := spec.GetFollow() != nil
+	for pipe := range pipeInputs(spec) {
+		if !upload || isStream {
+			return invalid("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
+		}
+	}
+	return nil
+}
+
+// parentInQuery matches a quoted text in a query that may be a path with `..`.
+var parentInQuery = regexp.MustCompile(`['"$]([^'"$\n]*/)?\.\./[^'"$\n]*['"$]`)
+
+// makePathsAbsolute resolves a job's relative paths against the working directory, because the workers
+// have a different working directory. It refuses `..` after a symbolic link, because workers shorten link/../x to x.
+func makePathsAbsolute(spec *pb.JobSpec) error {
+	workDir, err := os.Getwd()
+	if err != nil {
+		return fmt.Errorf("find the working directory: %w", err)
+	}
+	paths := []string{spec.GetSource().GetFolder(), spec.GetSink().GetFiles().GetFolder()}
+	entries := slices.Concat(spec.GetSource().GetFiles(), slices.Sorted(maps.Values(spec.GetTables())))
+	for _, query := range jobspec.Queries(spec) {
+		for _, literal := range parentInQuery.FindAllString(*query, -1) {
+			entries = append(entries, strings.Trim(literal, `'"$`))
+		}
+	}
+	for _, entry := range entries {
+		paths = append(paths, source.Below(spec.GetSource(), entry))
+	}
+	for _, path := range paths {
+		if err := roots.CheckParents(path); err != nil {
+			return invalid("%v", err)
+		}
+	}
+	// Input paths, table paths and paths in queries stay as they were given. Only the folder that they are
+	// relative to is made absolute.
+	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.Queries(spec)) > 0 {
+		s := ensureSource(spec)
+		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
+	}
+	for _, stage := range jobspec.Stages(spec) {
+		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) && !isGenerated(stage) {
+			p.Python = filepath.Join(workDir, p.Python)
+		}
+	}
+	if files := spec.GetSink().GetFiles(); files != nil {
+		files.Folder = location.Clean(absolute(workDir, files.GetFolder()))
+	}
+	return nil
+}
+
+// absolute resolves a path against a folder. It leaves absolute paths and URLs unchanged.
+func absolute(folder, path string) string {
+	if location.IsAbs(path) {
+		return path
+	}
+	return location.Join(folder, path)
+}
+
+// ensureSource returns a job's source, and creates it if necessary.
+func ensureSource(spec *pb.JobSpec) *pb.Source {
+	if spec.Source == nil {
+		spec.Source = &pb.Source{}
+	}
+	return spec.Source
+}
+
+// replaceInput replaces an old path with a new one in the job's input files and tables.
+func replaceInput(spec *pb.JobSpec, old, path string) {
+	for i, file := range spec.GetSource().GetFiles() {
+		if file == old {
+			spec.Source.Files[i] = path
+		}
+	}
+	for table, file := range spec.GetTables() {
+		if file == old {
+			spec.Tables[table] = path
+		}
+	}
+}

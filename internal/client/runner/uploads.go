@@ -1,0 +1,320 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/formats"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+const (
+	// cancelTimeout limits the time for cancelling a job whose upload has failed.
+	cancelTimeout = 5 * time.Second
+	// maxReasonBytes limits the length of the cancellation reason after a failed upload.
+	maxReasonBytes = 1_000
+)
+
+// submitWithUploads submits the job and uploads the given files. If the upload fails, the job is
+// cancelled. The given folder holds the temporary copies of pipes.
+func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.Upload, folder string) (err error) {
+	declared := files
+	if s.Key != "" {
+		if declared, err = r.withStablePaths(files, folder); err != nil {
+			return err
+		}
+	}
+	// After an interruption, give the submission time to finish. Cancelling the job needs the job ID
+	// from the response.
+	submitting, stop := withGracePeriod(ctx, cancelTimeout)
+	defer stop()
+	if err := r.submitToCluster(submitting, s, declared); err != nil {
+		return err
+	}
+	return r.uploadOrCancel(ctx, files)
+}
+
+// uploadOrCancel uploads the files if the job is waiting for them. If the upload fails, it cancels the job.
+func (r *run) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error) {
+	if !r.latest.Load().GetUploading() {
+		return nil
+	}
+	if err = orInterrupted(ctx, r.upload(ctx, files)); err == nil {
+		return nil
+	}
+	reason := err.Error()
+	if ctx.Err() == nil {
+		reason = "the client could not upload its files: " + reason
+	}
+	cancelling, cancel := context.WithTimeout(context.Background(), cancelTimeout)
+	defer cancel()
+	r.cancel(cancelling, protocol.Clip(reason, maxReasonBytes))
+	return err
+}
+
+// withGracePeriod returns a context that outlives ctx by the given grace period.
+func withGracePeriod(ctx context.Context, grace time.Duration) (context.Context, func()) {
+	longer, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(grace, func() { cancel(context.Cause(ctx)) }) })
+	return longer, func() { stop(); cancel(nil) }
+}
+
+// upload sends files to the cluster for the submitted job, and emits progress events.
+func (r *run) upload(ctx context.Context, files []*pb.Upload) error {
+	var sent atomic.Int64
+	total := uploadBytes(files)
+	defer r.startActivity(func() *pb.Activity {
+		return &pb.Activity{Kind: pb.ActivityKind_ACTIVITY_KIND_UPLOADING, BytesDone: sent.Load(), BytesTotal: total}
+	})()
+	return r.client.Upload(ctx, r.latest.Load().GetId(), files, func(n int64) { sent.Add(n) })
+}
+
+// uploadBytes returns the number of bytes to send. A file that is listed twice is sent once.
+func uploadBytes(files []*pb.Upload) (total int64) {
+	for _, f := range files {
+		if f.GetSameAs() == 0 {
+			total += f.GetSizeBytes()
+		}
+	}
+	return total
+}
+
+// withStablePaths returns the list of uploads with paths that are the same in every run, and changes
+// r.spec to use these paths.
+//
+// The coordinator accepts a repeated idempotency key only for an identical submission. But the temporary
+// copy of a pipe has a random path and a new modification time in every run. So
+// each copy is listed without a time, and under a path made from the hash of its content.
+func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, error) {
+	declared := slices.Clone(files)
+	for i, file := range files {
+		copyPath := source.CopyPath(folder, file.GetName())
+		name, isCopy := r.copies[copyPath]
+		if !isCopy {
+			continue
+		}
+		// Only a real copy needs a new path. A link to the user's file is already listed under that
+		// file's stable path.
+		if file.GetPath() == copyPath {
+			sum, err := hashFile(copyPath)
+			if err != nil {
+				return nil, err
+			}
+			stable := proto.CloneOf(file)
+			stable.Path = source.CopyPath(fmt.Sprintf("/%x", sum), file.GetName())
+			stable.Sha256, stable.ModifiedUnixNanos = sum, 0
+			declared[i], r.copies[stable.GetPath()] = stable, name
+		}
+		replaceInput(r.spec, copyPath, declared[i].GetPath())
+	}
+	return declared, nil
+}
+
+func hashFile(path string) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	sum := sha256.New()
+	_, err = io.Copy(sum, file)
+	return sum.Sum(nil), err
+}
+
+// uploadList collects the local files to upload with a job.
+type uploadList struct {
+	workDir  string
+	files    []*pb.Upload
+	numbers  map[string]uint32 // maps a path (symbolic links resolved) to its position in files, from 1
+	programs map[string]bool   // the program files that are already listed, by path relative to workDir
+}
+
+func newUploadList(workDir string) *uploadList {
+	return &uploadList{workDir: workDir, numbers: map[string]uint32{}, programs: map[string]bool{}}
+}
+
+// collectUploads lists the local files to upload with a job: its input files, tables and programs. The optional
+// arguments are additional files that the programs need.
+func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...string) ([]*pb.Upload, error) {
+	workDir, err := os.Getwd()
+	if err != nil {
+		return nil, err
+	}
+	u := newUploadList(workDir)
+	listing := source.Options{Note: r.notice, KeepPacked: true}
+	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
+		inputs, err := source.List(ctx, local, listing)
+		if err = cmp.Or(lakeProblem(ctx, local, inputs), err); err != nil {
+			return nil, invalid("%v", err)
+		}
+		for _, f := range inputs {
+			u.add(uploadOf(f))
+		}
+	}
+	if !duckdb.Built && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
+		return nil, invalid("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
+	}
+	// A stream can't use uploaded tables, because it reloads each table when the table changes.
+	if spec.GetFollow() == nil {
+		if err := u.addTables(ctx, catalog.Tables(ctx, spec), listing); err != nil {
+			return nil, err
+		}
+	}
+	for _, path := range more {
+		if err := eachFile(path, u.addProgramFile); err != nil {
+			return nil, invalid("--upload-file: %v", err)
+		}
+	}
+	for _, stage := range jobspec.Stages(spec) {
+		if err := u.addPrograms(stage); err != nil {
+			return nil, err
+		}
+	}
+	err = u.addAttachments(r.spec)
+	return u.files, err
+}
+
+// withoutURLs returns a copy of a source without its URLs. URLs need no upload, because workers read them
+// directly.
+func withoutURLs(src *pb.Source) *pb.Source {
+	local := proto.CloneOf(cmp.Or(src, &pb.Source{}))
+	local.Files = slices.DeleteFunc(local.Files, func(entry string) bool { return location.IsURL(absolute(src.GetFolder(), entry)) })
+	return local
+}
+
+func uploadOf(f *workpb.Fragment) *pb.Upload {
+	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
+}
+
+// add appends a file to the list. If the same file is already listed under another name, add sets
+// file.SameAs, so that the content is sent only once.
+func (u *uploadList) add(file *pb.Upload) {
+	resolved, err := filepath.EvalSymlinks(file.GetPath())
+	if err != nil {
+		resolved = file.GetPath()
+	}
+	if file.SameAs = u.numbers[resolved]; file.SameAs == 0 {
+		u.numbers[resolved] = uint32(len(u.files) + 1)
+	}
+	u.files = append(u.files, file)
+}
+
+// addTables adds the files of the tables that exist on this machine. It skips other tables, because
+// their files may exist on the workers.
+func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, listing source.Options) error {
+	for _, table := range tables {
+		// Ignore most errors. If the workers lack the table too, the job fails and reports the missing
+		// table.
+		files, err := source.List(ctx, withoutURLs(table.GetSource()), listing)
+		if errors.Is(err, source.ErrUnfinished) {
+			return invalid("the table %s: %v", table.GetName(), err)
+		}
+		if err := lakeProblem(ctx, withoutURLs(table.GetSource()), files); err != nil {
+			return invalid("the table %s: %v", table.GetName(), err)
+		}
+		for _, f := range files {
+			file := uploadOf(f)
+			file.Table, file.TableName = true, table.GetName()
+			u.add(file)
+		}
+	}
+	return nil
+}
+
+// lakeProblem returns an error if a Parquet or Avro file to upload belongs to a Delta, Hudi or Iceberg table. The
+// workers can't detect this, because they get only the data files.
+func lakeProblem(ctx context.Context, src *pb.Source, files []*workpb.Fragment) error {
+	if l, _ := source.FindLake(ctx, src, source.Options{}); l != nil {
+		return fmt.Errorf("%s: is %s, which --upload can't send: put it in a bucket or in the workers' data roots", l.Name, formats.Of(l.Format).Title)
+	}
+	suspects := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
+		return !source.MayBeInLake(cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())))
+	})
+	return source.LakeProblem(src, suspects, nil)
+}
+
+// addPrograms adds the files that a stage's program or function needs.
+func (u *uploadList) addPrograms(stage *pb.Stage) error {
+	// Don't search this machine's PYTHONPATH, because workers have their own.
+	files := filesOf(stage, nil).sent
+	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
+		if isGenerated(stage) || len(files) <= 1 && len(u.programs) == 0 {
+			return nil // nothing to upload: the spec already contains the Python file's text
+		}
+		relative, err := filepath.Rel(u.workDir, path)
+		if err != nil {
+			return err
+		}
+		stage.Processor = &pb.Stage_Python{Python: relative + ":" + function}
+	}
+	for _, file := range files {
+		if err := u.addProgramFile(file); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addWithImports adds a program's file to the list. For a Python file, it also adds the local modules that the
+// file imports.
+func (u *uploadList) addWithImports(path string) error {
+	for _, file := range append(localImports(path), path) {
+		if err := u.addProgramFile(file); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// eachFile visits a file, or all files below a folder. It follows symbolic links, because caches of machine
+// learning models use them.
+func eachFile(path string, visit func(string) error) error {
+	switch info, err := os.Stat(path); {
+	case err != nil:
+		return err
+	case info.Mode().IsRegular():
+		return visit(path)
+	case !info.IsDir():
+		return fmt.Errorf("%s is neither a file nor a folder", path)
+	}
+	entries, err := os.ReadDir(path)
+	for i := 0; i < len(entries) && err == nil; i++ {
+		err = eachFile(filepath.Join(path, entries[i].Name()), visit)
+	}
+	return err
+}
+
+func (u *uploadList) addProgramFile(path string) error {
+	path = absolute(u.workDir, path)
+	name, err := filepath.Rel(u.workDir, path)
+	if err != nil || !filepath.IsLocal(name) {
+		return invalid("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
+	}
+	if u.programs[name] {
+		return nil
+	}
+	u.programs[name] = true
+	info, err := os.Stat(path)
+	if err == nil {
+		u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
+	}
+	return err
+}

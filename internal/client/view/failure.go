@@ -1,0 +1,151 @@
+package view
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+// WriteFailure writes a failure's message, and then any details that the message doesn't include. The
+// parameter subject names the thing that failed, such as "the job". WriteFailure first calls reword to
+// edit the message, for example to replace job fields with flag names.
+func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(string) string) {
+	message := f.GetMessage()
+	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
+	if status := f.GetExitStatus(); status > 0 && !note.ProgramExited.Caused(f) {
+		fmt.Fprintf(to, "  exit status: %d\n", status)
+	}
+	if !strings.Contains(message, f.GetSignal()) {
+		fmt.Fprintf(to, "  signal: %s\n", Plain(f.GetSignal()))
+	}
+	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
+		fmt.Fprintf(to, "%s\n", Indent(PlainLines(detail), "  | "))
+	}
+	writeOutput(to, "  standard output:\n", f.GetOutput())
+	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
+		fmt.Fprintf(to, "  %s: %q\n", Plain(RecordPlace(bad[0])), bad[0].GetRecord())
+	} else {
+		WriteBadRecords(to, bad)
+	}
+}
+
+// writeOutput writes a heading and the end of a failed program's standard output, unless that is empty.
+func writeOutput(to io.Writer, heading, output string) {
+	if strings.TrimSpace(output) != "" {
+		fmt.Fprintf(to, "%s%s\n", heading, Indent(PlainLines(output), "  | "))
+	}
+}
+
+// WriteSetAside writes how many bad records a job has skipped under --max-bad, and lists the first few.
+// The hint tells the user how to see all of these records.
+func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
+	bad := stats.GetCounters().GetRecordsSkipped()
+	if bad == 0 {
+		return
+	}
+	if OnlyRunsFailed(stats) {
+		WriteFailedRuns(to, stats, 0, hint)
+		return
+	}
+	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
+	listed := examplesOf(stats.GetSkipped())
+	WriteBadRecords(to, listed)
+	writeUnlisted(to, bad, len(listed))
+}
+
+// maxExamples is how many bad records with similar errors a summary lists.
+const maxExamples = 5
+
+// examplesOf returns the first maxExamples records of each group of similar errors.
+func examplesOf(records []*pb.BadRecord) (examples []*pb.BadRecord) {
+	seen := map[string]int{}
+	for _, bad := range records {
+		group := protocol.Fingerprint(&pb.Failure{Message: bad.GetReason()})
+		if seen[group]++; seen[group] <= maxExamples {
+			examples = append(examples, bad)
+		}
+	}
+	return examples
+}
+
+// writeUnlisted counts the bad records that a summary doesn't list.
+func writeUnlisted(to io.Writer, bad int64, listed int) {
+	if shown := int64(listed); shown > 0 && shown < bad {
+		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))
+	}
+}
+
+// OnlyRunsFailed reports whether a job lists at least one bad record, and each of them is the input of a failed
+// run of a program.
+func OnlyRunsFailed(stats *pb.JobStats) bool {
+	listed := stats.GetSkipped()
+	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
+}
+
+// WriteFailedRuns is like WriteSetAside, for failed runs of a program. Each line has a run's input and says how
+// the run ended. If the job has several steps, the line also names the command.
+func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
+	failed := stats.GetCounters().GetRecordsSkipped()
+	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
+	for _, bad := range stats.GetSkipped() {
+		reason := bad.GetReason()
+		if steps == 1 {
+			reason = WithoutCommand(reason)
+		}
+		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(reason))
+		writeOutput(to, "", bad.GetOutput())
+	}
+	writeUnlisted(to, failed, len(stats.GetSkipped()))
+}
+
+// WithoutCommand removes the command from the start of a program's failure message.
+func WithoutCommand(reason string) string {
+	rest, labelled := strings.CutPrefix(reason, note.CommandLabel)
+	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {
+		return strings.TrimSpace(rest[len(command):])
+	}
+	return reason
+}
+
+// WriteBadRecords writes one line for each bad record.
+func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
+	for _, bad := range records {
+		fmt.Fprintf(to, "  %s: %s (record: %q)\n", Plain(RecordPlace(bad)), Plain(bad.GetReason()), bad.GetRecord())
+		writeOutput(to, "", bad.GetOutput())
+	}
+}
+
+// Located is a record with a position in an input file: a pb.BadRecord or a pb.DeadLetter.
+type Located interface {
+	GetFile() string
+	GetOffset() int64
+}
+
+// RecordPlace returns the file and offset of a bad record, as far as they are known.
+func RecordPlace(bad Located) string {
+	switch {
+	case bad.GetFile() == "" && bad.GetOffset() < 0:
+		return "a record"
+	case bad.GetFile() == "":
+		return fmt.Sprintf("at offset %d", bad.GetOffset())
+	case bad.GetOffset() < 0:
+		return bad.GetFile()
+	}
+	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
+}
+
+// WriteHints writes each hint as an indented line. It skips empty hints.
+func WriteHints(to io.Writer, hints ...string) {
+	for _, hint := range hints {
+		if hint != "" {
+			fmt.Fprintln(to, " ", Plain(hint))
+		}
+	}
+}

@@ -1,0 +1,264 @@
+package view
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// JobState returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
+func JobState(job *pb.Job) string {
+	if job.GetUploading() {
+		return "uploading"
+	}
+	if job.GetPaused() && !api.Ended(job.GetState()) {
+		return "paused"
+	}
+	return jobspec.ShortName(job.GetState())
+}
+
+// Subject returns the subject for a message about a job's failure: "the job", or "the retry" if a retry has
+// failed.
+func Subject(job *pb.Job) string {
+	if job.GetHasEarlierResult() {
+		return "the retry"
+	}
+	return "the job"
+}
+
+// Selects reports whether a job matches the filter of a list request. Callers use it when no coordinator is
+// available to apply the filter.
+func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
+	switch ended := api.Ended(job.GetState()); {
+	case f.Live && ended, f.Ended && !ended,
+		f.State != pb.JobState_JOB_STATE_UNSPECIFIED && f.State != job.GetState(),
+		f.User != "" && f.User != job.GetUser(),
+		f.WithBadRecords && job.GetStats().GetCounters().GetRecordsSkipped() == 0:
+		return false
+	}
+	return strings.Contains(strings.ToLower(job.GetId()+"\n"+job.GetTitle()+"\n"+job.GetUser()), strings.ToLower(f.Search))
+}
+
+// JobTable returns a table with one row for each job. Submission times are shown relative to now, such
+// as "3h ago".
+func JobTable(jobs []*pb.Job, now time.Time) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "ID"}, {Title: "NAME", Optional: 2}, {Title: "USER", Optional: 6}, {Title: "STATE"}, {Title: "DONE", Right: true},
+		{Title: "BATCHES", Optional: 4, Right: true}, {Title: "RECORDS", Optional: 5, Right: true},
+		{Title: "RETRIES", Optional: 7, Right: true}, {Title: "TIME", Optional: 3, Right: true}, {Title: "SUBMITTED", Optional: 8},
+	}}
+	for _, job := range jobs {
+		batches, records, retries, elapsed := "-", "-", "-", "-" // another user's job may have no statistics
+		stats := job.GetStats()
+		if stats != nil {
+			batches, records, retries = Grouped(stats.GetBatchesDone()), Grouped(stats.GetCounters().GetRecordsIn()), Grouped(stats.GetRetries())
+			elapsed = Duration(stats.GetElapsed().AsDuration())
+		}
+		t.Add(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
+			ago(job.GetSubmitted().AsTime(), now))
+	}
+	return t
+}
+
+// PlacedJobTable is like JobTable, with an extra last column that says where each job is.
+func PlacedJobTable(jobs []*pb.Job, now time.Time) *Table {
+	t := JobTable(jobs, now)
+	t.Columns = append(t.Columns, Column{Title: "WHERE"})
+	for i, job := range jobs {
+		t.Rows[i] = append(t.Rows[i], placeName(job.GetLocal()))
+	}
+	return t
+}
+
+func placeName(isLocal bool) string {
+	if isLocal {
+		return "local"
+	}
+	return "cluster"
+}
+
+// BookmarkTable returns the table of `millrace list --bookmarks`.
+func BookmarkTable(bookmarks []*pb.Bookmark, now time.Time) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "ID"}, {Title: "KEY"}, {Title: "OUTPUT"}, {Title: "USER", Optional: 4}, {Title: "COMMITS", Optional: 3, Right: true},
+		{Title: "SIZE", Optional: 5, Right: true}, {Title: "UPDATED"}, {Title: "TO RETRY", Optional: 2}, {Title: "WHERE"},
+	}}
+	for _, b := range bookmarks {
+		updated := "-"
+		if b.GetDamaged() {
+			updated = "damaged"
+		} else if b.GetUpdated() != nil {
+			updated = ago(b.GetUpdated().AsTime(), now)
+		}
+		t.Add(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), Grouped(int64(b.GetCommits())), Size(b.GetSizeBytes()),
+			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), placeName(b.GetLocal()))
+	}
+	return t
+}
+
+func percent(stats *pb.JobStats) string {
+	if stats.GetPositionsTotal() == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%d%%", 100*stats.GetPositionsDone()/stats.GetPositionsTotal())
+}
+
+// ago formats the duration now.Sub(at) in the largest unit that fits, such as "3h ago".
+func ago(at, now time.Time) string {
+	d := max(now.Sub(at), 0)
+	switch {
+	case d < time.Minute:
+		return fmt.Sprintf("%ds ago", d/time.Second)
+	case d < time.Hour:
+		return fmt.Sprintf("%dm ago", d/time.Minute)
+	case d < 24*time.Hour:
+		return fmt.Sprintf("%dh ago", d/time.Hour)
+	}
+	return fmt.Sprintf("%dd ago", d/(24*time.Hour))
+}
+
+// Job returns labelled lines with a job's name, state, progress and other details. The lines say
+// why the job is waiting, unless the job is a stream that reports a status of its own.
+func Job(job *pb.Job, waitReasons []string) string {
+	stats := job.GetStats()
+	counters := stats.GetCounters()
+	var b strings.Builder
+	line := func(name, text string) { labelled(&b, name, text) }
+	line("job", job.GetId())
+	line("name", job.GetName())
+	line("key", job.GetKey())
+	line("user", job.GetUser())
+	line("state", JobState(job))
+	for _, reason := range waitReasons {
+		if stats.GetStatus() == "" {
+			line("waits", reason)
+		}
+	}
+	line("submitted", job.GetSubmitted().AsTime().Local().Format(time.DateTime))
+	if job.GetFinishBy() != nil {
+		line("finish by", job.GetFinishBy().AsTime().Local().Format(time.DateTime))
+	}
+	if job.GetEnded() != nil {
+		line("ended", job.GetEnded().AsTime().Local().Format(time.DateTime))
+	}
+	line("time", timeLine(stats))
+	if stats.GetPositionsTotal() > 0 {
+		line("input", percent(stats)+" done: "+inputDone(stats))
+		line("batches", batchLine(stats))
+	}
+	line("repeated", repeated(stats))
+	line("retrying", stats.GetRetrying())
+	writeSlow(&b, stats)
+	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" {
+		line("child", note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()).GetText())
+	}
+	line("stream", stats.GetStatus())
+	line("limit", StreamLimit(stats))
+	line("left out", streamLosses(stats.GetStream()))
+	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
+	if stats.GetBatchesDone() > 0 {
+		line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", Compact(stats.GetRecordsPerSecond()),
+			Count(int64(stats.GetBatchRecords()), "record", "records"), Duration(stats.GetDelayTime().AsDuration())))
+		line("output", fmt.Sprintf("%s, %s", Count(counters.GetRecordsOut(), "record", "records"), Size(counters.GetBytesOut())))
+	}
+	var counted []string
+	for _, name := range slices.Sorted(maps.Keys(counters.GetCustom())) {
+		counted = append(counted, name+" "+Grouped(counters.GetCustom()[name]))
+	}
+	line("counted", strings.Join(counted, ", "))
+	line("result", keptLine(job))
+	for _, note := range job.GetNotes() {
+		line("note", note.GetText())
+	}
+	return b.String()
+}
+
+// labelled writes a line with a label and a text. It writes nothing if the text is empty.
+func labelled(to io.Writer, label, text string) {
+	if text != "" {
+		fmt.Fprintf(to, "%-10s%s\n", label, Plain(text))
+	}
+}
+
+func timeLine(stats *pb.JobStats) string {
+	text := Duration(stats.GetElapsed().AsDuration())
+	if left := stats.GetRemaining(); left != nil {
+		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
+	}
+	return text
+}
+
+// batchLine formats a job's batch counts, such as "12 done, 2 running, 1 retried".
+func batchLine(stats *pb.JobStats) string {
+	text := Grouped(stats.GetBatchesDone()) + " done"
+	for _, more := range []struct {
+		n    int64
+		what string
+	}{
+		{stats.GetBatchesRunning(), "running"}, {stats.GetRetries(), "retried"},
+		{stats.GetWasted(), "discarded"},
+	} {
+		if more.n > 0 {
+			text += ", " + Grouped(more.n) + " " + more.what
+		}
+	}
+	return text
+}
+
+// keptLine gives the expiry time and the size of a finished job's result. It returns "" if the cluster
+// keeps no result for the job.
+func keptLine(job *pb.Job) string {
+	if awaitsRetry := job.GetFollows() && job.GetRetriable() && job.GetExpires() == nil; awaitsRetry {
+		return "its checkpoint is kept until millrace retry continues it, or millrace rm removes it"
+	}
+	if !job.GetKept() || !api.HasResult(job) {
+		return ""
+	}
+	text := "kept"
+	if job.GetExpires() != nil {
+		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
+	}
+	if n := job.GetResultBytes(); n > 0 {
+		text += ", " + Size(n) + " (without uploads and dead letters)"
+	}
+	return text
+}
+
+// slotTimes lists how much worker time a job spent in each category, such as "3s useful" and "1s
+// retried". It omits categories with less than a millisecond.
+func slotTimes(t *pb.SlotTime) (uses []string) {
+	for _, part := range []struct {
+		name string
+		time *durationpb.Duration
+	}{
+		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
+		{"lost to faster attempts", t.GetRaced()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
+	} {
+		if d := part.time.AsDuration(); d >= time.Millisecond {
+			uses = append(uses, Duration(d)+" "+part.name)
+		}
+	}
+	return uses
+}
+
+// WriteLogEntry writes the text that a job's program printed to standard error. Each line starts with
+// the worker's name and the batch's number.
+func WriteLogEntry(to io.Writer, e *pb.LogEntry) error {
+	for line := range strings.Lines(e.GetText()) {
+		if _, err := fmt.Fprintf(to, "%s batch %d: %s\n", Plain(e.GetWorker()), e.GetBatch(), PlainLines(strings.TrimSuffix(line, "\n"))); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,310 @@
+package view
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Plan returns a job's execution plan as text. If the job has not ended, the text also says how batches
+// are sized and why the job waits.
+func Plan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
+	var b strings.Builder
+	if explained.GetPlan() != nil {
+		writePlan(&b, explained)
+	}
+	writeSentences(&b, "notes", note.Texts(job.GetNotes()))
+	writeSentences(&b, "slow", slowSentences(job))
+	if !api.Ended(job.GetState()) {
+		writeSentences(&b, "cut", explained.GetCutting())
+		writeSentences(&b, "waits", explained.GetWaiting())
+		if explained.GetPlan() == nil && len(explained.GetWaiting()) == 0 {
+			b.WriteString("the job is still being planned\n")
+		}
+	}
+	return PlainLines(b.String())
+}
+
+// writeSentences writes a heading with sentences under it, or nothing if there are no sentences.
+func writeSentences(to io.Writer, heading string, sentences []string) {
+	if len(sentences) == 0 {
+		return
+	}
+	fmt.Fprintln(to, heading)
+	for _, sentence := range sentences {
+		fmt.Fprintf(to, "  %s\n", Plain(sentence))
+	}
+}
+
+func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
+	plan := explained.GetPlan()
+	writeSource(to, plan, explained.GetFragments())
+	chain := isChain(plan)
+	if !chain {
+		writeTree(to, plan)
+	}
+	for i, stage := range plan.GetStages() {
+		fmt.Fprintf(to, "stage %d%s:", i+1, nameSuffix(stage.GetName()))
+		if chain {
+			writeChainInput(to, stage)
+		} else {
+			writeReads(to, stage)
+		}
+		writeSteps(to, stage)
+		writeLimits(to, stage, explained.GetStepLimits())
+	}
+	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.ShortName(plan.GetResultFormat()), "in the last stage's format"))
+	writeColumns(to, plan.GetResultColumns())
+}
+
+// writeSource describes the job's main input. It writes nothing if the plan has stages and none of them
+// reads that input. The parameter fragments is the total number of input files, including the files of
+// tables.
+func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
+	read := len(plan.GetStages()) == 0
+	if len(plan.GetScans()) > 0 {
+		fragments = int64(plan.GetScans()[0].GetCount())
+	}
+	for _, stage := range plan.GetStages() {
+		read = read || scans(stage) && stage.GetScan().GetTable() == nil
+	}
+	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
+	switch {
+	// Write nothing if no stage reads the source, or if the source is the empty placeholder of a query such as
+	// SELECT 42.
+	case !read, plan.GetTable().GetSource().GetRange() != nil:
+		return
+	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
+		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))
+	case len(plan.GetPartitions()) > 0:
+		fmt.Fprintln(to, "source: messages of", streamLine(plan, shown, fragments))
+	case len(shown) > 0 && shown[0].GetPostgres() != nil:
+		fmt.Fprintln(to, "source:", Plain(shown[0].GetName()))
+	case len(shown) > 0 && shown[0].GetPath() == "":
+		fmt.Fprintln(to, "source: inline records")
+	case plan.GetTable() != nil:
+		fmt.Fprintf(to, "source: table %s: %s\n", Plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
+	default:
+		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
+	}
+	writeColumns(to, plan.GetColumns())
+}
+
+// streamLine describes a stream by its format and the names of its inputs. If the stream has more inputs
+// than len(listed), the line ends with "and N more".
+func streamLine(plan *workpb.Plan, listed []*workpb.Fragment, total int64) string {
+	line, before := jobspec.ShortName(plan.GetFormat()), " from "
+	for _, input := range listed {
+		if input.GetName() != "" {
+			line, before = line+before+Plain(input.GetName()), ", "
+		}
+	}
+	if more := total - int64(len(listed)); more > 0 {
+		line += fmt.Sprintf(", and %d more", more)
+	}
+	return line
+}
+
+// maxColumns limits how many columns writeColumns lists by name.
+const maxColumns = 50
+
+func writeColumns(to io.Writer, columns []*workpb.Column) {
+	if len(columns) == 0 {
+		return
+	}
+	var names []string
+	for _, column := range columns[:min(len(columns), maxColumns)] {
+		names = append(names, Plain(strings.TrimSpace(column.GetName()+" "+column.GetType())))
+	}
+	if more := len(columns) - len(names); more > 0 {
+		names = append(names, fmt.Sprintf("and %d more", more))
+	}
+	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
+}
+
+// writeChainInput describes the input of a stage in a linear plan (see isChain). The text follows the
+// heading "stage N:". If the planner gave a reason for the stage, a second line shows that reason.
+func writeChainInput(to io.Writer, stage *workpb.StagePlan) {
+	input := "reads the source, " + cutLine(stage)
+	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
+		input = "collects all outputs of the previous stage in one batch"
+	}
+	fmt.Fprintf(to, " %s\n", input)
+	if stage.GetReason() != "" {
+		fmt.Fprintf(to, "  why: %s\n", Plain(stage.GetReason()))
+	}
+}
+
+// writeReads lists the tables that a stage reads and their origins, such as "users is from stage 2". The
+// text follows the heading "stage N:". Linear plans use writeChainInput instead.
+func writeReads(to io.Writer, stage *workpb.StagePlan) {
+	var names []string
+	if table := stage.GetScan().GetTable(); table != nil {
+		names = append(names, "batch is a part of table "+Plain(table.GetName()))
+	}
+	for _, read := range stage.GetReads() {
+		var numbers []string
+		for _, n := range read.GetStages() {
+			numbers = append(numbers, fmt.Sprint(n))
+		}
+		names = append(names, cmp.Or(Plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+	}
+	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
+}
+
+func writeSteps(to io.Writer, stage *workpb.StagePlan) {
+	for _, step := range stage.GetSteps() {
+		writeStep(to, "step", step)
+	}
+	if stage.GetCombine() != nil {
+		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
+	}
+	isVersion := func(name string) bool { return name == protocol.PlanVersion }
+	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
+		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
+	}
+}
+
+// writeLimits writes one line for each program or function of a stage that has limits.
+func writeLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.StepLimits) {
+	if len(all) == 0 {
+		return
+	}
+	sameFunction := func(a, b *workpb.Step) bool { return a.GetJobStage() == b.GetJobStage() }
+	for _, step := range slices.CompactFunc(jobspec.UsersSteps(stage.GetSteps()), sameFunction) {
+		var parts []string
+		own := all.OfStep(step)
+		if own.Concurrency > 0 {
+			parts = append(parts, fmt.Sprint("concurrency ", own.Concurrency))
+		}
+		if own.Rate != nil {
+			parts = append(parts, "rate "+jobspec.FormatValue(own.Rate))
+		}
+		if own.Retries != nil {
+			parts = append(parts, fmt.Sprint("retries ", *own.Retries))
+		}
+		if own.Timeout != nil {
+			parts = append(parts, "timeout "+jobspec.FormatDuration(own.Timeout.AsDuration()))
+		}
+		if len(parts) > 0 {
+			fmt.Fprintf(to, "  limits of step %d: %s\n", step.GetJobStage(), strings.Join(parts, ", "))
+		}
+	}
+}
+
+// nameSuffix returns a stage's name in parentheses. It returns "" if the name is empty or a number,
+// because a number is the default name.
+func nameSuffix(name string) string {
+	if _, err := strconv.Atoi(name); name == "" || err == nil {
+		return ""
+	}
+	return " (" + Plain(name) + ")"
+}
+
+// cutLine describes how a stage's input is split into batches.
+func cutLine(stage *workpb.StagePlan) string {
+	cut := stage.GetCut()
+	if cut.GetSerial() {
+		return "continuously, on one worker"
+	}
+	var line string
+	switch cut.GetRule() {
+	case workpb.CutRule_CUT_RULE_ONE:
+		return "in one batch"
+	case workpb.CutRule_CUT_RULE_BATCHES:
+		line = "in " + Count(cut.GetSize(), "batch", "batches")
+	case workpb.CutRule_CUT_RULE_RECORDS:
+		line = "in batches of " + Count(cut.GetSize(), "record", "records")
+	case workpb.CutRule_CUT_RULE_BYTES:
+		line = "in batches of about " + Size(cut.GetSize())
+	default:
+		line = "in batches sized by measured speed"
+		if stage.GetCalls().GetOneCall() {
+			line = "in batches of one call"
+		}
+	}
+	if cut.GetWholeFiles() {
+		line += ", whole files"
+	}
+	if cut.GetMaxFiles() > 0 {
+		line += fmt.Sprintf(", at most %s per batch", Count(int64(cut.GetMaxFiles()), "file", "files"))
+	}
+	return line
+}
+
+func writeStep(to io.Writer, what string, step *workpb.Step) {
+	switch p := step.GetProcessor().(type) {
+	case *workpb.Step_Sql:
+		fmt.Fprintf(to, "  %s: sql\n%s\n", what, Indent(p.Sql.GetQuery(), "    "))
+	case *workpb.Step_Command:
+		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(commandLine(p.Command), "\n", "\n    "))
+	case *workpb.Step_Python:
+		each := "record"
+		if p.Python.GetOptions().GetBatches() {
+			each = "batch"
+		}
+		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Plain(p.Python.GetFunction()), each)
+	case *workpb.Step_Stream:
+		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
+			writeStep(to, what, s)
+		}
+		for _, s := range p.Stream.GetDistinct().GetRows() {
+			writeStep(to, "drops repeated rows, and then runs", s)
+		}
+		if combine := p.Stream.GetCombine(); combine != nil {
+			writeStep(to, "merges its state with", combine)
+		}
+		for _, s := range p.Stream.GetMerge() {
+			writeStep(to, "makes results with", s)
+		}
+	case *workpb.Step_Repeat:
+		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
+			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
+	case *workpb.Step_Save:
+		fmt.Fprintf(to, "  %s: store the records in the bookmark\n", what)
+	case *workpb.Step_Unite:
+		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
+	case *workpb.Step_Read:
+		fmt.Fprintf(to, "  %s: read the input as records\n", what)
+	case *workpb.Step_Function:
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), jobspec.ShortName(p.Function.GetPhase()))
+	case *workpb.Step_Group:
+		fmt.Fprintf(to, "  %s: make one record of each group\n", what)
+	case *workpb.Step_Blank:
+		fmt.Fprintf(to, "  %s: drop the values of unused columns\n", what)
+	case *workpb.Step_Pair:
+		if p.Pair.GetJoin() {
+			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
+		} else {
+			fmt.Fprintf(to, "  %s: split each line at its first tab\n", what)
+		}
+	case *workpb.Step_Encode:
+		each := ""
+		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
+			each = ", one file for each " + Plain(strings.Join(columns, ", "))
+		}
+		fmt.Fprintf(to, "  %s: write %s%s\n", what, jobspec.ShortName(p.Encode.GetFormat()), each)
+	}
+}
+
+// commandLine returns a program and its arguments, quoted as for a shell.
+func commandLine(c *workpb.CommandStep) string {
+	words := make([]string, len(c.GetArgv()))
+	for i, word := range c.GetArgv() {
+		words[i] = word
+		if split, err := jobspec.SplitCommand(word); err != nil || len(split) != 1 || split[0] != word {
+			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(words, " ")
+}

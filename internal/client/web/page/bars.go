@@ -1,0 +1,209 @@
+package page
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// cellWidth is the width of a strip's cell and of a timeline's column, in SVG units.
+const cellWidth = 10
+
+// dashes is a row of bars, from left to right. They are drawn as one thick line with gaps, because separate
+// rectangles would take ten times as many bytes.
+type dashes [][2]int
+
+func (d *dashes) add(from, to int) {
+	if last := len(*d) - 1; last >= 0 && (*d)[last][1] == from {
+		(*d)[last][1] = to
+	} else if to > from {
+		*d = append(*d, [2]int{from, to})
+	}
+}
+
+// String returns the SVG path.
+func (d dashes) String() string {
+	var b strings.Builder
+	x := 0
+	for _, bar := range d {
+		fmt.Fprintf(&b, "m%d 0h%d", bar[0]-x, bar[1]-bar[0])
+		x = bar[1]
+	}
+	return b.String()
+}
+
+// strip is a horizontal bar that shows the state of each part of a job's input.
+type strip struct {
+	Width              int
+	Done, Running, Bad dashes
+	Tips               []tip
+}
+
+// tip is the tooltip for a part of the strip.
+type tip struct {
+	X, Width int
+	Text     string
+}
+
+func (r room) strip(cells []*pb.StripCell) strip {
+	s := strip{Width: len(cells) * cellWidth}
+	for i, cell := range cells {
+		x := i * cellWidth
+		done := x + scale(float64(cell.GetDone()), 1, cellWidth)
+		// Give running batches a minimum size, so that a small batch stays visible in a large input.
+		if cell.GetRunning() > 0 {
+			running := max(scale(float64(cell.GetRunning()), 1, cellWidth), min(len(cells)/40+1, cellWidth))
+			done = min(done, x+cellWidth-running)
+			s.Running.add(done, done+running)
+		}
+		s.Done.add(x, done)
+		if cell.GetBad() {
+			s.Bad.add(x, x+cellWidth)
+		}
+		text := r.clip(200, r.cellText(cell))
+		if last := len(s.Tips) - 1; last >= 0 && s.Tips[last].Text == text {
+			s.Tips[last].Width += cellWidth
+		} else {
+			s.Tips = append(s.Tips, tip{x, cellWidth, text})
+		}
+	}
+	return s
+}
+
+func (r room) cellText(cell *pb.StripCell) string {
+	text := "not started"
+	switch {
+	case cell.GetRunning() > 0:
+		text = "running on " + cell.GetWorker() + " for " + duration(cell.GetAge())
+	case cell.GetDone() > 0.999:
+		text = "done"
+	case cell.GetDone() > 0:
+		text = "partly done"
+	}
+	if cell.GetBad() {
+		text += ", with errors"
+	}
+	return strings.TrimPrefix(r.tail(80, cell.GetFile())+": "+text, ": ")
+}
+
+// timeline is the picture of a job's attempts over time.
+type timeline struct {
+	Width   int
+	Dense   bool // the rows are thin
+	Workers []timelineWorker
+	Ticks   []tick
+	Legend  []legendEntry
+}
+
+type timelineWorker struct {
+	Name string               // empty for the row that combines all remaining workers
+	Rows []map[string]*dashes // each row's bars, by CSS class
+}
+
+type tick struct {
+	Percent float64
+	Label   string
+}
+
+type legendEntry struct{ Class, Label string }
+
+// stageClass returns the CSS class with a stage's colour. Stage 0 is the planning.
+func stageClass(index uint32) string {
+	const colours = 4
+	if index == 0 {
+		return "s0"
+	}
+	return fmt.Sprint("s", (index-1)%colours+1)
+}
+
+func stageName(s *pb.StageStats) string {
+	return cmp.Or(s.GetName(), fmt.Sprint("stage ", s.GetIndex()))
+}
+
+func spanClass(s *pb.Span) string {
+	if s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_UNSPECIFIED && s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_DONE {
+		return jobspec.ShortName(s.GetOutcome())
+	}
+	return stageClass(s.GetStage())
+}
+
+func timelineOf(d *pb.JobDetail) *timeline {
+	rows, columns := d.GetTimeline().GetRows(), len(d.GetTimeline().GetSamples())
+	if len(rows) == 0 || columns == 0 {
+		return nil
+	}
+	idle, columnSeconds := foldOf(d.GetTimeline()), d.GetTimeline().GetWidth().AsDuration().Seconds()
+	t := &timeline{Width: idle.x(columns), Dense: len(rows) > 12}
+	gap := min(1+t.Width/500, cellWidth/2)
+	used := map[string]bool{}
+	for i, row := range rows {
+		bars := map[string]*dashes{}
+		for _, span := range row.GetSpans() {
+			class := spanClass(span)
+			if bars[class] == nil {
+				bars[class], used[class] = &dashes{}, true
+			}
+			bars[class].add(idle.x(int(span.GetFrom())), idle.x(int(span.GetTo()))-gap)
+		}
+		if i == 0 || row.GetWorker() != rows[i-1].GetWorker() {
+			t.Workers = append(t.Workers, timelineWorker{Name: row.GetWorker()})
+		}
+		worker := &t.Workers[len(t.Workers)-1]
+		worker.Rows = append(worker.Rows, bars)
+	}
+	slices.SortStableFunc(t.Workers, func(a, b timelineWorker) int {
+		return cmp.Compare(cmp.Or(a.Name, "\xff"), cmp.Or(b.Name, "\xff")) // the unnamed row comes last
+	})
+	t.Ticks = ticks(float64(columns) * columnSeconds)
+	t.Legend = slices.DeleteFunc(legend(d.GetStages()), func(e legendEntry) bool { return !used[e.Class] })
+	if idle.saved > 0 {
+		idle.mark(t, columnSeconds)
+	}
+	return t
+}
+
+func legend(stages []*pb.StageStats) []legendEntry {
+	entries := []legendEntry{{stageClass(0), "planning"}}
+	for _, s := range longestStages(8, stages) {
+		entries = append(entries, legendEntry{stageClass(s.GetIndex()), stageName(s)})
+	}
+	for _, outcome := range []string{"running", "discarded", "failed"} {
+		entries = append(entries, legendEntry{outcome, outcome})
+	}
+	return entries
+}
+
+// ticks returns at most five ticks at round times, for a time axis. The parameter length is in seconds.
+func ticks(length float64) (all []tick) {
+	steps := []float64{.001, .002, .005, .01, .02, .05, .1, .2, .5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 3600, 7200, 21600, 86400}
+	step := length / 5
+	if i, _ := slices.BinarySearch(steps, step); i < len(steps) {
+		step = steps[i]
+	}
+	for at := 0.0; at < 0.9*length; at += step {
+		all = append(all, tick{float64(scale(at, length, 1000)) / 10, seconds(at)})
+	}
+	return all
+}
+
+// slots is the picture of a worker's slots. The style sheet cuts its lines into squares.
+type slots struct {
+	Height    int
+	All, Busy string // SVG paths
+}
+
+func slotsOf(w *pb.Worker) slots {
+	const perRow, pitch, most = 16, 14, 128
+	lines := func(squares int) (path string) {
+		for i := 0; i < squares; i += perRow {
+			path += fmt.Sprintf("M0 %dh%d", i/perRow*pitch+pitch/2, min(squares-i, perRow)*pitch-1)
+		}
+		return path
+	}
+	all := int(min(w.GetSlots(), most))
+	return slots{(all + perRow - 1) / perRow * pitch, lines(all), lines(scale(float64(w.GetRunning()), float64(w.GetSlots()), all))}
+}

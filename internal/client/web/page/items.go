@@ -1,0 +1,49 @@
+package page
+
+import (
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/protocol"
+)
+
+// itemTable is a job's table of items.
+type itemTable struct {
+	*pb.ItemTable
+	All, Rest string // item counts by state: All for all items, Rest for the unlisted ones
+	Troubled  bool   // an item has an error, so the page shows this table first
+	Workers   bool   // the listed items ran on more than one worker
+}
+
+// itemsOf returns a job's table of items, or nil if the table would have no rows.
+func itemsOf(d *pb.JobDetail) *itemTable {
+	t := &itemTable{ItemTable: d.GetItems()}
+	if len(t.GetRows()) == 0 {
+		return nil
+	}
+	counts, workers := map[pb.ItemState]int64{}, map[string]bool{}
+	for _, rest := range t.Unlisted {
+		counts[rest.State] += rest.Items
+	}
+	t.Rest = byState(counts)
+	for _, row := range t.Rows {
+		counts[row.State]++
+		workers[row.Worker] = true
+		t.Troubled = t.Troubled || row.Error != "" || row.State == pb.ItemState_ITEM_STATE_FAILED
+	}
+	delete(workers, "")
+	t.All, t.Workers = byState(counts), len(workers) > 1
+	return t
+}
+
+// byState returns a text such as "2 failed, 598 done".
+func byState(counts map[pb.ItemState]int64) string {
+	var parts []string
+	for _, state := range protocol.ItemStates {
+		if n := counts[state]; n > 0 {
+			parts = append(parts, number(n)+" "+jobspec.ShortName(state))
+		}
+	}
+	return strings.Join(parts, ", ")
+}

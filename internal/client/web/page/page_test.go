@@ -1,0 +1,221 @@
+package page
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+func render(t *testing.T, f Frame, v View) string {
+	t.Helper()
+	html, err := Render(f, v)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(html)
+}
+
+func TestEstimatesOfBadRecordsSaySo(t *testing.T) {
+	for all, want := range map[int64]string{20: "7", 21: "about 7"} {
+		job := &pb.Job{Stats: &pb.JobStats{Counters: &pb.Counters{RecordsSkipped: all}}}
+		if got := badRecords(job, &pb.ErrorCount{BadRecords: 7}); got != want {
+			t.Errorf("of %d: got %q, want %q", all, got, want)
+		}
+	}
+}
+
+// longest holds the lengths that the test uses for the API's longest lists. Other lists get 3 entries.
+var longest = map[string]int{
+	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": Rows,
+	"JobDetail.strip": 400, "JobDetail.stages": 100, "JobDetail.errors": 10, "StageStats.steps": 10,
+	"Timeline.samples": 240, "Timeline.rows": 24, "TimelineRow.spans": 240,
+	"JobStats.skipped": 20, "StreamStatus.partitions": 20, "StreamStatus.windows": 10,
+}
+
+// full sets every field of a message.
+func full[M proto.Message](m M, text string) M {
+	fill(m.ProtoReflect(), text, 0)
+	return m
+}
+
+func fill(m protoreflect.Message, text string, index int) {
+	for i := range m.Descriptor().Fields().Len() {
+		field := m.Descriptor().Fields().Get(i)
+		switch {
+		case field.IsMap() || field.Name() == "repeat":
+		case field.IsList():
+			list := m.Mutable(field).List()
+			for j := range max(3, longest[strings.TrimPrefix(string(field.FullName()), "millrace.v1.")]) {
+				list.Append(filled(field, list.NewElement(), text, j))
+			}
+		default:
+			m.Set(field, filled(field, m.NewField(field), text, index))
+		}
+	}
+}
+
+func filled(field protoreflect.FieldDescriptor, zero protoreflect.Value, text string, index int) protoreflect.Value {
+	switch v := zero.Interface().(type) {
+	case protoreflect.Message:
+		fill(v, text, index)
+	case string:
+		if slices.Contains([]protoreflect.Name{"id", "job", "unit", "kind"}, field.Name()) {
+			return protoreflect.ValueOf("k3x9a-10000")
+		}
+		if field.Name() == "worker" || field.FullName() == "millrace.v1.Worker.name" {
+			return protoreflect.ValueOf(fmt.Sprintf("%063d", index))
+		}
+		return protoreflect.ValueOf(fmt.Sprint(index, text, index))
+	case uint32:
+		if field.Name() == "to" {
+			index++
+		}
+		return protoreflect.ValueOf(uint32(index + 1))
+	case int64:
+		return protoreflect.ValueOf(int64(1e9 + index))
+	case float32:
+		return protoreflect.ValueOf(float32(0.4))
+	case bool:
+		return protoreflect.ValueOf(field.Name() != "follows")
+	case protoreflect.EnumNumber:
+		return protoreflect.ValueOfEnum(1)
+	}
+	return zero
+}
+
+func TestFullPagesAreSmallAndEscaped(t *testing.T) {
+	longtest.Skip(t)
+	for _, unit := range []string{"a", `"><img src=x>`, "or "} {
+		text := strings.Repeat(unit, 5000/len(unit))
+		detail, jobs, row := full(&pb.JobDetail{}, text), full(&pb.ListJobsResponse{}, text), slices.Repeat([]string{text}, 50)
+		detail.Spec.Stages[0].Processor = &pb.Stage_Sql{Sql: text}
+		frame := Frame{Root: "/" + strings.Repeat("k", 32) + "/", Overview: full(&pb.Overview{}, text)}
+		for _, v := range []View{
+			Home{Active: jobs, Ended: jobs},
+			Cluster{Filter: Filter{Search: unit, State: unit}, Workers: full(&pb.WorkerList{}, text)},
+			BadRecords{Jobs: slices.Repeat([]*pb.JobDetail{detail}, BadJobs)},
+			Problem{Title: text, Text: text},
+			Job{
+				Detail: detail, Result: &Result{Columns: row, Rows: slices.Repeat([][]string{row}, 100), Note: text},
+				Output: slices.Repeat([]*pb.LogEntry{{Text: text}}, 10),
+			},
+		} {
+			html := render(t, frame, v)
+			if len(html) >= 200_000 {
+				t.Errorf("%T of %q has %d bytes", v, unit, len(html))
+			}
+			if strings.Contains(html, "<img") || strings.Contains(html, "ZgotmplZ") {
+				t.Errorf("%T of %q is badly escaped", v, unit)
+			}
+		}
+	}
+}
+
+func TestPolicyAllowsEmptyPages(t *testing.T) {
+	for _, v := range []View{Home{}, Cluster{}, BadRecords{Jobs: []*pb.JobDetail{{}}}, Problem{}, Job{Detail: &pb.JobDetail{Job: &pb.Job{}}, Result: &Result{}}} {
+		html := render(t, Frame{Overview: &pb.Overview{}}, v)
+		for start, end := range map[string]string{"<style>": "</style>", `<script type="module">`: "</script>"} {
+			_, text, _ := strings.Cut(html, start)
+			if text, _, _ = strings.Cut(text, end); !strings.Contains(Policy(), hash(text)) {
+				t.Errorf("%T: the policy forbids %s", v, start)
+			}
+		}
+	}
+}
+
+func TestReportLeadsNowhere(t *testing.T) {
+	job := Job{Detail: &pb.JobDetail{Job: &pb.Job{}, Changeable: true}, Output: []*pb.LogEntry{{Text: "x"}}}
+	for _, saved := range []bool{false, true} {
+		html := render(t, Frame{Root: "/secret/", Saved: saved, Overview: &pb.Overview{}}, job)
+		for _, part := range []string{"secret", "<a ", "<form", "<button", "<script"} {
+			if strings.Contains(html, part) == saved {
+				t.Errorf("saved: %t, has %q: %[1]t", saved, part)
+			}
+		}
+	}
+}
+
+func TestSentence(t *testing.T) {
+	stats := &pb.JobStats{PositionsDone: 62, PositionsTotal: 100, Elapsed: durationpb.New(200 * time.Second), Remaining: durationpb.New(170 * time.Second)}
+	for want, job := range map[string]*pb.Job{
+		"Running, 62% done, about 3 min left.": {State: pb.JobState_JOB_STATE_RUNNING},
+		"Paused, 62% done.":                    {State: pb.JobState_JOB_STATE_RUNNING, Paused: true},
+		"Failed after 3 min 20 s, 62% done.":   {State: pb.JobState_JOB_STATE_FAILED},
+		"Cancelled after 3 min 20 s.":          {State: pb.JobState_JOB_STATE_CANCELLED, Follows: true},
+		"Done in 3 min 20 s.":                  {State: pb.JobState_JOB_STATE_DONE},
+	} {
+		job.Stats = stats
+		if got := sentence(&pb.JobDetail{Job: job}); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestHangingJobDoesNotLookHealthy(t *testing.T) {
+	stats := &pb.JobStats{BatchesDone: 3, Remaining: durationpb.New(time.Minute), Reasons: []*pb.SlowReason{{Kind: "straggler"}}}
+	d := &pb.JobDetail{
+		Job:      &pb.Job{State: pb.JobState_JOB_STATE_RUNNING, Stats: stats},
+		Timeline: &pb.Timeline{Samples: []*pb.JobSample{{RecordsPerSecond: 9}, {}, {}}},
+	}
+	if got := sentence(d) + " " + pace(d.Job); got != "Running. slow" {
+		t.Errorf("got %q", got)
+	}
+	if line := jobCharts(d)[1].Line; !strings.HasSuffix(line, " 600,100") {
+		t.Errorf("the speed doesn't fall to zero: %s", line)
+	}
+}
+
+func TestTimelineFoldsLongIdleTime(t *testing.T) {
+	for resumed, want := range map[uint32]dashes{95: {{0, 49}, {70, 119}}, 20: {{0, 47}, {200, 997}}} {
+		line := timelineOf(&pb.JobDetail{Timeline: &pb.Timeline{
+			Width: durationpb.New(time.Second), Samples: make([]*pb.JobSample, 100),
+			Rows: []*pb.TimelineRow{{Spans: []*pb.Span{{To: 5}, {From: resumed, To: 100}}}},
+		}})
+		if got := *line.Workers[0].Rows[0]["s0"]; !slices.Equal(got, want) {
+			t.Errorf("resumed at %d: got %v, want %v", resumed, got, want)
+		}
+	}
+}
+
+func TestStripShowsATinyRunningBatch(t *testing.T) {
+	s := room(100).strip([]*pb.StripCell{{Done: 1}, {Done: 0.999, Running: 0.001}, {}, {}})
+	if !slices.Equal(s.Done, dashes{{0, 19}}) || !slices.Equal(s.Running, dashes{{19, 20}}) || len(s.Tips) != 3 {
+		t.Errorf("got %+v", s)
+	}
+}
+
+func TestInputsOfAJoinStandSideBySide(t *testing.T) {
+	g := room(100).plan([]*pb.StageStats{
+		{Index: 1, SlotTime: durationpb.New(1)}, {Index: 2, SlotTime: durationpb.New(2)}, {Index: 3, Reads: []uint32{1, 2}},
+	})
+	left, right, join := g.Nodes[0], g.Nodes[1], g.Nodes[2]
+	if left.Y != right.Y || left.X+g.NodeWidth >= right.X || join.Y <= right.Y+right.Height {
+		t.Errorf("got %+v, %+v and %+v", left, right, join)
+	}
+	if len(g.Edges) != 2 || left.Slowest || !right.Slowest {
+		t.Errorf("got the edges %q between %+v and %+v", g.Edges, left, right)
+	}
+}
+
+func TestJobFileDescribesTheSameJob(t *testing.T) {
+	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "labels": {"a": "1", "b": "x"},
+		"source": {"files": ["*.csv", "é: #"], "since": "7d", "format": "csv", "csv": {"header": false, "delimiter": "\t"}},
+		"limits": {"max_bad": "1%", "rate": "5/m", "max_memory_bytes": 500000000}, "follow": {"late": "1m"}, "sink": {"files": {"folder": "o", "append": true}},
+		"stages": [{"name": "one", "sql": "SELECT \"a\\b\"\nFROM input"}, {"command": "cat", "command_options": {"ok_exit": [0, 1]}}]}`), "job.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := jobspec.ParseJob([]byte(jobFile(want)), "job.yaml"); err != nil || !proto.Equal(got, want) {
+		t.Errorf("got %v, %v from\n%s", got, err, jobFile(want))
+	}
+}

@@ -1,0 +1,157 @@
+package web
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/client/web/page"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+)
+
+// echo is a Source that returns a job for every ID, except "gone".
+type echo struct{ calls, actions int }
+
+func (e *echo) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
+	if e.calls++; len(r.Jobs) > protocol.MaxQuestions {
+		return nil, rpc.Errorf(api.Invalid, "too many questions")
+	}
+	got := &pb.InspectResponse{Overview: &pb.Overview{}}
+	for _, id := range r.Jobs {
+		detail := &pb.JobDetail{Changeable: true}
+		if id != "gone" {
+			detail.Job = &pb.Job{Id: id, Title: "private work", State: pb.JobState_JOB_STATE_RUNNING}
+		}
+		got.Jobs = append(got.Jobs, detail)
+	}
+	return got, nil
+}
+
+func (*echo) job(_ context.Context, detail *pb.JobDetail) page.Job { return page.Job{Detail: detail} }
+func (*echo) writeLogs(context.Context, io.Writer, string) error   { return nil }
+func (e *echo) act(context.Context, action, string) error          { e.actions++; return nil }
+
+// request sends the request that a line describes, such as "POST localhost/VIEW/bad key=ACTION". It replaces VIEW
+// and ACTION with the site's keys.
+func (s *Site) request(line, header string) *httptest.ResponseRecorder {
+	parts := strings.Split(strings.NewReplacer("VIEW", s.viewKey, "ACTION", s.actionKey).Replace(line)+" ", " ")
+	r, w := httptest.NewRequest(parts[0], "http://"+parts[1], strings.NewReader(parts[2])), httptest.NewRecorder()
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	if name, value, ok := strings.Cut(header, ": "); ok {
+		r.Header.Set(name, value)
+	}
+	s.ServeHTTP(w, r)
+	return w
+}
+
+func TestAccess(t *testing.T) {
+	const pause = "POST localhost/VIEW/jobs/a/pause"
+	for _, c := range []struct {
+		line, header string
+		status       int
+	}{
+		{"GET localhost/VIEW/jobs/a", "", 200},
+		{"GET [::1]:7480/VIEW/jobs/a", "", 200},
+		{"GET localhost/VIEW/jobs/gone", "", 404},
+		{"GET localhost/VIEW/cluster", "", 502}, // the source's answer is incomplete
+		{"GET localhost/", "", 401},
+		{"GET localhost/jobs/a", "", 401},
+		{"GET localhost/VIEWx/jobs/a", "", 401},
+		{"POST localhost/ key=VIEW", "", 401},
+		{"GET attacker.example/VIEW/jobs/a", "", 421},
+		{"GET 127.0.0.1.attacker.example/ACTION", "", 421},
+		{"POST attacker.example/VIEW/jobs/a/pause key=ACTION", "Sec-Fetch-Site: same-origin", 421},
+		{"GET localhost/VIEW/jobs/a/pause?key=ACTION", "", 405},
+		{pause, "", 403},
+		{pause + " key=VIEW", "", 403},
+		{pause + " key=ACTION", "Origin: http://localhost:8000", 403},
+		{pause + " key=ACTION", "Origin: null", 403},
+		{pause + " key=ACTION", "Sec-Fetch-Site: same-site", 403},
+		{pause + " key=ACTION", "Sec-Fetch-Site: same-origin", 303},
+		{pause + " key=http://localhost/ACTION", "", 303},
+	} {
+		source := &echo{}
+		s := New(source)
+		got := s.request(c.line, c.header)
+		if got.Code != c.status || (source.actions == 1) != (c.status == http.StatusSeeOther) {
+			t.Errorf("%v: status %d, %d actions", c, got.Code, source.actions)
+		}
+		answer := fmt.Sprint(got.Header(), got.Body)
+		if strings.Contains(answer, s.actionKey) || c.status == http.StatusUnauthorized && strings.Contains(answer, s.viewKey) {
+			t.Errorf("%v: the answer has a key", c)
+		}
+		if shown := strings.Contains(answer, "private work"); shown != (c.status == http.StatusOK) {
+			t.Errorf("%v: the job is shown: %v", c, shown)
+		}
+	}
+}
+
+func TestAReportHasNoKey(t *testing.T) {
+	s := New(&echo{})
+	got := s.request("GET localhost/VIEW/jobs/a/report", "").Body.String()
+	if !strings.Contains(got, "private work") || strings.Contains(got, s.viewKey) || strings.Contains(got, s.actionKey) {
+		t.Error(got)
+	}
+}
+
+func TestAnUnchangedPageIsNotSentAgain(t *testing.T) {
+	s := New(&echo{})
+	has := "If-None-Match: " + s.request("GET localhost/VIEW/jobs/a", "").Header().Get("ETag")
+	for id, want := range map[string]int{"a": http.StatusNotModified, "b": http.StatusOK} {
+		if got := s.request("GET localhost/VIEW/jobs/"+id, has).Code; got != want {
+			t.Errorf("job %s: status %d, want %d", id, got, want)
+		}
+	}
+}
+
+func TestTabsShareOneCallPerSecond(t *testing.T) {
+	const tabs, seconds = 40, 10
+	for jobs, perSecond := range map[int]int{1: 1, 16: 1, 40: 3} {
+		source, now := &echo{}, time.Now()
+		p := newPoller(source.inspect)
+		p.now = func() time.Time { return now }
+		for i := range tabs * (1 + seconds) {
+			if i == tabs { // all tabs have opened
+				source.calls = 0
+			}
+			id := fmt.Sprint(i % tabs % jobs)
+			if got, err := p.ask(t.Context(), &pb.InspectRequest{Jobs: []string{id}}); err != nil || got.Jobs[0].Job.Id != id {
+				t.Fatalf("job %s: %v, %v", id, got, err)
+			}
+			now = now.Add(time.Second / tabs)
+		}
+		if source.calls < seconds || source.calls > seconds*perSecond {
+			t.Errorf("%d jobs: %d calls in %d seconds", jobs, source.calls, seconds)
+		}
+	}
+}
+
+func TestAnAbandonedRequestMakesNoCall(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	source := &echo{}
+	if _, err := newPoller(source.inspect).ask(ctx, &pb.InspectRequest{}); err == nil || source.calls != 0 {
+		t.Errorf("%d calls, %v", source.calls, err)
+	}
+}
+
+func TestOnlyTheEndOfTheOutputIsKept(t *testing.T) {
+	run, text := &Run{}, &strings.Builder{}
+	for i := range 1000 {
+		run.AddOutput(&pb.LogEntry{Text: fmt.Sprintf("%1000d\n", i)})
+	}
+	if err := run.writeLogs(t.Context(), text, ""); err != nil {
+		t.Fatal(err)
+	}
+	if got := text.String(); len(got) > 200_000 || !strings.Contains(got, "not kept") || !strings.HasSuffix(got, " 999\n") {
+		t.Errorf("%d bytes: %.100s", len(got), got)
+	}
+}

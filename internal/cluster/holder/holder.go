@@ -1,0 +1,352 @@
+// Package holder keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
+// fetches the outputs of other workers. It decides when an output goes to the store instead. The coordinator
+// decides which outputs may stay, who may read them, and what happens when one is lost.
+package holder
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+const (
+	// pauseFor is how long a worker stops holding outputs after it was unreachable or ran out of disk space.
+	// During that time, it writes them to the store.
+	pauseFor = 10 * time.Minute
+	// uploads is how many outputs are moved to the store at once.
+	uploads = 4
+)
+
+// Config configures a Holder.
+type Config struct {
+	Network
+	// Worker is the worker's name.
+	Worker string
+	// Store is the cluster's store.
+	Store store.Store
+	// Folder holds the outputs, and MaxBytes limits their total size. The total also may not exceed the disk's
+	// remaining free space, because the attempts that read the outputs need room to sort them.
+	Folder   string
+	MaxBytes int64
+	// Free returns the free bytes of the folder's disk.
+	Free func() int64
+	// Wanted reports whether holding outputs saves network traffic. It does if this worker reaches the store
+	// through the coordinator.
+	Wanted func() bool
+	// CheckReader asks the coordinator whether a worker may read an output.
+	CheckReader remote.CheckReader
+	// Changed is called when the result of Holder.Holds may have changed.
+	Changed func()
+	Logger  *slog.Logger
+}
+
+// Holder is a worker's side of the exchanges between workers. It is safe for concurrent use.
+type Holder struct {
+	config Config
+
+	mu        sync.Mutex
+	files     map[string]*file // by the object's name, including unfinished files
+	bytes     int64            // the total size of the files
+	port      *port            // nil while there is no file
+	jobs      map[uint64]*job
+	leaving   bool
+	holdAgain time.Time // no new outputs are held before this time; see pauseFor
+}
+
+// file is an output on the worker's disk.
+type file struct {
+	object string
+	lease  *workpb.LeaseProof // the lease of the attempt that wrote the file; it authorizes a later upload
+	path   string
+	bytes  int64
+	whole  bool
+	moving sync.Mutex
+}
+
+// job is the holder's state for one job.
+type job struct {
+	handedOver bool                 // HandOver was called, so the job's outputs go to the store
+	peers      map[string]*peer     // by address
+	readers    map[string]time.Time // when the coordinator allowed each reader's lease
+}
+
+// New returns a holder without outputs. It opens its port only when it holds an output.
+func New(config Config) *Holder {
+	return &Holder{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
+}
+
+// job returns a job's state. The caller holds the mutex.
+func (h *Holder) job(number uint64) *job {
+	if h.jobs[number] == nil {
+		h.jobs[number] = &job{peers: map[string]*peer{}, readers: map[string]time.Time{}}
+	}
+	return h.jobs[number]
+}
+
+// Holds reports whether any output is on the worker's disk.
+func (h *Holder) Holds() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.files) > 0
+}
+
+// mayKeep reports whether an output may stay on this worker's disk. The caller holds the mutex.
+func (h *Holder) mayKeep(object string) bool {
+	return !h.leaving && !h.job(output.JobOf(object)).handedOver
+}
+
+// create writes an output to the disk, and returns the address at which it is served. If the output can't stay on
+// the disk, it goes to the store, and the address is empty.
+func (h *Holder) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
+	f, disk, address := h.add(object, remote.LeaseOf(ctx))
+	if f == nil {
+		return "", h.config.Store.Create(ctx, object, content)
+	}
+	h.config.Changed()
+	defer disk.Close()
+	written, unwritten, err := h.fill(f, disk, content)
+	if err == nil && unwritten == nil && h.keep(f) {
+		return address, nil
+	}
+	defer h.Drop(object)
+	if err != nil {
+		return "", err
+	}
+	parts := []io.Reader{io.NewSectionReader(disk, 0, written)}
+	if unwritten != nil {
+		parts = append(parts, unwritten)
+	}
+	return "", h.config.Store.Create(ctx, object, io.MultiReader(parts...))
+}
+
+// add creates the local file for an output, and opens the port for other workers if necessary. It returns nil if
+// the output must go to the store.
+func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.config.Listen == "" || time.Now().Before(h.holdAgain) || !h.mayKeep(object) {
+		return nil, nil, ""
+	}
+	disk, err := os.CreateTemp(h.config.Folder, "held-")
+	// Fall back to the store. If the attempt needs this folder for anything else, it will report the error itself.
+	if err != nil {
+		return nil, nil, ""
+	}
+	if h.port == nil {
+		if h.port, err = h.openPort(); err != nil {
+			h.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
+				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
+			h.holdAgain = time.Now().Add(pauseFor)
+			return nil, nil, ""
+		}
+	}
+	h.files[object] = &file{object: object, lease: lease, path: disk.Name()}
+	return h.files[object], disk, h.port.address
+}
+
+// fill copies content to a file. If it runs out of disk space, it also returns a reader for the unwritten content.
+func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
+	buffer := make([]byte, output.FlushBytes)
+	for {
+		n, err := content.Read(buffer)
+		if err != nil && err != io.EOF {
+			return written, nil, err
+		}
+		fits := h.reserve(f, n)
+		if fits {
+			_, full := disk.Write(buffer[:n])
+			fits = full == nil
+		}
+		if !fits {
+			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
+		}
+		if written += int64(n); err == io.EOF {
+			return written, nil, nil
+		}
+	}
+}
+
+// reserve adds n bytes to a file's size, and reports whether the total size of all files is still within the
+// limit.
+func (h *Holder) reserve(f *file, n int) bool {
+	most := min(h.config.MaxBytes, h.config.Free())
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	f.bytes, h.bytes = f.bytes+int64(n), h.bytes+int64(n)
+	return h.bytes <= most
+}
+
+// keep makes a finished file available to readers, unless a hand-over began while it was written.
+func (h *Holder) keep(f *file) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	f.whole = h.mayKeep(f.object)
+	return f.whole
+}
+
+// open reads a range of an output on the disk, like store.Store's Read.
+func (h *Holder) open(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	h.mu.Lock()
+	f := h.files[object]
+	whole := f != nil && f.whole
+	h.mu.Unlock()
+	if !whole {
+		return nil, store.ErrMissing
+	}
+	disk, err := os.Open(f.path)
+	if err != nil {
+		return nil, errors.Join(store.ErrMissing, err)
+	}
+	if length < 0 {
+		length = f.bytes
+	}
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.NewSectionReader(disk, offset, length), disk}, nil
+}
+
+// Drop deletes outputs from the disk, and ignores objects that this worker doesn't hold. It closes the port when
+// no output is left.
+func (h *Holder) Drop(objects ...string) {
+	var paths []string
+	h.mu.Lock()
+	for _, object := range objects {
+		if f := h.files[object]; f != nil {
+			delete(h.files, object)
+			paths, h.bytes = append(paths, f.path), h.bytes-f.bytes
+		}
+	}
+	if len(h.files) == 0 && h.port != nil {
+		h.port.close()
+		h.port = nil
+	}
+	h.mu.Unlock()
+	for _, path := range paths {
+		_ = os.Remove(path) // if this fails, the file is removed with the worker's folder
+	}
+	if len(paths) > 0 {
+		h.config.Changed()
+	}
+}
+
+// wholeFiles returns the finished files of a job, or of all jobs if the number is 0. The caller holds the mutex.
+func (h *Holder) wholeFiles(job uint64) (list []*file) {
+	for object, f := range h.files {
+		if f.whole && (job == 0 || output.JobOf(object) == job) {
+			list = append(list, f)
+		}
+	}
+	return list
+}
+
+// HandOver moves a job's outputs to the store, because another worker can't reach this worker. The job's later
+// outputs go to the store too. New outputs of other jobs also go there for a while (see pauseFor).
+func (h *Holder) HandOver(ctx context.Context, job uint64) {
+	h.mu.Lock()
+	h.job(job).handedOver = true
+	files := h.wholeFiles(job)
+	// Pause only if this worker has the files. Otherwise they were lost with the worker's previous process, and
+	// this process may well be reachable.
+	if len(files) > 0 {
+		h.holdAgain = time.Now().Add(pauseFor)
+	}
+	h.mu.Unlock()
+	h.move(ctx, files)
+}
+
+// MakeRoom moves all outputs to the store, because the disk is full. For a while, new outputs go there too. It
+// returns true if there were outputs and all of them were moved.
+func (h *Holder) MakeRoom(ctx context.Context) bool {
+	h.mu.Lock()
+	files := h.wholeFiles(0)
+	if len(files) > 0 {
+		h.holdAgain = time.Now().Add(pauseFor)
+	}
+	h.mu.Unlock()
+	return h.move(ctx, files) && len(files) > 0
+}
+
+// Leave moves all outputs to the store, and makes all later outputs go there too.
+func (h *Holder) Leave(ctx context.Context) {
+	h.mu.Lock()
+	h.leaving = true
+	files := h.wholeFiles(0)
+	h.mu.Unlock()
+	h.move(ctx, files)
+}
+
+// move uploads files to the store and deletes the local copies. It reports whether it has moved all of them. Each
+// file is still served until its upload is complete.
+func (h *Holder) move(ctx context.Context, files []*file) bool {
+	var group errgroup.Group
+	group.SetLimit(uploads)
+	for _, f := range files {
+		group.Go(func() error {
+			f.moving.Lock()
+			defer f.moving.Unlock()
+			err := h.upload(ctx, f)
+			if err == nil {
+				h.Drop(f.object)
+			} else if ctx.Err() == nil {
+				h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+			}
+			return err
+		})
+	}
+	return group.Wait() == nil
+}
+
+func (h *Holder) upload(ctx context.Context, f *file) error {
+	content, err := h.open(ctx, f.object, 0, -1)
+	// There is nothing to upload. Either the file was dropped in the meantime, or it is lost and its reader will
+	// report that.
+	if err != nil {
+		return nil
+	}
+	defer content.Close()
+	return h.config.Store.Create(remote.WithLease(ctx, f.lease), f.object, content)
+}
+
+// EndJob deletes a job's outputs, and closes its connections. No attempt of the job may be running.
+func (h *Holder) EndJob(number uint64) {
+	h.mu.Lock()
+	j := h.jobs[number]
+	delete(h.jobs, number)
+	var objects []string
+	for _, f := range h.wholeFiles(number) {
+		objects = append(objects, f.object)
+	}
+	h.mu.Unlock()
+	if j == nil {
+		return
+	}
+	h.Drop(objects...)
+	for _, p := range j.peers {
+		p.close()
+	}
+}
+
+// Close ends all jobs.
+func (h *Holder) Close() {
+	h.mu.Lock()
+	jobs := slices.Collect(maps.Keys(h.jobs))
+	h.mu.Unlock()
+	for _, number := range jobs {
+		h.EndJob(number)
+	}
+}

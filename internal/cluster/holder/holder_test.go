@@ -1,0 +1,203 @@
+package holder
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+const object = "jobs/1/stage-1/a"
+
+// content is test data that is too large for gRPC to buffer ahead of the reader.
+var content = func() []byte {
+	data := make([]byte, 20<<20)
+	rand.NewChaCha8([32]byte{}).Read(data)
+	return data
+}()
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+// site creates test workers that share one store and one certificate authority.
+type site struct {
+	*testing.T
+	store     store.Store
+	authority *identity.Throwaway
+}
+
+func newSite(t *testing.T) site { return site{t, store.NewMemory(), must(identity.NewThrowaway())} }
+
+func (s site) worker(name string, maxBytes int) *Holder {
+	_, keys, err := identity.OwnInMemory(must(s.authority.IssueWorker(name)), nil)
+	if err != nil {
+		s.Fatal(err)
+	}
+	keys.LogTo(slog.New(slog.DiscardHandler))
+	h := New(Config{
+		Network: Secured("127.0.0.1:0", keys), Worker: name, Store: s.store, Folder: s.TempDir(), MaxBytes: int64(maxBytes),
+		Free: func() int64 { return 1 << 40 }, Wanted: func() bool { return true }, Changed: func() {}, Logger: slog.New(slog.DiscardHandler),
+		CheckReader: func(_ context.Context, r *workpb.CheckReaderRequest) error {
+			if r.Certificate != "reader" {
+				return errors.New("no lease")
+			}
+			return nil
+		},
+	})
+	s.Cleanup(h.Close)
+	return h
+}
+
+// write writes an attempt's output on a worker, and returns its description as the coordinator would log it.
+func (s site) write(h *Holder, name string) *workpb.Output {
+	outputs, written := h.For(&workpb.Lease{MayHold: true, Range: &pb.Range{Job: 1}}), &workpb.Output{Object: name}
+	if err := outputs.Create(s.Context(), name, bytes.NewReader(content)); err != nil {
+		s.Fatal(err)
+	}
+	if outputs.Mark(written); written.Holder != nil {
+		written.Holder.Worker = h.config.Worker
+	}
+	return written
+}
+
+func reading(h *Holder, inputs ...*workpb.Output) *Outputs {
+	return h.For(&workpb.Lease{Range: &pb.Range{Job: 1}, Inputs: inputs})
+}
+
+func (s site) wantContent(from store.Store) {
+	s.Helper()
+	if got, err := store.ReadAll(s.Context(), from, object, 5, -1); err != nil || !bytes.Equal(got, content[5:]) {
+		s.Errorf("got %d other bytes, %v", len(got), err)
+	}
+}
+
+func TestAnOutputStaysOnItsWorker(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", len(content))
+	written := s.write(writer, object)
+	s.wantContent(reading(writer, written))
+	s.wantContent(reading(s.worker("reader", 0), written))
+	for name, stranger := range map[string]*Holder{"without a lease": s.worker("other", 0), "of another run": newSite(t).worker("reader", 0)} {
+		if got, err := store.ReadAll(t.Context(), reading(stranger, written), object, 0, 10); err == nil {
+			t.Errorf("a worker %s has read %q", name, got)
+		}
+	}
+	writer.Drop(object)
+	if _, err := net.Dial("tcp", written.Holder.Address); err == nil || writer.Holds() {
+		t.Error("the port is open without an output")
+	}
+}
+
+func TestAnOutputWithoutRoomGoesToTheStore(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", len(content)-1)
+	if written := s.write(writer, object); written.Holder != nil || writer.Holds() {
+		t.Errorf("the worker holds %v", written)
+	}
+	s.wantContent(s.store)
+}
+
+func TestAnAbandonedOutputIsNowhere(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", len(content))
+	broken := io.MultiReader(bytes.NewReader(content), iotest.ErrReader(io.ErrClosedPipe))
+	err := writer.For(&workpb.Lease{MayHold: true}).Create(t.Context(), object, broken)
+	if _, missing := s.store.Read(t.Context(), object, 0, 1); err == nil || missing == nil || writer.Holds() {
+		t.Errorf("got the errors %v and %v", err, missing)
+	}
+}
+
+func TestAReadContinuesInTheStoreWhenItsHolderLeaves(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", len(content))
+	from := must(reading(s.worker("reader", 0), s.write(writer, object)).Read(t.Context(), object, 1, int64(len(content)-2)))
+	first := must(io.ReadAll(io.LimitReader(from, 1000)))
+	server := writer.port.server
+	writer.Leave(t.Context())
+	server.Stop()
+	if got := append(first, must(io.ReadAll(from))...); !bytes.Equal(got, content[1:len(content)-1]) || !from.(*reader).inStore {
+		t.Errorf("got %d other bytes, or none from the store", len(got))
+	}
+	if later := s.write(writer, object+"b"); later.Holder != nil {
+		t.Error("a worker that leaves holds a new output")
+	}
+}
+
+func TestAllUnreachableHoldersAreReportedAtOnce(t *testing.T) {
+	s := newSite(t)
+	var writers []*Holder
+	var written []*workpb.Output
+	for _, name := range []string{"", "b", "c"} {
+		writers = append(writers, s.worker("w"+name, len(content)))
+		written = append(written, s.write(writers[len(writers)-1], object+name))
+	}
+	writers[0].port.close()
+	writers[2].port.close()
+	reader := s.worker("reader", 0)
+	outputs := reading(reader, written...)
+	if _, err := store.ReadAll(t.Context(), outputs, object, 0, 1); err == nil || errors.Is(err, store.ErrMissing) {
+		t.Errorf("got the error %v", err)
+	}
+	if got := outputs.Unreachable(t.Context()); !slices.Equal(got, []string{"w", "wc"}) {
+		t.Errorf("got the holders %q", got)
+	}
+	writers[0].HandOver(t.Context(), 1)
+	s.wantContent(reading(reader, written...))
+	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.Holder != nil {
+		t.Error("a worker that can't be reached holds the output of the next job")
+	}
+}
+
+func TestAHolderWithoutACoordinatorStallsNoReader(t *testing.T) {
+	defer func(usual time.Duration) { askWithin = usual }(askWithin)
+	askWithin = time.Millisecond
+	s := newSite(t)
+	writer := s.worker("writer", len(content))
+	writer.config.CheckReader = func(ctx context.Context, _ *workpb.CheckReaderRequest) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	outputs := reading(s.worker("reader", 0), s.write(writer, object))
+	if _, err := store.ReadAll(t.Context(), outputs, object, 0, 1); err == nil || outputs.Unreachable(t.Context()) == nil {
+		t.Errorf("got the error %v, and no unreachable holder", err)
+	}
+}
+
+// fullStore refuses all objects.
+type fullStore struct{ store.Store }
+
+func (fullStore) Create(context.Context, string, io.Reader) error { return errors.New("full") }
+
+func TestOutputsLeaveRoomOnTheDisk(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", 9*len(content))
+	writer.config.Free = func() int64 { return int64(len(content)) }
+	written := s.write(writer, object)
+	if second := s.write(writer, object+"b"); written.Holder == nil || second.Holder != nil {
+		t.Fatalf("got %v and %v, want only the first on the disk", written, second)
+	}
+	if writer.config.Store = (fullStore{s.store}); writer.MakeRoom(t.Context()) {
+		t.Error("a full store has taken the output")
+	}
+	s.wantContent(reading(s.worker("reader", 0), written))
+	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, object+"c").Holder != nil || writer.Holds() {
+		t.Error("an output is on the disk")
+	}
+	s.wantContent(s.store)
+}

@@ -1,0 +1,188 @@
+package holder
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// Outputs is the store for the inputs and the output of one attempt. It reads the inputs from the workers that
+// hold them, and may keep the attempt's own output on this worker.
+type Outputs struct {
+	store.Store
+	holder  *Holder
+	job     uint64
+	keeps   bool
+	inputs  map[string]*workpb.Holder // by the object's name
+	peers   map[string]*peer          // by the holder's address
+	missed  atomic.Pointer[workpb.Holder]
+	address string // where the attempt's output is served; empty if it is in the store
+}
+
+// For returns the store through which a lease's attempt reads and writes. It also starts to connect to the workers
+// that hold the attempt's inputs. It returns nil if the attempt needs only the cluster's store.
+func (h *Holder) For(lease *workpb.Lease) *Outputs {
+	keeps, inputs := lease.GetMayHold() && h.config.Wanted(), heldInputs(lease)
+	if !keeps && len(inputs) == 0 {
+		return nil
+	}
+	o := &Outputs{Store: h.config.Store, holder: h, job: lease.GetRange().GetJob(), keeps: keeps, inputs: inputs, peers: map[string]*peer{}}
+	for _, from := range inputs {
+		if from.GetWorker() != h.config.Worker && o.peers[from.GetAddress()] == nil {
+			o.peers[from.GetAddress()] = h.peer(o.job, from.GetAddress())
+		}
+	}
+	return o
+}
+
+// heldInputs maps the names of a lease's input objects to the workers that hold them. It omits objects that have
+// no holder.
+func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
+	note := func(outputs []*workpb.Output) {
+		for _, o := range outputs {
+			if o.GetHolder() != nil && held == nil {
+				held = map[string]*workpb.Holder{}
+			}
+			if o.GetHolder() != nil {
+				held[o.GetObject()] = o.GetHolder()
+			}
+		}
+	}
+	note(lease.GetInputs())
+	for _, table := range lease.GetTables() {
+		note(table.GetOutputs())
+	}
+	return held
+}
+
+// CrossesNetwork reports whether the attempt's output may be sent to another machine, which makes it worth
+// compressing.
+func (o *Outputs) CrossesNetwork() bool {
+	return store.CrossesNetwork(o.Store) || o.keeps && o.holder.config.isDistant()
+}
+
+// Create writes the attempt's output.
+func (o *Outputs) Create(ctx context.Context, name string, content io.Reader) (err error) {
+	if !o.keeps {
+		return o.Store.Create(ctx, name, content)
+	}
+	o.address, err = o.holder.create(ctx, name, content)
+	return err
+}
+
+// Delete removes the attempt's output.
+func (o *Outputs) Delete(ctx context.Context, name string) error {
+	o.holder.Drop(name)
+	return o.Store.Delete(ctx, name) // delete it from the store too, in case it was moved there
+}
+
+// Mark names this worker as the holder of the attempt's finished output, if the output stayed on this worker.
+func (o *Outputs) Mark(finished *workpb.Output) {
+	if o.address != "" && finished.GetObject() != "" {
+		finished.Holder = &workpb.Holder{Address: o.address}
+	}
+}
+
+// Read reads an object from the worker that holds it, and falls back to the store if that fails.
+func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	from := o.inputs[name]
+	if from == nil {
+		return o.Store.Read(ctx, name, offset, length)
+	}
+	r := &reader{outputs: o, ctx: ctx, object: name, offset: offset, left: length}
+	open := o.holder.open
+	if from.GetWorker() != o.holder.config.Worker {
+		open = o.peers[from.GetAddress()].open
+	}
+	var err error
+	if r.from, err = open(ctx, name, offset, length); err != nil {
+		err = r.turnToStore(err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// reader reads an object that has a holder.
+type reader struct {
+	outputs      *Outputs
+	ctx          context.Context
+	object       string
+	offset, left int64 // the next byte, and the bytes still wanted (negative: all)
+	from         io.ReadCloser
+	inStore      bool
+}
+
+func (r *reader) Read(into []byte) (int, error) {
+	n, err := r.from.Read(into)
+	if r.offset += int64(n); r.left >= 0 {
+		r.left -= int64(n)
+	}
+	if err == nil || err == io.EOF || r.inStore {
+		return n, err
+	}
+	if err := r.turnToStore(err); err != nil || n > 0 {
+		return n, err
+	}
+	return r.Read(into)
+}
+
+// turnToStore continues the read from the store, after reading from the holder has failed.
+func (r *reader) turnToStore(cause error) error {
+	if err := r.ctx.Err(); err != nil {
+		return err
+	}
+	stored, err := r.outputs.Store.Read(r.ctx, r.object, r.offset, r.left)
+	// Don't pass on ErrMissing, because callers would conclude that the store is damaged.
+	if errors.Is(err, store.ErrMissing) {
+		from := r.outputs.inputs[r.object]
+		if r.outputs.missed.CompareAndSwap(nil, from) {
+			r.outputs.holder.config.Logger.Info("an output can't be fetched", "holder", from.GetWorker(), "address", from.GetAddress(), "error", cause)
+		}
+		return fmt.Errorf("fetch %s from worker %s: %v", r.object, from.GetWorker(), cause)
+	}
+	if err != nil {
+		return err
+	}
+	if r.from != nil {
+		r.from.Close()
+	}
+	r.from, r.inStore = stored, true
+	return nil
+}
+
+func (r *reader) Close() error { return r.from.Close() }
+
+// NoteDamage records that an input object is damaged. If a worker held the object, it is treated as missing,
+// because the store is not at fault.
+func (o *Outputs) NoteDamage(object string) {
+	if from := o.inputs[object]; from != nil && o.missed.CompareAndSwap(nil, from) {
+		o.holder.config.Logger.Warn("an output is damaged: check its holder's disk", "holder", from.GetWorker(), "object", object)
+	}
+}
+
+// Unreachable returns the holders that the attempt couldn't read from, for Outcome.unreachable_holders. It returns
+// nil if no input was missing. Callers can't get this from a read's error, because DuckDB may reword errors. The
+// list includes every holder that has failed, so that the job waits for all of them at once and not for one after
+// another.
+func (o *Outputs) Unreachable(ctx context.Context) []string {
+	missed := o.missed.Load()
+	if missed == nil {
+		return nil
+	}
+	others := map[string]bool{}
+	for _, from := range o.inputs {
+		if p := o.peers[from.GetAddress()]; p != nil && from.GetWorker() != missed.GetWorker() && p.unreachable(ctx) {
+			others[from.GetWorker()] = true
+		}
+	}
+	return slices.AppendSeq([]string{missed.GetWorker()}, maps.Keys(others))
+}

@@ -1,0 +1,137 @@
+package holder
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/internal/base/linkwait"
+	"github.com/millrace/millrace/internal/cluster/identity"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store/remote"
+)
+
+const (
+	// connectWithin is the timeout for connecting. It limits how long a firewall that drops packets can delay a
+	// job.
+	connectWithin = 5 * time.Second
+	// A holder gets a ping if no byte has arrived from it for pingAfter. If nothing arrives for another
+	// pingAnswer, the holder counts as frozen.
+	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
+)
+
+// peer is a job's connection to another holder.
+type peer struct {
+	conn    *grpc.ClientConn // nil if this worker has no way to connect to the other holder
+	isLocal bool
+	failed  atomic.Bool // the holder is unreachable, so the job's later reads go to the store
+}
+
+// peer returns a job's connection to an address. A new connection starts to connect at once.
+func (h *Holder) peer(job uint64, address string) *peer {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	peers := h.job(job).peers
+	if peers[address] != nil {
+		return peers[address]
+	}
+	p := &peer{isLocal: identity.IsLocal(address)}
+	if peers[address] = p; h.config.Client != nil {
+		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
+		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
+			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
+	}
+	if p.failed.Store(p.conn == nil); p.conn != nil {
+		p.conn.Connect()
+	}
+	return p
+}
+
+func (p *peer) close() {
+	if p.conn != nil {
+		p.conn.Close()
+	}
+}
+
+// unreachable reports whether the holder can't be reached. If a connection attempt is in progress, it waits for
+// the result.
+func (p *peer) unreachable(ctx context.Context) bool {
+	if p.failed.Load() {
+		return true
+	}
+	p.conn.WaitForStateChange(ctx, connectivity.Connecting)
+	return p.conn.GetState() == connectivity.TransientFailure
+}
+
+var errFailedBefore = errors.New("an earlier read has failed")
+
+// open reads a range of an output, like store.Store's Read. It doesn't retry.
+func (p *peer) open(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	if p.failed.Load() {
+		return nil, errFailedBefore
+	}
+	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
+	if length >= 0 {
+		request.Length = &length
+	}
+	if p.isLocal {
+		// Use a throwaway meter, so that a read from the same machine isn't counted as waiting for the network.
+		ctx = linkwait.With(ctx, new(linkwait.Meter))
+	}
+	d := &download{peer: p}
+	d.ctx, d.cancel = context.WithCancel(ctx)
+	defer linkwait.On(ctx, linkwait.Worker)()
+	var err error
+	if d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request); err != nil {
+		defer d.Close()
+		return nil, d.check(err)
+	}
+	return linkwait.Reader(ctx, linkwait.Worker, d), nil
+}
+
+// download is an open call of ReadObject.
+type download struct {
+	peer   *peer
+	ctx    context.Context
+	cancel context.CancelFunc
+	stream grpc.ServerStreamingClient[workpb.ReadObjectResponse]
+	rest   []byte
+}
+
+func (d *download) Read(into []byte) (int, error) {
+	for len(d.rest) == 0 {
+		chunk, err := d.stream.Recv()
+		if err != nil {
+			return 0, d.check(err)
+		}
+		d.rest = chunk.GetData()
+	}
+	n := copy(into, d.rest)
+	d.rest = d.rest[n:]
+	return n, nil
+}
+
+// check marks the holder as failed if err shows that it is unreachable, so that later reads don't wait for it
+// again. It returns err.
+func (d *download) check(err error) error {
+	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
+		d.peer.failed.Store(true)
+	}
+	return err
+}
+
+func (d *download) Close() error {
+	d.cancel()
+	return nil
+}

@@ -1,0 +1,204 @@
+package identity
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/millrace/millrace/internal/base/mtls"
+)
+
+// caKey is the file name of the CA's private key in the CA's folder.
+const caKey = "ca.key"
+
+// Authority has the paths of a CA's certificate and key.
+type Authority struct{ Cert, Key string }
+
+// AuthorityIn returns the paths that MakeCA writes in a folder.
+func AuthorityIn(dir string) Authority {
+	return Authority{filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey)}
+}
+
+// maxNameBytes limits the length of a certificate's name and of its group names.
+const maxNameBytes = 63
+
+// backdate is how far in the past a new certificate's validity starts, to allow for clock
+// skew.
+const backdate = time.Hour
+
+// caExpirySlack is how far a requested certificate may outlast its CA without an error. Such a certificate is
+// shortened to expire with the CA. The slack lets a user create a CA and then a certificate with the same validity
+// period.
+const caExpirySlack = 24 * time.Hour
+
+// MakeCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
+// creates dir if necessary, and never overwrites a file.
+func MakeCA(dir string, validity time.Duration) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	der, key, err := newAuthority(validity)
+	if err != nil {
+		return err
+	}
+	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
+}
+
+// newAuthority creates a CA, and returns its DER-encoded certificate and its private key.
+func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, nil, err
+	}
+	c, err := template("millrace CA "+rand.Text()[:8], validity)
+	if err != nil {
+		return nil, nil, err
+	}
+	c.IsCA, c.BasicConstraintsValid, c.MaxPathLenZero = true, true, true
+	c.KeyUsage = x509.KeyUsageCertSign
+	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+	return der, key, err
+}
+
+// Issue creates the files NAME.crt and NAME.key in dir, signed by the CA in dir. It never overwrites a file. The
+// hosts become subject alternative names. Millrace doesn't check these names, but other programs may.
+func Issue(dir, name string, roles []Role, hosts []string, validity time.Duration, groups ...string) (Files, error) {
+	c, err := newCertificate(name, roles, groups, validity)
+	if err != nil {
+		return Files{}, err
+	}
+	for _, h := range hosts {
+		if ip := net.ParseIP(h); ip != nil {
+			c.IPAddresses = append(c.IPAddresses, ip)
+		} else {
+			c.DNSNames = append(c.DNSNames, h)
+		}
+	}
+	return sign(dir, c)
+}
+
+// sign generates a key and signs the certificate c for it. It writes the key and the certificate into the CA's
+// folder.
+func sign(dir string, c *x509.Certificate) (Files, error) {
+	name := c.Subject.CommonName
+	f := mtls.FilesIn(dir, name)
+	ca, err := openIssuer(f.CA, filepath.Join(dir, caKey))
+	if err != nil {
+		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
+	}
+	if c.NotAfter.Sub(ca.cert.NotAfter) >= caExpirySlack {
+		return Files{}, fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
+			name, dir, ca.cert.NotAfter.Format(time.RFC3339))
+	}
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return Files{}, err
+	}
+	der, err := ca.sign(c, key.Public())
+	if err != nil {
+		return Files{}, err
+	}
+	return f, writePair(f.Cert, f.Key, der, key)
+}
+
+// newCertificate returns an unsigned certificate. If the arguments are invalid, the error lists all their
+// problems.
+func newCertificate(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
+	c, err := template(name, validity)
+	errs := []error{err, checkName(name)}
+	if len(roles) == 0 {
+		errs = append(errs, fmt.Errorf("no role: give one or more of %s", mtls.JoinRoles(mtls.Roles(), ", ")))
+	}
+	for _, r := range roles {
+		if !slices.Contains(mtls.Roles(), r) {
+			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, mtls.JoinRoles(mtls.Roles(), ", ")))
+		}
+	}
+	for _, g := range groups {
+		if g == "" || len(g) > maxNameBytes {
+			errs = append(errs, fmt.Errorf("the group %.100q: it must have 1 to %d bytes", g, maxNameBytes))
+		}
+	}
+	if err := errors.Join(errs...); err != nil {
+		return nil, err
+	}
+	for _, r := range roles {
+		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.RolePrefix+string(r))
+	}
+	for _, g := range groups {
+		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, mtls.GroupPrefix+g)
+	}
+	setKeyUsage(c, roles)
+	return c, nil
+}
+
+// setKeyUsage allows a certificate to authenticate a client. For a worker or a coordinator, it also allows server
+// authentication.
+func setKeyUsage(c *x509.Certificate, roles []Role) {
+	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	if slices.Contains(roles, Worker) || slices.Contains(roles, Coordinator) {
+		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	}
+}
+
+// checkName rejects names that can't be typed or used as a file name in the CA's folder.
+func checkName(name string) error {
+	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type such a name in order to ban it
+		return fmt.Errorf("the name %.100q has a control character", name)
+	}
+	if name == "" || len(name) > maxNameBytes || strings.ContainsAny(name, `/\`) || name == "ca" {
+		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, and can't be a path or ca", name, maxNameBytes)
+	}
+	return nil
+}
+
+// template returns an unsigned certificate. Signing gives it a random serial number.
+func template(name string, validity time.Duration) (*x509.Certificate, error) {
+	if validity <= 0 {
+		return nil, fmt.Errorf("a validity of %v: it must be positive", validity)
+	}
+	now := time.Now()
+	return &x509.Certificate{
+		Subject:   pkix.Name{CommonName: name},
+		NotBefore: now.Add(-backdate), NotAfter: now.Add(validity),
+	}, nil
+}
+
+// writePair writes a certificate and its key. It writes neither if one of the files exists.
+func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) error {
+	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return err
+	}
+	if _, err := os.Lstat(certPath); err == nil {
+		return fmt.Errorf("%s already exists: move it away first", certPath)
+	}
+	if err := writePEM(keyPath, "PRIVATE KEY", keyDER, 0o600); err != nil {
+		return err
+	}
+	return writePEM(certPath, "CERTIFICATE", der, 0o644)
+}
+
+func writePEM(path, kind string, der []byte, mode fs.FileMode) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if errors.Is(err, fs.ErrExist) {
+		return fmt.Errorf("%s already exists: move it away first", path)
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(pem.Encode(f, &pem.Block{Type: kind, Bytes: der}), f.Close())
+}

@@ -1,0 +1,51 @@
+package identity
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/millrace/millrace/internal/base/sameuser"
+)
+
+// SameUser returns gRPC credentials without TLS, for a client or a server. They accept only a peer that runs as
+// the same Unix user as this process.
+func SameUser() credentials.TransportCredentials { return sameUser{insecure.NewCredentials()} }
+
+type sameUser struct {
+	credentials.TransportCredentials
+}
+
+// ClientHandshake checks the server before the client sends anything.
+func (s sameUser) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if err := sameuser.CheckServer(ctx, c); err != nil {
+		return nil, nil, err
+	}
+	return s.TransportCredentials.ClientHandshake(ctx, authority, c)
+}
+
+// ServerHandshake checks that the client runs as the same Unix user. A rejected client is told the reason.
+func (s sameUser) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	err := sameuser.Check(c)
+	if err == nil {
+		return s.TransportCredentials.ServerHandshake(c)
+	}
+	// The check itself may have failed, for example for lack of file descriptors, so the client may retry.
+	code := codes.Unavailable
+	if errors.Is(err, sameuser.ErrOther) {
+		code = codes.Unauthenticated
+	}
+	if tcp, ok := c.(*net.TCPConn); ok {
+		rejectPlaintext(tcp, code, fmt.Sprintf("without TLS, this coordinator serves only its own user, and %v; to share it, start it with --pki or --insecure", err))
+		lingerClose(tcp)
+	}
+	return nil, nil, err
+}
+
+// Clone returns a copy.
+func (s sameUser) Clone() credentials.TransportCredentials { return s }

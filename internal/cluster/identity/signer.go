@@ -1,0 +1,217 @@
+package identity
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/base/mtls"
+	"github.com/millrace/millrace/internal/contract/rpc"
+)
+
+// The limits on certificate requests.
+const (
+	maxRequestBytes = 4 << 10
+	// The rate limit. The burst lets a whole cluster start at once.
+	signsPerSecond, signBurst = 20, 200
+)
+
+// issuer is a CA with its private key.
+type issuer struct {
+	cert *x509.Certificate
+	key  crypto.Signer
+	cas  []*x509.Certificate // all CAs in the CA file
+}
+
+// openIssuer reads a CA's key, and finds the matching certificate in a CA file.
+func openIssuer(caFile, keyFile string) (*issuer, error) {
+	text, errCA := os.ReadFile(caFile)
+	keyText, errKey := os.ReadFile(keyFile)
+	if err := errors.Join(errCA, errKey); err != nil {
+		return nil, err
+	}
+	cas, err := mtls.ParseCAs(caFile, text)
+	if err != nil {
+		return nil, err
+	}
+	for _, ca := range cas {
+		var pair tls.Certificate
+		pair, err = tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw}), keyText)
+		if key, ok := pair.PrivateKey.(crypto.Signer); err == nil && ok {
+			return &issuer{ca, key, cas}, nil
+		}
+	}
+	return nil, fmt.Errorf("the key %s belongs to no CA in %s: %w", keyFile, caFile, err)
+}
+
+// sign signs a certificate for a key. The certificate expires no later than the CA.
+func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
+	if c.NotAfter.After(a.cert.NotAfter) {
+		c.NotAfter = a.cert.NotAfter
+	}
+	return x509.CreateCertificate(rand.Reader, c, a.cert, key, a.key)
+}
+
+// Signer renews certificates and exchanges tokens for certificates.
+type Signer struct {
+	reloader *Reloader
+	keyFile  string
+	valid    time.Duration
+	limit    *rate.Limiter
+}
+
+// Signer returns a signer that issues certificates with the given validity. The key must
+// belong to one of the reloader's CAs.
+func (r *Reloader) Signer(keyFile string, valid time.Duration) (*Signer, error) {
+	if _, err := openIssuer(r.files.CA, keyFile); err != nil {
+		return nil, err
+	}
+	return &Signer{r, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
+}
+
+// Renew issues a certificate for the key in a signing request (PKCS #10, in DER). It returns the certificate and
+// its owner's identity. The certificate has the same roles and groups as the caller. If the caller authenticated
+// with a token, the certificate gets the roles that the token promises. Errors about the request are *api.Error
+// values.
+func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error) {
+	p, _ := peer.FromContext(ctx)
+	info, secured := p.AuthInfo.(credentials.TLSInfo)
+	if !secured {
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
+	}
+	chain := info.State.PeerCertificates
+	if err := s.reloader.accept(chain); err != nil {
+		// The caller's certificate has expired or been banned since the handshake.
+		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err)
+	}
+	if !s.limit.Allow() {
+		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
+	}
+	wanted, err := readRequest(request)
+	if err != nil {
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
+	}
+	c, err := renewalOf(chain[0], wanted.Subject.CommonName, s.valid)
+	if err != nil {
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
+	}
+	ca, err := openIssuer(s.reloader.files.CA, s.keyFile)
+	if err != nil {
+		return nil, Peer{}, err
+	}
+	owner := mtls.PeerOf(c)
+	if err := s.reloader.bans.Check(owner); err != nil {
+		return nil, Peer{}, err
+	}
+	der, err := ca.sign(c, wanted.PublicKey)
+	if err == nil {
+		s.reloader.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
+			"by", chain[0].Subject.CommonName, "from", addrText(p.Addr), "expires", c.NotAfter)
+	}
+	return der, owner, err
+}
+
+// RenewOwn renews the certificate in f.Cert once two thirds of its lifetime have passed, even if it has already
+// expired. The new certificate has the same key, and a lifetime of the same length. caKeyFile holds the key of the
+// CA that signed the certificate.
+func RenewOwn(f Files, caKeyFile string) error {
+	own, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	if err != nil || !dueForRenewal(own.Leaf, time.Now()) {
+		return err
+	}
+	ca, err := openIssuer(f.CA, caKeyFile)
+	if err != nil {
+		return err
+	}
+	if own.Leaf.CheckSignatureFrom(ca.cert) != nil {
+		return fmt.Errorf("the certificate %s was not signed with %s", f.Cert, caKeyFile)
+	}
+	c, err := renewalOf(own.Leaf, "", own.Leaf.NotAfter.Sub(own.Leaf.NotBefore)-backdate)
+	if err != nil {
+		return err
+	}
+	der, err := ca.sign(c, own.Leaf.PublicKey)
+	if err != nil {
+		return err
+	}
+	old, err := os.ReadFile(f.Cert)
+	if err != nil {
+		return err
+	}
+	// Replace only the certificate's PEM block, because the file may also hold the key.
+	var text []byte
+	for block, rest := pem.Decode(old); block != nil; block, rest = pem.Decode(rest) {
+		if bytes.Equal(block.Bytes, own.Leaf.Raw) {
+			block.Bytes = der
+		}
+		text = append(text, pem.EncodeToMemory(block)...)
+	}
+	return replaceFile(f.Cert, text)
+}
+
+// dueForRenewal reports whether two thirds of a certificate's lifetime are over.
+func dueForRenewal(c *x509.Certificate, now time.Time) bool {
+	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
+}
+
+// readRequest parses a signing request and checks that its sender holds the private key.
+func readRequest(der []byte) (*x509.CertificateRequest, error) {
+	if len(der) > maxRequestBytes {
+		return nil, fmt.Errorf("it has %d bytes, and may have %d", len(der), maxRequestBytes)
+	}
+	r, err := x509.ParseCertificateRequest(der)
+	if err != nil {
+		return nil, err
+	}
+	switch r.PublicKey.(type) {
+	case *ecdsa.PublicKey, ed25519.PublicKey:
+		return r, r.CheckSignature()
+	}
+	return nil, fmt.Errorf("a key of %v: it must be one of ECDSA or Ed25519", r.PublicKeyAlgorithm)
+}
+
+// renewalOf returns an unsigned certificate with the same identity as the old certificate and a new validity
+// period. If the old one is a token, the roles that it promises become real roles. The argument `name` is used
+// only for a worker's token; otherwise the old name is kept.
+func renewalOf(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
+	oldName := old.Subject.CommonName
+	if !slices.Equal(mtls.RolesIn(old, mtls.PromisePrefix), []Role{Worker}) {
+		name = oldName
+	}
+	if err := checkName(name); err != nil {
+		return nil, err
+	}
+	c, err := template(name, valid)
+	if err != nil {
+		return nil, err
+	}
+	for _, unit := range old.Subject.OrganizationalUnit {
+		if role, promised := strings.CutPrefix(unit, mtls.PromisePrefix); promised {
+			unit = mtls.RolePrefix + role
+		}
+		if unit == mtls.RolePrefix+string(Newcomer) {
+			unit = mtls.TokenPrefix + oldName
+		}
+		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unit)
+	}
+	c.DNSNames, c.IPAddresses = old.DNSNames, old.IPAddresses
+	setKeyUsage(c, mtls.PeerOf(c).Roles)
+	return c, nil
+}

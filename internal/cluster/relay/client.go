@@ -1,0 +1,87 @@
+package relay
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"google.golang.org/grpc"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// linger is how long a closed connection may take to deliver its last bytes.
+const linger = 10 * time.Second
+
+// Connect returns a relayed connection between a stream's keeper and one of its executors. The lease says which of
+// the two the caller is, and Connect waits for the other side. The context limits only that wait. Closing the
+// connection unblocks its Read and Write, and the other side still gets the bytes that were written.
+func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
+	calling, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	keep := context.AfterFunc(ctx, cancel)
+	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(calling)
+	if err == nil {
+		// If Send returns EOF, the call has failed, and Recv returns the reason.
+		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) {
+			_, err = stream.Recv()
+		}
+	}
+	if !keep() {
+		err = context.Cause(ctx)
+	}
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	in, received := io.Pipe()
+	unsent, out := io.Pipe()
+	go func() {
+		received.CloseWithError(download(stream, received))
+		cancel()
+	}()
+	go func() { unsent.CloseWithError(upload(stream, unsent)) }()
+	return &conn{in, out, cancel}, nil
+}
+
+// conn is a Relay call that the server has paired with another worker's call.
+type conn struct {
+	*io.PipeReader
+	*io.PipeWriter
+	cancel context.CancelFunc // ends the call
+}
+
+// Close closes both directions.
+func (c *conn) Close() error {
+	time.AfterFunc(linger, c.cancel)
+	return errors.Join(c.PipeReader.Close(), c.PipeWriter.Close())
+}
+
+// download copies the bytes from the other worker until the call ends.
+func download(from workpb.RelayService_RelayClient, to io.Writer) error {
+	for {
+		response, err := from.Recv()
+		if err != nil {
+			return err
+		}
+		// After Close, this write fails. Keep receiving anyway, so that the call stays open until the upload has
+		// finished.
+		_, _ = to.Write(response.GetData())
+	}
+}
+
+// upload sends bytes until the connection is closed.
+func upload(to workpb.RelayService_RelayClient, from io.Reader) error {
+	buffer := make([]byte, maxData)
+	for {
+		n, err := from.Read(buffer)
+		if err != nil {
+			return to.CloseSend()
+		}
+		// Drop the error from Send, because the connection's Read reports why the call failed.
+		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil {
+			return errLost
+		}
+	}
+}

@@ -1,0 +1,229 @@
+// Package advice chooses the hints to show for a job and for its failure. It looks at the kind of a Millrace
+// error, and at the error text of DuckDB and of users' programs. The wording of the hints is in package note.
+package advice
+
+import (
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+var (
+	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
+	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
+	// ownBraces matches a {} that probably belongs to the command's own syntax, as in `xargs -I {}`, and is not
+	// meant as a Millrace placeholder.
+	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
+	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
+	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
+	// endsWithGrep matches a command line that ends with grep, and therefore exits with grep's status.
+	endsWithGrep = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
+	// usageError matches the messages that programs typically print for wrong arguments.
+	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
+)
+
+// ForCommand describes a likely mistake in the command of one of the job's stages, such as a pipe
+// without --shell. It returns nil if it finds no mistake.
+func ForCommand(spec *pb.JobSpec) *pb.Note {
+	for _, stage := range jobspec.Stages(spec) {
+		line := stage.GetCommand()
+		if hint := runsHint(line, jobspec.RunsOf(spec, stage)); hint != nil {
+			return hint
+		}
+		halves := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
+		if halves && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
+			return note.GrepInStream.New()
+		}
+		if jobspec.HasShell(stage.GetCommandOptions()) {
+			continue
+		}
+		words, _ := jobspec.SplitCommand(line)
+		unquoted := strings.Fields(line)
+		for _, word := range words {
+			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || strings.HasPrefix(word, "$MILLRACE_") {
+				return note.NeedsShell.New("word", strconv.Quote(word))
+			}
+		}
+	}
+	return nil
+}
+
+// HasOwnBraces reports whether a command's {} probably belongs to the program, as in xargs -I {}.
+func HasOwnBraces(command string) bool { return ownBraces.MatchString(command) }
+
+// runsHint describes a likely mistake in a command line: a misused {} placeholder, or a wrong assumption about how
+// often the command runs. It returns nil if it finds no mistake.
+func runsHint(line string, runs jobspec.Runs) *pb.Note {
+	switch {
+	case runs == jobspec.RunsPerBatch && readsOneLine.MatchString(line):
+		return note.ReadsOneLine.New()
+	case runs == jobspec.RunsPerBatch:
+	case ownBraces.MatchString(line):
+		return note.OwnBraces.New()
+	}
+	return nil
+}
+
+// ForFailure returns the hints for a failed job. They apply regardless of which client started the job.
+func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
+	return note.Add(nil, failureHint(f, spec), formatHint(f, spec))
+}
+
+// failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it
+// has no advice. The spec may be nil.
+func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
+	if hint := dialectHint(f, spec); hint != nil {
+		return hint
+	}
+	hasArguments := jobspec.HasRuns(spec, jobspec.RunsPerFile) || jobspec.HasRuns(spec, jobspec.RunsPerRecord)
+	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
+	case status > 0 && mistake != nil:
+		return mistake
+	case note.PartlySent.Caused(f):
+	case ForStatus(f, spec) != nil:
+		return ForStatus(f, spec)
+	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
+		return note.CheckArguments.New()
+	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // ForLimit gives the hint for these failures
+	case note.WorkerCrashed.Caused(f):
+		return note.SeeWorkerLog.New()
+	case f.GetAfterSource():
+		if spec.GetLimits().GetMaxBad() != nil && note.BatchFailed.Caused(f) {
+			return note.BadAfterSource.New()
+		}
+	case note.NoCallSucceeded.Caused(f):
+		return note.AllBad.New()
+	case spec.GetLimits().GetMaxBad() != nil && note.NoBatchSucceeded.Caused(f):
+		return note.FirstBad.New()
+	// Don't suggest --max-bad. Either the user has already set it, or the job is a stream, which has no limit by
+	// default, or the error is BadRecord, which ForLimit handles.
+	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f):
+	case len(f.GetBadRecords()) > 0:
+		if !note.NoBatchSucceeded.Caused(f) {
+			return note.SetAside.New()
+		}
+	case status > 0 && status < cannotRun || f.GetSignal() != "":
+		return note.FindBad.New()
+	}
+	return nil
+}
+
+// ForStatus suggests --ok-exit if a program has exited with status 1 and no message. Otherwise it returns nil. If
+// the job has several steps, the hint says to set the flag only for the failed step. Setting it for the whole job
+// would also hide the failures of the other steps.
+func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
+		return nil
+	}
+	_, rest, _ := strings.Cut(f.GetMessage(), note.CommandLabel)
+	if command, err := strconv.QuotedPrefix(rest); err == nil && len(jobspec.Stages(spec)) > 1 {
+		return note.StatusOne.New("detail", " right after the step "+command)
+	}
+	return note.StatusOne.New()
+}
+
+// formatHint suggests --format if a query failed to find its columns because the input was read in the wrong
+// format: as plain lines instead of columns, or the reverse. Otherwise it returns nil. The spec may be nil.
+func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	switch gotLines := strings.Contains(f.GetMessage(), `Candidate bindings: "line"`); {
+	// The first stage is a program, so no query reads the input, and --format wouldn't help.
+	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "":
+		if gotLines && !strings.Contains(f.GetMessage(), "--columns") {
+			return note.PrintedNoTable.New()
+		}
+	case spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED:
+	case gotLines:
+		return note.ReadAsLines.New("input", "the input")
+	case strings.Contains(f.GetMessage(), `column "line" not found`):
+		return note.WantsLines.New("input", "the input")
+	}
+	return nil
+}
+
+// missingFile matches the errors that programs and Python libraries print when they can't find a file.
+var missingFile = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE`)
+
+// ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
+func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
+	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForLimit(job, spec))
+}
+
+// uploadHint suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
+// may be nil.
+func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+		return note.UploadFile.New()
+	}
+	if spec.GetFollow() == nil && note.InputNotFound.Caused(f) {
+		return note.UploadInput.New()
+	}
+	return nil
+}
+
+// ForHosts returns a hint if a job run with --ssh has failed because a remote host lacks a file. Otherwise it
+// returns nil.
+func ForHosts(f *pb.Failure) *pb.Note {
+	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+		return note.HostLacksFile.New()
+	}
+	return nil
+}
+
+// ForLimit suggests a retry command with a higher limit if a job has failed on one of its own limits, such as
+// --deadline. Otherwise it returns nil. The spec may be nil.
+func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
+	raise := func(flag, limit string) *pb.Note {
+		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
+	}
+	switch f := job.GetFailure(); {
+	case !job.GetRetriable():
+	case note.RunsMissing.Caused(f):
+		return note.RetryWithoutRuns.New("job", job.GetId(), "limit", note.RunsMissing.In(f.GetNotes()).Values["limit"])
+	case note.MissedDeadline.Caused(f):
+		return raise("deadline", "TIME")
+	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
+		return RaiseTimeout(job.GetId(), spec)
+	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
+		return raise("max-bad", "N")
+	case f == nil: // the job didn't fail, but its notes may suggest a retry for program runs that timed out
+		return note.RetryWithLimit.In(job.GetNotes())
+	}
+	return nil
+}
+
+// RaiseTimeout suggests a retry command that gives a job's program runs or function calls more time.
+func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
+	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
+}
+
+// timedStep returns the --step value to suggest for a retry that raises the timeout. It returns "" if no step sets
+// its own timeout. If exactly one step has a timeout, it returns that step's number. If several steps have one, it
+// returns the placeholder "N".
+func timedStep(spec *pb.JobSpec) string {
+	first := jobspec.StepWithOwn(spec, "limits.batch_timeout")
+	if first == 0 {
+		return ""
+	}
+	for n, limits := range jobspec.AllLimits(spec) {
+		if n != first && limits.Timeout != nil {
+			return "N"
+		}
+	}
+	return strconv.Itoa(first)
+}
+
+// retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.
+func retryHint(job *pb.Job) *pb.Note {
+	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
+	isFinal := job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && !note.PartlySent.Caused(job.GetFailure())
+	if !job.GetRetriable() || isFinal || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
+		return nil
+	}
+	return note.Retry.New("job", job.GetId())
+}

@@ -1,0 +1,86 @@
+package advice
+
+import (
+	"regexp"
+	"slices"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+	"github.com/millrace/millrace/internal/contract/note"
+)
+
+// unknownSyntax matches the errors that DuckDB reports for a query that uses another engine's streaming syntax.
+const unknownSyntax = `syntax error at or near|Function with name (tumble|hop|session|window|proctime)\w* does not exist`
+
+// needsWholeInput is a special value for the failure field of a row in dialectHints. Such a row applies to
+// failures of the kind note.NeedsWholeInput, whatever their error text is.
+const needsWholeInput = ""
+
+// dialectHints has hints for queries that use the syntax of Flink, Spark or ksqlDB. Each row has one pattern for
+// the error and one for the query. The first row in which both patterns match is used.
+var dialectHints = []struct{ failure, query, hint string }{
+	{unknownSyntax, `\b(hop|hopping)\s*\(|\bwindow\s*\([^,()]+,[^,()]+,`,
+		"for hopping windows, write GROUP BY time_buckets(INTERVAL '1 minute', INTERVAL '10 s', ts): the size, the hop and the time"},
+	{unknownSyntax, `\bsession(_window)?\s*\(`,
+		"for sessions, write GROUP BY user_id, session_start(INTERVAL '30 minutes', ts)"},
+	{unknownSyntax, `\b(tumble|tumbling|window)\s*\(`,
+		"for tumbling windows, write GROUP BY time_bucket(INTERVAL '1 minute', ts)"},
+	{unknownSyntax, `\bemit\s+(changes|final)\b`, "in place of EMIT, use --results changes or --results final"},
+	{unknownSyntax, `\bwatermark\s+for\b`, "a stream needs no CREATE TABLE: write FROM input, and set the watermark's delay with --late"},
+	{unknownSyntax, `\b(version|timestamp|system_version)\s+as\s+of\b`,
+		"for an older snapshot, write FROM 'orders' AT (VERSION => 3) or AT (TIMESTAMP => '2026-12-01 07:00')"},
+	{`(?i)at or near "at"`, `\b(delta|iceberg)_scan\s*\(`, "AT follows a table's path, as in FROM 'orders' AT (VERSION => 3)"},
+	{unknownSyntax, `\bdesc(ribe)?\s+(history|detail)\b`,
+		"millrace describe TABLE shows the current version, and FROM 'TABLE/_delta_log/*.json' reads a Delta table's recent commits"},
+	{unknownSyntax, `\bfor\s+system_time\b`, "leave out FOR SYSTEM_TIME: a stream joins the current version of a table"},
+	{unknownSyntax, `\bproctime\s*\(`, "in place of PROCTIME(), use now(); a window needs a time in the records, such as kafka_time"},
+	{`(?i)at or near "(anti|semi)"`, `\bleft\s+(anti|semi)\b`, "leave out LEFT: write ANTI JOIN or SEMI JOIN"},
+	{unknownSyntax, `\bgroup\s+by\b[^;]*\bwith\s+(rollup|cube)\b`, "write GROUP BY ROLLUP (a, b) or GROUP BY CUBE (a, b)"},
+	{unknownSyntax, `\blateral\s+view\b`, "in place of LATERAL VIEW explode(tags), write CROSS JOIN unnest(tags) AS t(tag)"},
+	{unknownSyntax, `\b(distribute|cluster|sort)\s+by\b`, "to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
+	{needsWholeInput, `\brow_number\s*\(`,
+		"for the first row of each key, write SELECT DISTINCT ON (id) * FROM input; for the latest value, GROUP BY id with arg_max(value, ts)"},
+	{needsWholeInput, `\b(lag|lead|first_value|last_value)\s*\(`,
+		"a stream keeps no earlier records for each key: put a window into PARTITION BY; or keep each key's latest value, " +
+			"as in GROUP BY id with arg_max(value, ts), and compare in the database"},
+	{needsWholeInput, `\b(sum|count|avg|min|max)\s*\([^()]*\)\s*over\b`, "for a running total of each key, write GROUP BY id in place of OVER"},
+	{needsWholeInput, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
+}
+
+// missingEnvelope matches DuckDB's error for an unknown column whose name suggests Kafka metadata, such as the key
+// or the offset. Other engines provide such columns under different names.
+const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
+
+// patterns caches the regular expressions, which are compiled on first use. Compiling them all at startup would
+// slow down every command.
+var patterns sync.Map
+
+func matches(pattern, text string) bool {
+	compiled, known := patterns.Load(pattern)
+	if !known {
+		compiled = regexp.MustCompile(pattern)
+		patterns.Store(pattern, compiled)
+	}
+	return compiled.(*regexp.Regexp).MatchString(text)
+}
+
+// dialectHint returns a hint if a query has failed because it uses another engine's SQL dialect. The hint shows
+// how to write the query for Millrace. For other failures, it returns nil.
+func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	message := f.GetMessage()
+	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {
+		return note.OtherDialect.New("advice", "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset, and except in CSV kafka_tombstone")
+	}
+	for _, row := range dialectHints {
+		fits := note.NeedsWholeInput.Caused(f)
+		if row.failure != needsWholeInput {
+			fits = matches(row.failure, message)
+		}
+		hasHabit := func(s *pb.Stage) bool { return matches("(?i)"+row.query, s.GetSql()) }
+		if fits && slices.ContainsFunc(jobspec.Stages(spec), hasHabit) {
+			return note.OtherDialect.New("advice", row.hint)
+		}
+	}
+	return nil
+}

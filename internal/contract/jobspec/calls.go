@@ -1,0 +1,23 @@
+package jobspec
+
+import workpb "github.com/millrace/millrace/internal/gen/workv1"
+
+// DefaultSharedCalls is the default number of concurrent calls for a function whose calls share one process.
+const DefaultSharedCalls = 32
+
+// SharesProcess reports whether a worker runs all calls of a Python function in one process.
+func SharesProcess(step *workpb.PythonStep) bool {
+	return step.GetAsync() || step.GetOptions().GetThreads()
+}
+
+// CallRetries returns how many times a failed call is retried, given a job's `retries` setting. The argument isRun
+// is true if the call runs a program.
+func CallRetries(retries *uint32, isRun bool) uint32 {
+	switch {
+	case retries != nil:
+		return *retries
+	case isRun:
+		return 0
+	}
+	return DefaultRetries
+}

@@ -1,0 +1,269 @@
+package jobspec
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// IdentityOf returns the hashes by which a submitted job is compared with other jobs. The job's source.folder and
+// output must be absolute paths. The identity omits the options that a retry may change. A stream can't be
+// retried, so its identity includes all options.
+func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
+	realPath := func(path string) string { return cmp.Or(r.GetRealPaths()[path], path) }
+	spec, isStream := resolved(r.GetSpec(), realPath), r.GetSpec().GetFollow() != nil
+	id := &workpb.JobIdentity{
+		Fields:        map[string]uint64{},
+		Output:        outputOf(spec.GetSink()),
+		Overwrites:    IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE,
+		LocalTimeZone: r.GetLocalTimeZone() && !isStream,
+	}
+	for path, sum := range hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !mayChange(field) }) {
+		id.Fields[entryOf(path)] += sum
+	}
+	for _, u := range r.GetUploads() {
+		version := cmp.Or(string(u.GetSha256()), fmt.Sprint(u.GetModifiedUnixNanos()))
+		if isStream || !u.GetProgram() {
+			id.Fields["uploads"] = hash(id.Fields["uploads"], filepath.Base(u.GetPath()), u.GetTableName(), u.GetSizeBytes(), version)
+		}
+	}
+	if r.GetPlanOnly() {
+		id.Fields["plan_only"], id.Output = 1, 0
+	} else if HasBookmark(spec) {
+		id.Bookmark, id.Incremental, id.StartsOver = id.Output, spec.GetIncremental(), StartsOver(spec)
+		if name := spec.GetBookmark(); name != "" {
+			id.Bookmark = hash(name)
+		}
+	}
+	delete(id.Fields, "if_changed")
+	return id
+}
+
+// SetOutputFile adds the client's output file to a job's identity. The path must be absolute.
+func SetOutputFile(id *workpb.JobIdentity, path string) {
+	id.Output, id.Overwrites = hash(realPath(filepath.Clean(path))), true
+	id.Fields["output"] = id.Output
+}
+
+// Compare returns the options in which a job differs from an earlier job. If there are none, the two are the same
+// job.
+func Compare(earlier, job *workpb.JobIdentity) []string {
+	return slices.DeleteFunc(differing(earlier.GetFields(), job.GetFields()), func(path string) bool {
+		return path == "time_zone" && job.GetLocalTimeZone()
+	})
+}
+
+// Supersedes reports whether a retry of `job` is stale because of `other`, a job that has committed a result since
+// `job` was submitted or last committed.
+//
+// The argument `later` is true if `other` was submitted after `job`. The argument `committed` is true if `job`
+// already has a result in its output.
+func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
+	// A later run reads the input of a job that never committed, so that job is superseded. But it doesn't read
+	// the records that a committed job has set aside, so retrying that job is still useful.
+	if SameBookmark(other, job) {
+		return later && (other.GetStartsOver() || !committed)
+	}
+	if job.GetOutput() == 0 || job.GetOutput() != other.GetOutput() {
+		return false
+	}
+	wouldDeleteOther := job.GetOverwrites() && !committed
+	if later && (other.GetOverwrites() || wouldDeleteOther) {
+		return true
+	}
+	return hasRowsOf(job, other) && hasRowsOf(other, job)
+}
+
+// hasRowsOf reports whether two jobs agree on the options that affect the result's rows. It checks only the
+// options that are set in the second job.
+func hasRowsOf(job, other *workpb.JobIdentity) bool {
+	for path, sum := range other.GetFields() {
+		decidesRows := path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
+		if decidesRows && job.GetFields()[path] != sum {
+			return false
+		}
+	}
+	return true
+}
+
+// mayChange reports whether an option can change without making the job a different job.
+func mayChange(field protoreflect.FieldDescriptor) bool {
+	class := ClassOf(field)
+	return class == pb.OptionClass_OPTION_CLASS_LIMIT || class == pb.OptionClass_OPTION_CLASS_LABEL || field.Name() == "env" || field.Name() == "module"
+}
+
+// isGroup reports whether a field is a message that groups several options. Some messages, such as a rate, count
+// as a single value instead.
+func isGroup(field protoreflect.FieldDescriptor) bool {
+	if field.IsMap() {
+		field = field.MapValue()
+	}
+	values := []protoreflect.Name{"Duration", "Rate", "BadRecordLimit", "Since", "ValueList"}
+	return field.Message() != nil && !slices.Contains(values, field.Message().Name())
+}
+
+// eachOption calls visit for each option that is set in m, at any depth. It passes the option's path, the
+// enclosing message and the field.
+func eachOption(path string, m protoreflect.Message, visit func(string, protoreflect.Message, protoreflect.FieldDescriptor)) {
+	for field, v := range m.Range {
+		switch at := join(path, string(field.Name())); {
+		case !isGroup(field):
+			visit(at, m, field)
+		case field.IsList():
+			for i := range v.List().Len() {
+				eachOption(fmt.Sprintf("%s[%d]", at, i), v.List().Get(i).Message(), visit)
+			}
+		case field.IsMap():
+			for key, entry := range v.Map().Range {
+				eachOption(join(at, key.String()), entry.Message(), visit)
+			}
+		default:
+			eachOption(at, v.Message(), visit)
+		}
+	}
+}
+
+// hashOptions maps the path of each option that is set to a hash of its value. It includes only the fields for
+// which `wanted` returns true.
+func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) map[string]uint64 {
+	sums := map[string]uint64{}
+	eachOption("", spec.ProtoReflect(), func(path string, m protoreflect.Message, field protoreflect.FieldDescriptor) {
+		if !wanted(field) {
+			return
+		}
+		alone := m.New()
+		alone.Set(field, m.Get(field))
+		// Marshal fails only on invalid UTF-8, which Check has already rejected.
+		encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(alone.Interface())
+		sums[path] += hash(path, string(encoded))
+	})
+	return sums
+}
+
+// entryOf returns the key under which a JobIdentity stores an option's hash. To bound the identity's size, all
+// table options share one key, and all stages after the first five share another. Hashes with the same key are
+// added up. A sum is easy to forge, so an identity must not be used for access control.
+func entryOf(path string) string {
+	const namedStages = "01234"
+	if strings.HasPrefix(path, "table_options.") {
+		return "table_options"
+	}
+	if rest, ok := strings.CutPrefix(path, "stages["); ok && (rest[1] != ']' || !strings.Contains(namedStages, rest[:1])) {
+		return "stages"
+	}
+	path, _, _ = strings.Cut(path, ".stages[")
+	return path
+}
+
+// differing returns the paths whose hashes differ, sorted.
+func differing(a, b map[string]uint64) []string {
+	paths := slices.AppendSeq(slices.Collect(maps.Keys(a)), maps.Keys(b))
+	slices.Sort(paths)
+	return slices.DeleteFunc(slices.Compact(paths), func(path string) bool { return a[path] == b[path] })
+}
+
+func hash(parts ...any) uint64 {
+	sum := sha256.Sum256(fmt.Appendln(nil, parts...))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+// outputOf returns a hash of a sink's folder, table, topic or webhook, or 0 if the result goes to the client. The
+// sink's paths must already be resolved.
+func outputOf(to *pb.Sink) uint64 {
+	if GoesToClient(to) {
+		return 0
+	}
+	database, _, _ := strings.Cut(to.GetPostgres().GetUrl(), "?")
+	_, database, _ = strings.Cut(database, "://")
+	database = database[strings.LastIndexByte(database, '@')+1:]
+	return hash(to.GetFiles().GetFolder(), database, strings.TrimPrefix(to.GetPostgres().GetTable(), "public."),
+		to.GetKafka().GetBrokers(), to.GetKafka().GetTopics(), to.GetWebhook().GetUrl())
+}
+
+// relativeFile matches a query that may name a file by a relative path.
+var relativeFile = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`(?i)\b(from|join|read_\w+|\w+_scan)[\s(\[]*['"][^/:'"][^:'"]*['"]|,\s*'[^/:'][^:']*\.[a-z]\w+'`)
+})
+
+// resolved returns a copy of a spec with canonical paths, which don't depend on how the user wrote them or on the
+// working directory.
+func resolved(spec *pb.JobSpec, realPath func(string) string) *pb.JobSpec {
+	spec, folder := proto.CloneOf(spec), spec.GetSource().GetFolder()
+	resolve := func(path string) string {
+		if !location.IsAbs(path) {
+			path = location.Join(folder, path)
+		}
+		return realPath(location.Clean(path))
+	}
+	if files := spec.GetSink().GetFiles(); files != nil {
+		files.Folder = realPath(location.Clean(files.Folder))
+	}
+	if table := spec.GetSink().GetPostgres(); table != nil {
+		spec.Sink.Postgres = ResolvePostgres(table)
+	}
+	for _, stage := range Stages(spec) {
+		if path, name, ok := SplitPython(stage.GetPython()); ok && !strings.HasPrefix(path, "<") {
+			stage.Processor = &pb.Stage_Python{Python: resolve(path) + ":" + name}
+		}
+	}
+	for name, path := range spec.GetTables() {
+		spec.Tables[name] = resolve(path)
+	}
+	namesFile := func(query *string) bool {
+		return strings.ContainsAny(*query, `'"`) && relativeFile().MatchString(*query)
+	}
+	if folder != "" {
+		spec.Source.Folder = ""
+		if slices.ContainsFunc(Queries(spec), namesFile) {
+			spec.Source.Folder = resolve(".")
+		}
+	}
+	for i, path := range spec.GetSource().GetFiles() {
+		spec.Source.Files[i] = resolve(path)
+	}
+	return spec
+}
+
+// maxRealPaths is how many of a job's paths RealPaths resolves. Further paths are compared without resolving
+// symbolic links.
+const maxRealPaths = 1_000
+
+// RealPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path. The
+// result is the value for SubmitJobRequest.real_paths.
+func RealPaths(spec *pb.JobSpec) map[string]string {
+	found, left := map[string]string{}, maxRealPaths
+	resolved(spec, func(path string) string {
+		if left--; left >= 0 && filepath.IsAbs(path) {
+			if target := realPath(path); target != path {
+				found[path] = strings.ToValidUTF8(target, "?")
+			}
+		}
+		return path
+	})
+	return found
+}
+
+// realPath resolves the symbolic links in the part of a path that exists.
+func realPath(path string) string {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		return target
+	}
+	if parent := filepath.Dir(path); parent != path {
+		return filepath.Join(realPath(parent), filepath.Base(path))
+	}
+	return path
+}

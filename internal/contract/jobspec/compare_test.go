@@ -1,0 +1,79 @@
+package jobspec
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/prototext"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// identityWith returns the identity of a fixed example job, after applying the given old/new string replacements
+// to the job's text.
+func identityWith(t *testing.T, pairs ...string) *workpb.JobIdentity {
+	const base = `spec {time_zone:"UTC" source{folder:"/w" files:"in/*"} stages{command:"cat"} stages{sql:"FROM input"}
+		sink{files{folder:"/w/out" if_exists:IF_EXISTS_APPEND}}}`
+	r := &pb.SubmitJobRequest{}
+	if err := prototext.Unmarshal([]byte(strings.NewReplacer(pairs...).Replace(base)), r); err != nil {
+		t.Fatal(err)
+	}
+	r.RealPaths = RealPaths(r.Spec)
+	return IdentityOf(r)
+}
+
+func TestCompare(t *testing.T) {
+	root := t.TempDir() + "/root"
+	if err := os.Symlink("/", root); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range [][]string{ // each row: the expected differences, then the replacements for identityWith
+		{"", `"/w"`, `"/w/sub"`, "in/*", "../in/./*", "/w/out", "/w//out/"},
+		{"", `"/w`, `"` + root + "/w"},
+		{"", `"UTC"`, `"UTC" name:"x" retries:0 limits{rate{calls:1}}`, `"cat"`, `"cat" cpus:2 command_options{env{key:"A" value:"1"}}`},
+		{"", "UTC", "CET", "spec", "local_time_zone:true spec"},
+		{"", "spec", "uploads{program:true size_bytes:1} spec"},
+		{"uploads", "spec", "uploads{size_bytes:1} spec"},
+		{"time_zone", "UTC", "CET"},
+		{"source.files", `"/w"`, `"/v"`},
+		{"source.csv.header", "source{", "source{csv{header:false}"},
+		{"sink.files.if_exists stages[0].command", "APPEND", "OVERWRITE", "cat", "tac"},
+		{"source.folder stages[1].sql", "FROM input", "FROM input, 'b.csv'"},
+	} {
+		if got := strings.Join(Compare(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
+			t.Errorf("%q: got %q, want %q", c[1:], got, c[0])
+		}
+	}
+}
+
+func TestOwnersChangesAreNotSummed(t *testing.T) {
+	job := func(token string) *pb.JobSpec {
+		return &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: map[string]string{"A": token}}}}, 8)}
+	}
+	if got := OwnersChanges(job("a"), job("b")); len(got) != 8 {
+		t.Errorf("got %q", got)
+	}
+}
+
+func TestSupersedes(t *testing.T) {
+	appends, overwrites := identityWith(t), identityWith(t, "APPEND", "OVERWRITE", "cat", "tac")
+	for name, c := range map[string]struct {
+		other, job              *workpb.JobIdentity
+		later, committed, stale bool
+	}{
+		"the same job":               {identityWith(t, "UTC", "CET", "APPEND", "UNSPECIFIED"), appends, false, false, true},
+		"other input":                {identityWith(t, "in/*", "new/*"), appends, true, false, false},
+		"another output":             {identityWith(t, "/out", "/new"), appends, true, false, false},
+		"replaced":                   {overwrites, appends, true, true, true},
+		"replaced by an earlier job": {overwrites, appends, false, false, false},
+		"would delete newer rows":    {appends, overwrites, true, false, true},
+		"only completes its rows":    {appends, overwrites, true, true, false},
+	} {
+		if Supersedes(c.other, c.job, c.later, c.committed) != c.stale {
+			t.Errorf("%s: want stale = %v", name, c.stale)
+		}
+	}
+}

@@ -1,0 +1,138 @@
+package jobspec
+
+import (
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/internal/contract/formats"
+)
+
+// join appends a field's name to a path.
+func join(path, name string) string {
+	if path == "" {
+		return name
+	}
+	return path + "." + name
+}
+
+func sortedKeys(m protoreflect.Map) []string {
+	var keys []string
+	m.Range(func(k protoreflect.MapKey, _ protoreflect.Value) bool {
+		keys = append(keys, k.String())
+		return true
+	})
+	slices.Sort(keys)
+	return keys
+}
+
+// ShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV. The zero value has no
+// name, because a user selects it by omitting the field.
+func ShortName(value protoreflect.Enum) string {
+	return shortName(value.Descriptor(), value.Number())
+}
+
+func shortName(enum protoreflect.EnumDescriptor, number protoreflect.EnumNumber) string {
+	value := enum.Values().ByNumber(number)
+	if value == nil || number == 0 {
+		return ""
+	}
+	return strings.ToLower(strings.TrimPrefix(string(value.Name()), enumPrefix(enum)))
+}
+
+// enumPrefix returns the common prefix of an enum's values, such as FORMAT_.
+func enumPrefix(enum protoreflect.EnumDescriptor) string {
+	return strings.TrimSuffix(string(enum.Values().Get(0).Name()), "UNSPECIFIED")
+}
+
+// ShortNames returns the short names of all values of an enum.
+func ShortNames(enum protoreflect.EnumDescriptor) []string {
+	var names []string
+	for i := range enum.Values().Len() {
+		if name := shortName(enum, enum.Values().Get(i).Number()); name != "" {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// Choices returns the short names of the values that are allowed in an enum field.
+func Choices(field protoreflect.FieldDescriptor) []string {
+	switch message := field.ContainingMessage().Name(); {
+	case message == "CommandOptions" && field.Enum().Name() == "Format":
+		return formats.Names(formats.Piped)
+	case message == "Sink", message == "FileSink":
+		// List these by name. The format table can't be used, because a client may not have every format
+		// registered.
+		inputOnly := []string{"avro", "bzip2", "xz"}
+		return slices.DeleteFunc(ShortNames(field.Enum()), func(name string) bool { return slices.Contains(inputOnly, name) })
+	}
+	return ShortNames(field.Enum())
+}
+
+// enumHint lists the allowed values.
+func enumHint(enum protoreflect.EnumDescriptor) string {
+	return "one of " + strings.Join(ShortNames(enum), ", ")
+}
+
+// DidYouMean returns a hint such as `did you mean "csv"?` if the given name looks like a misspelling of a known
+// name. Otherwise it returns fallback.
+func DidYouMean(given string, known []string, fallback string) string {
+	if len(given) > maxQuotedBytes {
+		return fallback
+	}
+	typed := normalized(given)
+	best, distance := "", max(1, len(strings.TrimLeft(given, "-"))/3)+1
+	for _, name := range known {
+		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
+			continue
+		}
+		meant := normalized(name)
+		if d := editDistance(typed, meant); d < distance && !isOtherWord(typed, meant) {
+			best, distance = name, d
+		}
+	}
+	if best == "" {
+		return fallback
+	}
+	return `did you mean "` + best + `"?`
+}
+
+// isOtherWord reports whether the typed name is probably a different word and not a typo, as with "rate" and
+// "late". It returns true for a short name with a different first letter. People rarely mistype the first letter,
+// and in a short word that letter makes a big difference.
+func isOtherWord(typed, known string) bool {
+	const shortWord = 5
+	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
+}
+
+// normalized returns a name in lower case and without separators, so that maxIntentBytes matches
+// max_record_bytes.
+func normalized(name string) string {
+	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
+}
+
+// editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a
+// into b.
+func editDistance(a, b string) int {
+	before, last, next := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)
+	for j := range last {
+		last[j] = j
+	}
+	for i := range len(a) {
+		next[0] = i + 1
+		for j := range len(b) {
+			cost := 1
+			if a[i] == b[j] {
+				cost = 0
+			}
+			next[j+1] = min(last[j+1]+1, next[j]+1, last[j]+cost)
+			if i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j] {
+				next[j+1] = min(next[j+1], before[j-1]+1)
+			}
+		}
+		before, last, next = last, next, before
+	}
+	return last[len(b)]
+}

@@ -1,0 +1,82 @@
+package jobspec
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/base/sqlname"
+)
+
+// HasInput reports whether a job's source specifies any input. If it doesn't, the largest table of the first query
+// becomes the source.
+func HasInput(spec *pb.JobSpec) bool {
+	s := spec.GetSource()
+	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
+}
+
+// LacksInput reports whether a job needs an input but has none. It gives a query the benefit of the doubt: only
+// the planner can tell whether a query needs an input, because that takes DuckDB's parser.
+func LacksInput(spec *pb.JobSpec) bool {
+	if HasInput(spec) || spec.GetFollow() != nil || len(spec.GetStages()) == 0 {
+		return !HasInput(spec)
+	}
+	if first := spec.GetStages()[0]; first.GetReads() != "" {
+		return !HasTable(spec, first.GetReads())
+	}
+	return spec.GetStages()[0].GetSql() == ""
+}
+
+// IsInputName reports whether a name in a query means the stage's input.
+func IsInputName(name string) bool {
+	return sqlname.Equal(name, SourceName) || sqlname.Equal(name, "batch")
+}
+
+// TableOption returns the --table-option flag that sets an option for a table, quoted for a shell.
+func TableOption(table, option string) string {
+	return "--table-option " + ShellQuoted(table+"."+option)
+}
+
+// ShellQuoted quotes a string so that a shell reads it as one word.
+func ShellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
+
+// tables checks the names, paths and options of a job's named tables. The planner checks the files
+// that queries name.
+func (c *checker) tables(spec *pb.JobSpec) {
+	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' length check reports this
+		return
+	}
+	names := slices.Sorted(maps.Keys(spec.GetTables()))
+	for i, name := range names {
+		// A flag had a URL without a name, and was split at the URL's first "=". Don't quote the name, which may
+		// hold a password.
+		if location.IsURL(name) {
+			c.add("tables", "has a URL in place of a name", "put a name before it, as in users=URL")
+			continue
+		}
+		at := join("tables", name)
+		if path := spec.GetTables()[name]; IsPostgres(path) {
+			c.postgresInput(at, path, spec)
+		} else {
+			c.url(at, path)
+		}
+		if same := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) }); same >= 0 {
+			c.add(at, "differs from "+quoted(names[same])+" only in case", "give one of them another name")
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(spec.GetTableOptions())) {
+		c.tableOptions(join("table_options", name), spec.GetTableOptions()[name])
+	}
+}
+
+func (c *checker) tableOptions(at string, options *pb.Source) {
+	own := &checker{}
+	own.csv(options)
+	own.recordStart(options)
+	rename := strings.NewReplacer("source.", at+".").Replace
+	for _, f := range own.faults {
+		c.add(rename(f.Path), rename(f.Problem), rename(f.Meant))
+	}
+}

@@ -1,0 +1,67 @@
+package note
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// For each kind of note, some test must check that the note appears in Millrace's output. A test that merely
+// constructs the note doesn't count.
+func TestEveryKindIsProvoked(t *testing.T) {
+	use, provoked := regexp.MustCompile(`\bnote\.(\w+)(?:[,)}\n]|\.(?:Is|In|Caused)\()`), map[string]bool{}
+	project := os.DirFS("../../..")
+	err := fs.WalkDir(project, ".", func(path string, _ fs.DirEntry, _ error) error {
+		if !strings.HasSuffix(path, "_test.go") {
+			return nil
+		}
+		text, err := fs.ReadFile(project, path)
+		if !strings.Contains(string(text), `/internal/contract/note"`) {
+			return err
+		}
+		for _, found := range use.FindAllStringSubmatch(string(text), -1) {
+			provoked[strings.ToLower(found[1])] = true
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, k := range Kinds {
+		name := strings.ReplaceAll(k.Name, "_", "")
+		if !provoked[name] {
+			t.Errorf("no test provokes %s, or two rows have that name: add a case to internal/client/cli/notes_test.go", k.Name)
+		}
+		delete(provoked, name)
+	}
+}
+
+func TestRemediesThatDeleteSaySoAndNeverComeFirst(t *testing.T) {
+	for _, k := range Kinds {
+		if strings.Contains(k.Text, "--overwrite") {
+			t.Errorf("%s must make --overwrite a remedy", k.Name)
+		}
+		for i, r := range k.New().Remedies {
+			_, after, shown := strings.Cut(k.Text, fmt.Sprint("$", i+1))
+			switch {
+			case !shown || i > 0 && strings.Contains(after, fmt.Sprint("$", i)):
+				t.Errorf("%s doesn't show its remedies in order", k.Name)
+			case strings.Contains(r.Text, "--overwrite") && !r.DeletesData:
+				t.Errorf("%s: %s is not marked as deleting", k.Name, r.Text)
+			case r.DeletesData && (i == 0 || !strings.Contains(after, "deletes")):
+				t.Errorf("%s: %s comes first, or doesn't say what it deletes", k.Name, r.Text)
+			}
+		}
+	}
+}
+
+func TestValuesAreNotExpanded(t *testing.T) {
+	n := OfTable(GuessedType.New("type", "DOUBLE", "column", "$1's", "has", "$type", "other", "TEXT"), "t")
+	const want = `guessed DOUBLE for the column $1's, which has $type (--table-option 't.types=$1'\''s TEXT' changes that) (the table t)`
+	if change := n.Remedies[0].Changes[0]; n.Text != want || change.Table != "t" || change.Value != "$1's TEXT" {
+		t.Error(n)
+	}
+}

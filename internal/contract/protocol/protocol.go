@@ -1,0 +1,91 @@
+// Package protocol has the versions and limits on which Millrace's processes agree. It decides how an oversized
+// message is shortened, and how text outputs are concatenated. It sends nothing.
+package protocol
+
+import (
+	"cmp"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Version is this program's version of the protocol between worker and coordinator. A
+// coordinator accepts workers of its own version and the previous one.
+const Version uint32 = 1
+
+// PlanVersion keeps older workers away from plans that they would misread. Each worker advertises this version in
+// its list of processors. The planning worker makes the version a requirement of every stage. Change it whenever
+// plans change incompatibly.
+const PlanVersion = "plan:4"
+
+// MaxInlineFiles is the maximum number of input files (fragments) that a worker lists in the plan itself. A longer
+// list goes into a separate object in the store.
+const MaxInlineFiles = 1_000
+
+// PoolLabel is the label whose value is the name of a worker's pool.
+const PoolLabel = "pool"
+
+const (
+	// MaxHostBytes limits the name of a worker's host. An ssh host may include a user and a port.
+	MaxHostBytes = 520
+	// MaxUsableHosts limits Pool.usable_hosts. Two hosts are enough: whichever host the coordinator wants to
+	// avoid, one of the two is a different host.
+	MaxUsableHosts = 2
+	// HostPlaceholder stands for the host in a worker's --name.
+	HostPlaceholder = "{host}"
+)
+
+// WorkerName replaces HostPlaceholder in a name pattern with the host, truncated so that the name isn't too long.
+func WorkerName(pattern, host string) string {
+	const maxNameBytes = 63
+	room := max(maxNameBytes-len(pattern)+len(HostPlaceholder), 0)
+	return strings.Replace(pattern, HostPlaceholder, strings.ToValidUTF8(host[:min(len(host), room)], ""), 1)
+}
+
+const (
+	// MaxMessageBytes limits the size of a coordinator's response. It also limits the total size of a request that
+	// is sent in pieces. The largest messages are jobs and plans with many files.
+	MaxMessageBytes = 64 << 20
+	// MaxPieceBytes limits the data in one request to a coordinator.
+	MaxPieceBytes = 1 << 20
+)
+
+// MaxQuestions limits each list in an InspectRequest.
+const MaxQuestions = 16
+
+// ScannedTable returns the table whose files a stage reads. It returns nil if the stage reads the job's own input.
+func ScannedTable(job *workpb.JobContext) *workpb.Table {
+	return cmp.Or(job.GetStage().GetScan().GetTable(), job.GetPlan().GetTable())
+}
+
+// Scanned returns the source that a stage reads, and the plan that describes the format of that source's files.
+func Scanned(job *workpb.JobContext) (*pb.Source, *workpb.Plan) {
+	t := ScannedTable(job)
+	if t == nil {
+		return job.GetSpec().GetSource(), job.GetPlan()
+	}
+	return t.GetSource(), cmp.Or(t.GetFiles(), job.GetPlan())
+}
+
+// PublicColumns returns the names and types of a plan's columns.
+func PublicColumns(columns []*workpb.Column) (public []*pb.Column) {
+	for _, c := range columns {
+		public = append(public, &pb.Column{Name: c.GetName(), Type: c.GetType()})
+	}
+	return public
+}
+
+// Prefixes of messages. The code that displays a message may omit its prefix if the layout already makes the
+// meaning clear.
+const (
+	// OneBatchLabel precedes the reason why a stage runs as a single batch.
+	OneBatchLabel = "one batch: "
+	// ErrorLabel precedes the error with which the program exits. Later lines only add details.
+	ErrorLabel = "millrace: "
+)
+
+// Unsuccessful reports whether an attempt has ended without finishing its batch.
+func Unsuccessful(c pb.OutcomeClass) bool {
+	return c != pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED && c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+}

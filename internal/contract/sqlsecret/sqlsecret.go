@@ -1,0 +1,84 @@
+// Package sqlsecret finds credentials in a job's queries, so that the job is refused before it is stored. It
+// searches the whole text, because comments and invalid SQL are stored too. It only guards against accidents, and
+// recognizes only the usual ways to write credentials in DuckDB.
+package sqlsecret
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/base/location"
+	"github.com/millrace/millrace/internal/contract/jobspec"
+)
+
+// UseEnvironment is the advice for a statement that configures a bucket.
+const UseEnvironment = "remove it, since a bucket's settings come from the environment; for S3, set AWS_PROFILE, " +
+	"or AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL (see docs/guides/locations.md)"
+
+const (
+	databaseAdvice = "a query can't open a database, so export its tables as Parquet; " +
+		"for PostgreSQL, write 'postgres://user@host/database?table=name' after FROM or --output, and set PGPASSWORD"
+	urlAdvice = "remove them, since they come from the environment, or pipe the file in, as in curl URL | millrace run … -; " +
+		"if the URL is only data, split it, as in 'https:' || '//…'"
+)
+
+// Building blocks for the regular expressions that find secrets. They expect text in lower case.
+const (
+	// connection matches the start of a statement or call that opens a database. The match may end anywhere inside
+	// the first string literal.
+	connection = `(attach\s+((or|replace|database|if|not|exists)\s+)*|(postgres|mysql)_\w+\s*\(\s*)(e?'|\$\$)[^']*`
+	// password matches user:password@ in a URL. A secret key may contain a slash, but digits followed by a slash
+	// are taken for a port.
+	password = `://[\w.~-][\w.~%-]*:(\d+|\d*[^\s'"/\d][^\s'"]*)@\w`
+	// value matches the first character of a parameter's real value. It doesn't match a wildcard or a placeholder.
+	value = `([\w+/-]|%[0-9a-f]{2})`
+)
+
+// form is one way to write a secret.
+type form struct {
+	name, advice string
+	pattern      *regexp.Regexp
+}
+
+var forms = sync.OnceValue(func() []form {
+	parameter := `(` + strings.Join(location.SecretParameters, "|") + `|s3_secret_access_key|s3_session_token)=`
+	return []form{
+		{"CREATE SECRET", UseEnvironment, regexp.MustCompile(`create\s+((or|replace|persistent|temporary)\s+)*secret\b([\w\s]|"[^"]*")*\(\s*\w+[\s']`)},
+		{"a bucket's key", UseEnvironment, regexp.MustCompile(`(set|pragma)\s+(\w+\s+)?"?(s3_secret_access_key|s3_session_token|azure_storage_connection_string)\b`)},
+		{"a database's password", databaseAdvice, regexp.MustCompile(connection + `((password|passwd|pwd|token)\s*=|` + password + `|'[^;]*\bencryption_key\b)`)},
+		{"a database's password", "remove it, and set PGPASSWORD or use ~/.pgpass", regexp.MustCompile(`postgres(ql)?(` + password + `|://[^\s']*[?&]password=)`)},
+		{"a URL with credentials", urlAdvice, regexp.MustCompile(password + `|://[^\s']*[?&;]` + parameter + value)},
+	}
+})
+
+// Check returns a fault for each query that contains a secret. The faults never quote the query, so they don't
+// reveal the secret.
+func Check(spec *pb.JobSpec) jobspec.Faults { return checkStages("stages", spec.GetStages()) }
+
+func checkStages(list string, stages []*pb.Stage) (faults jobspec.Faults) {
+	for i, stage := range stages {
+		at := fmt.Sprintf("%s[%d]", list, i)
+		faults = append(faults, checkQuery(at+".sql", stage.GetSql())...)
+		faults = append(faults, checkStages(at+".repeat.stages", stage.GetRepeat().GetStages())...)
+		faults = append(faults, checkQuery(at+".repeat.until", stage.GetRepeat().GetUntil())...)
+	}
+	return faults
+}
+
+func checkQuery(field, query string) jobspec.Faults {
+	if query == "" {
+		return nil
+	}
+	query = strings.ToLower(query)
+	for _, f := range forms() {
+		if found := f.pattern.FindStringIndex(query); found != nil {
+			line := 1 + strings.Count(query[:found[0]], "\n")
+			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.name, line)
+			return jobspec.Faults{{Path: field, Problem: problem, Meant: f.advice}}
+		}
+	}
+	return nil
+}

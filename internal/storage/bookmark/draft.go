@@ -1,0 +1,181 @@
+package bookmark
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	bookmarkpb "github.com/millrace/millrace/internal/gen/bookmarkv1"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+)
+
+// StreamVersion is a key in a bookmark's definition, and is present only for streams. Its value is the tag of the
+// last draft that changed the stream's query. If the query has never changed, it is the tag of the first draft.
+const StreamVersion = "stream"
+
+// Draft is a commit that is still being planned. It reads from the previous commit, and keeps its own changes in
+// memory until Save.
+type Draft struct {
+	*workpb.BookmarkDraft
+	// Head is the previous commit, on which the draft builds. It is nil if the bookmark is new or starts over.
+	Head *bookmarkpb.Commit
+	// Abandoned is the ID of an earlier bookmark for the same output location, if that bookmark's output no longer
+	// exists. Otherwise it is empty.
+	Abandoned string
+
+	store   store.Store
+	repeats bool
+	edits   []edit
+	keeps   map[string]proto.Message
+}
+
+// edit is a change to a part that is still in memory. Save writes its content to the store.
+type edit struct {
+	part     string
+	content  proto.Message // may be nil
+	replaces bool
+}
+
+// NewDraft starts a draft of the next commit of a bookmark that has the given state. The caller sets the fields of
+// d that describe the job and its output. NewDraft fills in the remaining fields.
+func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
+	head := state.GetDone()
+	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
+	if d.BaseTag = head.GetMarker().GetTag(); d.GetStartsOver() {
+		head = nil
+	}
+	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionOf(d.Marker))
+	d.Generation, d.Receipt, d.Definition = cmp.Or(head.GetGeneration(), d.Marker.Tag), head.GetReceipt(), map[string]string{}
+	maps.Copy(d.Definition, head.GetDefinition())
+	if d.ReplacedTags = slices.Clone(state.GetVoidTags()); head.GetResultTag() != "" {
+		d.ReplacedTags = append(d.ReplacedTags, head.GetResultTag())
+	}
+	return &Draft{BookmarkDraft: d, Head: head, store: s, keeps: map[string]proto.Message{}}
+}
+
+// Continue reopens the draft of a job that was already planned. If the job's commit is done, the draft's Head is
+// that commit. Continue fails with ErrMovedOn if another job has committed since.
+func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Draft, error) {
+	state, err := Load(ctx, s, d.GetMarker().GetId())
+	head := state.GetDone()
+	switch tag := head.GetMarker().GetTag(); {
+	case err != nil:
+		return nil, err
+	case tag == d.GetMarker().GetTag():
+	case tag != d.GetBaseTag(), d.GetCommitted():
+		return nil, ErrMovedOn
+	case d.GetStartsOver():
+		head = nil
+	}
+	d = proto.CloneOf(d)
+	d.ChangeStages = nil // the new plan sets these stages again
+	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
+}
+
+// RetryOf turns the draft into a retry of set-aside records. The argument is the draft of the same job's earlier
+// commit, which has set these records aside. RetryOf returns false if the bookmark no longer tracks the records.
+func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
+	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
+	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
+	return slices.ContainsFunc(d.Head.GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() })
+}
+
+// Repeats reports whether the job was planned before, and must read the same input again. See Keep.
+func (d *Draft) Repeats() bool { return d.repeats }
+
+// Objects returns the objects that make up the named part in the Head commit, oldest first.
+func (d *Draft) Objects(part string) []*workpb.BookmarkObject {
+	return d.Head.GetParts()[part].GetObjects()
+}
+
+// Read merges all objects of a part into a message.
+func (d *Draft) Read(ctx context.Context, part string, into proto.Message) error {
+	for _, o := range d.Objects(part) {
+		if err := d.ReadObject(ctx, o, into); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ReadObject merges one object into a message.
+func (d *Draft) ReadObject(ctx context.Context, o *workpb.BookmarkObject, into proto.Message) error {
+	from, err := Open(ctx, d.store, d.GetMarker().GetId(), o)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	data, err := io.ReadAll(from)
+	if err != nil {
+		return err
+	}
+	return proto.UnmarshalOptions{Merge: true}.Unmarshal(data, into)
+}
+
+// Add adds an object to a part.
+func (d *Draft) Add(part string, m proto.Message) { d.edits = append(d.edits, edit{part, m, false}) }
+
+// Replace replaces all objects of a part, including any that this draft has added. A nil message empties the part.
+func (d *Draft) Replace(part string, m proto.Message) {
+	d.edits = append(slices.DeleteFunc(d.edits, func(e edit) bool { return e.part == part }), edit{part, m, true})
+}
+
+// HasEdits reports whether Add or Replace was called since Save.
+func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
+
+// Keep saves a message that the planner will need if it plans the same job again. The message stays as long as the
+// job runs or has set-aside records.
+func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
+
+// Kept reads a message that Keep has saved when the job was first planned. It merges that message into the last
+// argument. It does nothing if no message was saved under the key.
+func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error {
+	if o := d.GetKept()[key]; o != nil {
+		return d.ReadObject(ctx, o, into)
+	}
+	return nil
+}
+
+// Save stores the draft's objects, and records them in the draft's BookmarkDraft message.
+func (d *Draft) Save(ctx context.Context) (err error) {
+	if d.GetReplacesResult() {
+		d.Marker.Edition = editionOf(d.Marker)
+	} else {
+		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
+	}
+	for _, e := range d.edits {
+		change := &workpb.BookmarkChange{Part: e.part, Replaces: e.replaces}
+		if e.content != nil {
+			o, err := d.put(ctx, e.content)
+			if err != nil {
+				return err
+			}
+			change.Objects = append(change.Objects, o)
+		}
+		d.Changes = append(d.Changes, change)
+	}
+	if d.edits = nil; d.repeats {
+		return nil
+	}
+	d.BookmarkDraft.Kept = map[string]*workpb.BookmarkObject{}
+	for key, m := range d.keeps {
+		if d.BookmarkDraft.Kept[key], err = d.put(ctx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *Draft) put(ctx context.Context, m proto.Message) (*workpb.BookmarkObject, error) {
+	data, err := proto.Marshal(m)
+	if err != nil {
+		return nil, err
+	}
+	return Put(ctx, d.store, d.BookmarkDraft, bytes.NewReader(data))
+}

@@ -1,0 +1,100 @@
+package bookmark
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+)
+
+// Root is the prefix of all bookmark objects in the store.
+const Root = "bookmarks/"
+
+const (
+	unnamedPrefix = "bu"
+	idSyntax      = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
+)
+
+var (
+	idPattern     = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(?:` + idSyntax + `)$`) })
+	markerPattern = sync.OnceValue(func() *regexp.Regexp {
+		return regexp.MustCompile(`^(` + idSyntax + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})(?:-([0-9a-z]{8}))?$`)
+	})
+)
+
+// Prefix returns the start of the ID of any bookmark with the given name. The name may be empty. The prefix is the
+// same for all users. An output has at most one marker for each prefix.
+func Prefix(name string) string {
+	if name == "" {
+		return unnamedPrefix
+	}
+	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
+}
+
+// PrefixOf returns the Prefix that a bookmark's ID begins with.
+func PrefixOf(id string) string {
+	if strings.HasPrefix(id, unnamedPrefix) {
+		return unnamedPrefix
+	}
+	return id[:min(len(id), len(Prefix("any")))]
+}
+
+// NamedID returns the ID of the bookmark with the given owner and name.
+func NamedID(owner, name string) string {
+	return fmt.Sprintf("%s%.4x", Prefix(name), sha256.Sum256([]byte(owner)))
+}
+
+func unnamedID(seed ...any) string {
+	return fmt.Sprintf("%s%.7x", unnamedPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
+}
+
+// IsID reports whether a text has the form of a bookmark's ID.
+func IsID(s string) bool { return idPattern().MatchString(s) }
+
+// IDOf returns the ID of the bookmark that an object belongs to, or "" if it belongs to none.
+func IDOf(object string) string {
+	rest, isBelow := strings.CutPrefix(object, Root)
+	if id, _, isInside := strings.Cut(rest, "/"); isBelow && isInside && IsID(id) {
+		return id
+	}
+	return ""
+}
+
+func folderOf(id string) string { return Root + id + "/" }
+
+// newTag returns a tag, which is a unique name for a new commit. Tags appear in the names of output files, so they
+// are made to sort by time.
+func newTag() string {
+	now := time.Now().UTC()
+	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
+}
+
+// editionOf returns the name for a new edition of the output, derived from the marker of the edition's first
+// commit. An edition is a series of commits that only add rows.
+func editionOf(m *workpb.BookmarkMarker) string {
+	return m.GetTag()[strings.LastIndexByte(m.GetTag(), '-')+1:]
+}
+
+// FormatMarker returns a marker as the text that outputs store. It returns "" for a nil marker.
+func FormatMarker(m *workpb.BookmarkMarker) string {
+	if m == nil {
+		return ""
+	}
+	return strings.TrimSuffix(fmt.Sprintf("%s-%d-%s-%s", m.GetId(), m.GetNumber(), m.GetTag(), m.GetEdition()), "-")
+}
+
+// ParseMarker reverses FormatMarker. It returns nil for any other text.
+func ParseMarker(text string) *workpb.BookmarkMarker {
+	parts := markerPattern().FindStringSubmatch(text)
+	if parts == nil {
+		return nil
+	}
+	number, _ := strconv.ParseUint(parts[2], 10, 64) // can't fail: the pattern allows at most 18 digits
+	return &workpb.BookmarkMarker{Id: parts[1], Number: number, Tag: parts[3], Edition: parts[4]}
+}

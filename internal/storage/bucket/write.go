@@ -1,0 +1,214 @@
+package bucket
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/millrace/millrace/internal/base/location"
+)
+
+const (
+	// partBytes is the size of each part of a multipart upload. It is also the maximum size of an object that is
+	// sent in a single request. S3 requires parts of at least 5 MiB, and some compatible servers require parts of
+	// equal size.
+	partBytes = 8 << 20
+	// copyPartBytes is the maximum size that one request copies. S3 allows 5 GB, but smaller parts can be copied
+	// in parallel, and finish within the idle timeout.
+	copyPartBytes = 256 << 20
+	copyRequests  = 8 // concurrent requests for one object
+	abortTimeout  = 10 * time.Second
+	// writerKey is the metadata key under which an object stores the random ID of its upload (upload.writerID).
+	writerKey = "writer"
+)
+
+// spareParts limits the memory that uploads use. Each call of Create has a buffer for one part. To send parts in
+// the background, it needs extra buffers. This semaphore limits the number of extra buffers in the whole process.
+var spareParts = semaphore.NewWeighted(8)
+
+// upload describes an object that is being written.
+type upload struct {
+	key string
+	// writerID is a random ID that is stored with the object. If the response to a successful write is lost, the
+	// retry finds that the object already exists. The ID then shows that this upload created it.
+	writerID string
+	id       string // from client.begin
+	replace  bool   // true if the upload may replace an existing object; set only for a copy
+}
+
+// Create implements Bucket.
+func (b *cloud) Create(ctx context.Context, key string, content io.Reader) error {
+	if key == "" {
+		return b.report(key, errNoKey)
+	}
+	u, rest := upload{key: key, writerID: rand.Text()}, bufio.NewReader(content)
+	first, last, err := readPart(nil, rest)
+	switch {
+	case err != nil:
+		return err
+	case last:
+		return b.resolve(ctx, u, b.do(ctx, key, func(c client) error { return c.put(ctx, u, first) }))
+	}
+	return b.multipart(ctx, u, func(u upload) ([]*string, error) { return b.putParts(ctx, u, first, rest) })
+}
+
+// readPart reads the next part of an upload, and reports whether it is the last part. It reuses the given buffer,
+// which may be nil.
+func readPart(buffer []byte, content *bufio.Reader) (part []byte, last bool, err error) {
+	filled := bytes.NewBuffer(buffer[:0])
+	if _, err = io.CopyN(filled, content, partBytes); err == nil {
+		_, err = content.Peek(1)
+	}
+	// Compare with == and not with errors.Is, because an error that wraps io.EOF means that reading has failed.
+	if err == io.EOF {
+		return filled.Bytes(), true, nil
+	}
+	return filled.Bytes(), false, err
+}
+
+// resolve finds out whether a write that returned an error has succeeded after all. The write has succeeded if the
+// stored object has the writerID of this upload.
+func (b *cloud) resolve(ctx context.Context, u upload, err error) error {
+	if err == nil || errors.Is(err, fs.ErrPermission) {
+		return err
+	}
+	var found string
+	errLookup := b.do(ctx, u.key, func(c client) (err error) {
+		_, found, err = c.stat(ctx, u.key)
+		return err
+	})
+	switch {
+	case errLookup == nil && found == u.writerID:
+		return nil
+	case errLookup == nil && !u.replace:
+		return b.report(u.key, &failure{kind: fs.ErrExist, text: "the object exists"})
+	case !errors.Is(err, ErrChanged) || u.replace:
+		return err
+	case errors.Is(errLookup, fs.ErrNotExist):
+		return b.report(u.key, &failure{class: transient, text: "another writer has created and deleted the object"})
+	}
+	return errLookup
+}
+
+// multipart runs a multipart upload. The function send uploads the parts and returns their IDs. A failed upload is
+// aborted, because unfinished uploads cost money and don't appear in listings.
+func (b *cloud) multipart(ctx context.Context, u upload, send func(upload) ([]*string, error)) error {
+	err := b.do(ctx, u.key, func(c client) (err error) {
+		u.id, err = c.begin(ctx, u)
+		return err
+	})
+	if err != nil {
+		return b.resolve(ctx, u, err)
+	}
+	parts, err := send(u)
+	if err == nil {
+		ids := make([]string, len(parts))
+		for i, id := range parts {
+			ids[i] = *id
+		}
+		err = b.resolve(ctx, u, b.do(ctx, u.key, func(c client) error { return c.finish(ctx, u, ids) }))
+	}
+	if err != nil {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
+		defer cancel()
+		b.authorized(ctx, func(c client) error { return c.abort(ctx, u) }) //nolint:errcheck // a lifecycle rule removes leftovers
+	}
+	return err
+}
+
+// putParts sends the first part, and then the rest of the content. It never waits for an extra buffer from
+// spareParts. If no buffer is free, it finishes sending each part before it reads the next part.
+func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio.Reader) (ids []*string, err error) {
+	group, sending := errgroup.WithContext(ctx)
+	parallel := !b.service.orderedParts && !b.isStore
+	for n, last := 0, false; err == nil && sending.Err() == nil; n++ {
+		if n == b.service.maxParts {
+			text := fmt.Sprintf("an object can have at most %d GiB: write several smaller files", int64(n)*partBytes>>30)
+			err = b.report(u.key, &failure{class: refused, text: text})
+			break
+		}
+		id, data, isLast := new(string), part, last
+		ids = append(ids, id)
+		put := func() error {
+			return b.do(sending, u.key, func(c client) (err error) {
+				*id, err = c.putPart(sending, u, n, data, isLast)
+				return err
+			})
+		}
+		if last {
+			// On Google, sending the last part creates the object. So after an error, check whether the object was
+			// created anyway.
+			group.Go(func() error { return b.resolve(ctx, u, put()) })
+			break
+		}
+		if parallel && spareParts.TryAcquire(1) {
+			group.Go(func() error {
+				defer spareParts.Release(1)
+				return put()
+			})
+		} else if err = put(); err != nil {
+			break
+		}
+		part, last, err = readPart(make([]byte, 0, partBytes+bytes.MinRead), rest)
+	}
+	return ids, cmp.Or(group.Wait(), err, ctx.Err())
+}
+
+var errIncompleteCopy = &failure{class: transient, text: "the server didn't complete the copy"}
+
+// Copy implements Bucket.
+func (b *cloud) Copy(ctx context.Context, from Object, to string) error {
+	if from.Key == "" || to == "" {
+		return b.report("", errNoKey)
+	}
+	var err error
+	if b.location.Scheme == location.S3 && from.Size > copyPartBytes {
+		u := upload{key: to, writerID: rand.Text(), replace: true}
+		err = b.multipart(ctx, u, func(u upload) ([]*string, error) { return b.copyParts(ctx, u, from) })
+	} else {
+		err = b.copyWhole(ctx, from.Key, to)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return b.report(from.Key, &failure{class: missing})
+	}
+	return err
+}
+
+func (b *cloud) copyWhole(ctx context.Context, from, to string) error {
+	for token := ""; ; {
+		err := b.do(ctx, to, func(c client) (err error) {
+			token, err = c.copy(ctx, from, to, token)
+			return err
+		})
+		if err != nil || token == "" {
+			return err
+		}
+	}
+}
+
+func (b *cloud) copyParts(ctx context.Context, u upload, from Object) (ids []*string, err error) {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(copyRequests)
+	size := max(copyPartBytes, from.Size/s3MaxParts+1)
+	for offset := int64(0); offset < from.Size; offset += size {
+		n, id := len(ids), new(string)
+		ids = append(ids, id)
+		group.Go(func() error {
+			return b.do(ctx, u.key, func(c client) (err error) {
+				*id, err = c.(*s3).copyPart(ctx, u, n, from.Key, offset, min(size, from.Size-offset))
+				return err
+			})
+		})
+	}
+	return ids, group.Wait()
+}

@@ -1,0 +1,87 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/millrace/millrace/internal/base/private"
+)
+
+// topFolders are the entries that Millrace makes at the top of a store.
+var topFolders = []string{tempFolder, checkFolder, "jobs", "log", "probe", "runs"}
+
+// openPrivate opens a store's folder, and denies other users access to the store. Otherwise they could read the
+// jobs' secrets, or plant a job.
+func openPrivate(path string) (*os.Root, error) {
+	info, err := private.Stat(path)
+	if err != nil {
+		return nil, err
+	}
+	root, err := private.OpenFolder(path, info)
+	if err != nil {
+		return nil, err
+	}
+	err = protectRoot(root, info.Mode())
+	forbidden := forbiddenModes(root)
+	for _, name := range topFolders {
+		if err == nil {
+			err = protectTopFolder(root, name, forbidden)
+		}
+	}
+	if err != nil {
+		return nil, errors.Join(err, root.Close())
+	}
+	return root, nil
+}
+
+// protectRoot gives a store's folder mode 700. It leaves the mode alone if the folder also has other uses, such as
+// being the working directory.
+func protectRoot(root *os.Root, mode fs.FileMode) error {
+	if mode&0o077 == 0 {
+		return nil
+	}
+	entries, err := fs.ReadDir(root.FS(), ".")
+	if err != nil {
+		return err
+	}
+	hasOtherUses := mode&fs.ModeSticky != 0 ||
+		slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(topFolders, e.Name()) })
+	isClosed := !hasOtherUses && root.Chmod(".", 0o700) == nil
+	if !isClosed && mode&0o022 != 0 {
+		return fmt.Errorf("other users can write to %s (chmod go-w changes that)", filepath.Clean(root.Name()))
+	}
+	return nil
+}
+
+// forbiddenModes returns the permission bits that the folders in topFolders must not have. If the store shares a
+// project's folder, the project's own "log" or "runs" folder may stay readable, because the store's files in it
+// are private. If the store has been copied, its files may be readable, so the folders must be private.
+func forbiddenModes(root *os.Root) fs.FileMode {
+	isOpen := func(name string) bool {
+		info, err := root.Lstat(name)
+		return err == nil && info.Mode()&0o077 != 0
+	}
+	if isOpen(".") && !isOpen(tempFolder) {
+		return 0o022
+	}
+	return 0o077
+}
+
+// protectTopFolder checks one of topFolders, and gives it mode 700 if it has a forbidden permission.
+func protectTopFolder(root *os.Root, name string, forbidden fs.FileMode) error {
+	info, err := root.Lstat(name)
+	if err == nil {
+		err = private.CheckOwner(filepath.Join(root.Name(), name), info)
+	}
+	if err == nil && info.IsDir() && info.Mode()&forbidden != 0 {
+		err = root.Chmod(name, 0o700)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,212 @@
+// Package remote is the client and server of StoreService. Workers without direct access to the store use this
+// service to read and write the objects of jobs and bookmarks. The package decides which names a worker can reach,
+// and retries calls across a failover. The coordinator authorizes each call.
+package remote
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"path"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/contract/protocol"
+	"github.com/millrace/millrace/internal/contract/rpc"
+	workpb "github.com/millrace/millrace/internal/gen/workv1"
+	"github.com/millrace/millrace/internal/storage/store"
+	"github.com/millrace/millrace/internal/storage/store/output"
+)
+
+const (
+	// chunkBytes is the maximum amount of object data in one message.
+	chunkBytes   = 256 << 10
+	maxNameBytes = 512
+	namesPerPage = 1_000
+)
+
+// Op is an operation on an object.
+type Op string
+
+// The operations.
+const (
+	Create Op = "create"
+	Read   Op = "read"
+	Delete Op = "delete"
+	List   Op = "list" // for List, the name is a bookmark's folder instead of an object
+)
+
+// Permit returns an error if the caller may not do an operation on an object. The lease
+// is nil if the caller sent none.
+type Permit func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
+
+// CheckReader returns an error if a worker may not read an output from the worker that holds it on disk.
+type CheckReader func(context.Context, *workpb.CheckReaderRequest) error
+
+// ReadFunc is the type of store.Store's Read.
+type ReadFunc func(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
+
+// Register serves the objects of jobs on a gRPC server.
+func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, checkReader CheckReader) {
+	workpb.RegisterStoreServiceServer(server, &service{readService{read: objects.Read, permit: permit}, objects, checkReader})
+}
+
+// RegisterReads is like Register, but serves only ReadObject. Workers use it to serve the outputs that they hold
+// on their own disk.
+func RegisterReads(server grpc.ServiceRegistrar, read ReadFunc, permit Permit) {
+	workpb.RegisterStoreServiceServer(server, &readService{read: read, permit: permit})
+}
+
+type readService struct {
+	workpb.UnimplementedStoreServiceServer
+	read   ReadFunc
+	permit Permit
+}
+
+type service struct {
+	readService
+	store       store.Store
+	checkReader CheckReader
+}
+
+// CheckReader tells a worker that holds an output whether another worker may read that output.
+func (s *service) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
+	if len(r.GetName()) > maxNameBytes || output.JobOf(r.GetName()) == 0 {
+		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Clip(r.GetName(), maxNameBytes))
+	}
+	return &workpb.CheckReaderResponse{}, s.checkReader(ctx, r)
+}
+
+// CreateObject creates an object from the stream's data.
+func (s *service) CreateObject(stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]) error {
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	if err := s.check(stream.Context(), Create, first.GetName(), first.GetLease()); err != nil {
+		return err
+	}
+	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
+		return rpcError(err)
+	}
+	return stream.SendAndClose(&workpb.CreateObjectResponse{})
+}
+
+// incoming reads an object's content from a stream. It returns io.EOF only if the sender
+// closed the stream cleanly.
+type incoming struct {
+	stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]
+	rest   []byte
+}
+
+// Read returns received bytes, and waits if there are none.
+func (c *incoming) Read(into []byte) (int, error) {
+	for len(c.rest) == 0 {
+		next, err := c.stream.Recv()
+		if err != nil {
+			return 0, err
+		}
+		c.rest = next.GetData()
+	}
+	n := copy(into, c.rest)
+	c.rest = c.rest[n:]
+	return n, nil
+}
+
+// ReadObject streams a range of an object.
+func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
+	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
+		return err
+	}
+	length := int64(-1)
+	if r.Length != nil {
+		length = r.GetLength()
+	}
+	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
+		return rpc.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
+	}
+	object, err := s.read(stream.Context(), r.GetName(), r.GetOffset(), length)
+	if err != nil {
+		return rpcError(err)
+	}
+	defer object.Close()
+	chunk := make([]byte, chunkBytes)
+	for {
+		n, err := protocol.ReadChunk(object, chunk)
+		if n > 0 {
+			if err := stream.Send(&workpb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
+				return err
+			}
+		}
+		switch {
+		case err == io.EOF:
+			return nil
+		case err != nil:
+			return rpcError(err)
+		}
+	}
+}
+
+// DeleteObject deletes an object.
+func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectRequest) (*workpb.DeleteObjectResponse, error) {
+	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
+		return nil, err
+	}
+	return &workpb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
+}
+
+// ListObjects returns one page of the object names in a bookmark's folder.
+func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
+	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmark(folder) {
+		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
+	}
+	if err := s.permit(ctx, List, r.GetPrefix(), r.GetLease()); err != nil {
+		return nil, err
+	}
+	page := &workpb.ListObjectsResponse{}
+	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetAfter()) {
+		if page.More = len(page.Names) == namesPerPage; page.More || err != nil {
+			return page, rpcError(err)
+		}
+		page.Names = append(page.Names, object.Name)
+	}
+	return page, nil
+}
+
+// isBookmark reports whether a folder lies directly in bookmark.Root.
+func isBookmark(folder string) bool {
+	return path.Dir(folder) == "bookmarks" && store.CheckName(folder) == nil
+}
+
+// check authorizes a call. It rejects all access to the log, and changes to uploads.
+func (s *readService) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
+	isServed := strings.HasPrefix(name, output.Root) || isBookmark(path.Dir(name))
+	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
+		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Clip(name, maxNameBytes))
+	}
+	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
+		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
+	}
+	return s.permit(ctx, op, name, lease)
+}
+
+// rpcError converts an error of package store to a gRPC status. See storeError.
+func rpcError(err error) error {
+	switch full, isFull := errors.AsType[store.FullError](err); {
+	case err == nil:
+		return nil
+	case errors.Is(err, store.ErrExists):
+		return status.Error(codes.AlreadyExists, err.Error())
+	// Use OutOfRange for a full store, because Millrace uses ResourceExhausted for limits on calls.
+	case isFull:
+		return status.Error(codes.OutOfRange, full.Reason)
+	case errors.Is(err, store.ErrMissing):
+		return status.Error(codes.NotFound, err.Error())
+	}
+	return api.AsError(err)
+}

@@ -355,9 +355,9 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	// These are exempt because they open only the worker's own files.
 	exempt := []string{
 		"roots/", "lent/", "server/", "temp/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
-		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
-		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
-		"processors/command/guard_linux.go",
+		"processors/command/box/group.go", "processors/command/process_linux.go", "source/table_copy.go", "agent/tables.go", "agent/usage.go",
+		"processors/command/each.go", "processors/command/each_input.go", "processors/command/process_terminate_linux.go", "processors/command/warm_pool.go",
+		"processors/command/process_guard_linux.go",
 		"processors/sql/planner.go", "processors/python/environment_files.go", "network/access.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {

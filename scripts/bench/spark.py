@@ -1,4 +1,4 @@
-"""Time queries in one Spark session. spark.go writes the request to stdin, and reads the report."""
+"""Time queries in one Spark session. job_spark.go writes the request to stdin, and reads the report."""
 
 import json
 import sys

@@ -239,7 +239,7 @@ class Serial:
         try:
             for group in groups:
                 for cursor[0], record in enumerate(pickle.loads(group), cursor[0]):
-                    if now() > end and cursor[0]:  # after the cursor has moved: see release.go
+                    if now() > end and cursor[0]:  # after the cursor has moved: see call_release.go
                         return cursor[0], results.flush(), None
                     result = function(record)
                     if result is not None:

@@ -1,4 +1,4 @@
-# Makes a function's results plain, and pickles them. unpickle.go reads the pickles, and the engine decides
+# Makes a function's results plain, and pickles them. pickle_decode.go reads the pickles, and the engine decides
 # which Arrow type a value gets. This file is part of the runner, and of the package as millrace._plain.
 #
 # A value that pickle lacks, such as a time, an array or an Arrow table, is a tuple that starts with a tag.
@@ -54,7 +54,7 @@ def pickler(to):
 ARRAY, ARROW, AWARE, DATE, DECIMAL, DELTA, FOR, NAIVE, TIME, UUID = (
     b"\xff:millrace:" + tag for tag in b"array arrow aware date decimal delta for naive time uuid".split())
 
-# The values that others stand FOR. value.go has their notes.
+# The values that others stand FOR. pickle_value.go has their notes.
 AN_ARRAY, AN_ENUM, A_PATH, A_TIME, A_NUMBER, A_NAMED_TUPLE = range(1, 7)
 
 

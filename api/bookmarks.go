@@ -27,7 +27,8 @@ func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
 		if err != nil {
 			return nil, clientError(err)
 		}
-		if all = append(all, page.Bookmarks...); !page.More || len(page.Bookmarks) == 0 {
+		all = append(all, page.Bookmarks...)
+		if !page.More || len(page.Bookmarks) == 0 {
 			return all, nil
 		}
 	}

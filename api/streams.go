@@ -112,7 +112,8 @@ func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadL
 		}, func(m *pb.ReadDeadLettersResponse) bool {
 			request = &pb.ReadDeadLettersRequest{Id: id, Version: &m.Version, AllowStale: c.stale}
 			for _, letter := range m.GetLetters() {
-				if received++; received > delivered && !yield(letter, nil) {
+				received++
+				if received > delivered && !yield(letter, nil) {
 					return false
 				}
 			}

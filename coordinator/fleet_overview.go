@@ -48,7 +48,8 @@ type usageHistory struct {
 func (l *leader) measure() {
 	h, u := &l.history, l.ledger.Usage()
 	h.busy += u.Busy
-	if h.measurements++; h.measurements < measurementsPerSample {
+	h.measurements++
+	if h.measurements < measurementsPerSample {
 		return
 	}
 	now := l.now.Add(awake.Since(l.ticked))

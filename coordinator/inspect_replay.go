@@ -47,7 +47,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	if batch.Context, err = s.c.overflows.Context(ctx, batch.GetContext()); err != nil {
+	batch.Context, err = s.c.overflows.Context(ctx, batch.GetContext())
+	if err != nil {
 		return nil, files.unreadable(err)
 	}
 	if !uploadsKept {

@@ -147,7 +147,8 @@ func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
 	if err != nil {
 		return withoutTexts(j)
 	}
-	if j.Notes = nil; j.Failure != nil {
+	j.Notes = nil
+	if j.Failure != nil {
 		j.Failure = &pb.Failure{Message: j.Failure.Message}
 	}
 	if s := j.Stats; s != nil {

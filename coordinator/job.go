@@ -279,7 +279,8 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 // It returns the previous grant.
 func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
 	before, known := s.known[id]
-	if s.known[id] = grant; known {
+	s.known[id] = grant
+	if known {
 		return before
 	}
 	j := l.job(id)

@@ -73,7 +73,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 			if err != nil {
 				return view
 			}
-			if splits = append(splits, split); len(splits) == wire.MaxInputs {
+			splits = append(splits, split)
+			if len(splits) == wire.MaxInputs {
 				break
 			}
 		}

@@ -106,7 +106,8 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 	if err != nil {
 		return nil, err
 	}
-	if c.result.Changes, err = s.c.readChanges(ctx, c.changes); err != nil {
+	c.result.Changes, err = s.c.readChanges(ctx, c.changes)
+	if err != nil {
 		return nil, err
 	}
 	err = bookmark.Confirm(ctx, s.c.config.Store, c.draft, c.result)

@@ -40,7 +40,8 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) 
 			continue
 		}
 		fits := len(page) < limit || r.GetAllLive() && !j.Phase.Over() && len(page) < limit+most
-		if matching++; matching > r.GetSkip() && fits {
+		matching++
+		if matching > r.GetSkip() && fits {
 			page = append(page, j)
 		}
 	}

@@ -71,7 +71,8 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 			continue
 		}
 		job, stage := lease.GetRange().GetJob(), int(lease.GetRange().GetStage())
-		if lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
+		lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, Tables: lease.Tables})
+		if lease.Overflow != nil {
 			lease.Inputs, lease.Tables = nil, nil
 		}
 	}

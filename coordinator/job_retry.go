@@ -83,7 +83,8 @@ func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.
 		var response *T
 		var cleanedUp <-chan struct{}
 		response, err = askJob(ctx, l, c.Job, func(sj *state.Job) (*T, error) {
-			if cleanedUp = l.cleanedUp(c.Job); cleanedUp != nil {
+			cleanedUp = l.cleanedUp(c.Job)
+			if cleanedUp != nil {
 				return nil, nil
 			}
 			return do(sj)

@@ -130,7 +130,8 @@ func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []str
 		}
 		f = proto.CloneOf(f)
 		f.Sha256, f.SameAs = contentOf(current, n).GetSha256(), 0
-		if all = append(all, f); known {
+		all = append(all, f)
+		if known {
 			replaced = append(replaced, f.GetName())
 		}
 	}

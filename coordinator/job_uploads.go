@@ -195,7 +195,8 @@ func (u *upload) Read(into []byte) (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		if u.rest = next.GetData(); time.Since(u.heard) >= progressEvery {
+		u.rest = next.GetData()
+		if time.Since(u.heard) >= progressEvery {
 			u.reportAlive()
 		}
 	}

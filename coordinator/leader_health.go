@@ -61,7 +61,8 @@ func (c *Coordinator) watchOwner(ctx context.Context) {
 			return
 		}
 		l := c.routing.Load().leader
-		if missed++; c.watchdog.renewed.Swap(false) || l == nil {
+		missed++
+		if c.watchdog.renewed.Swap(false) || l == nil {
 			missed = 0
 		}
 		if missed >= maxMissedPulses {

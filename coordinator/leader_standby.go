@@ -102,7 +102,8 @@ func (o *owner) leaderLost(term consensus.Term, why string) {
 		return
 	}
 	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(term), "reason", why)
-	if s.takeoverDelay = min(2*s.takeoverDelay, maxTakeoverDelay); time.Since(s.since) > shortTerm {
+	s.takeoverDelay = min(2*s.takeoverDelay, maxTakeoverDelay)
+	if time.Since(s.since) > shortTerm {
 		s.takeoverDelay = takeoverDelay
 	}
 	o.takeOver()

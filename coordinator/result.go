@@ -347,7 +347,8 @@ func (r *reading) passPart(ctx context.Context, p part, ending func()) error {
 			}
 			return nil
 		}
-		if r.sent += int64(len(frame)); frame == nil {
+		r.sent += int64(len(frame))
+		if frame == nil {
 			ending()
 		}
 		return r.to.take(frame)

@@ -110,7 +110,8 @@ func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 		if frame == nil {
 			return nil
 		}
-		if number++; number <= r.from || r.gone.Overlaps(number-1, number) {
+		number++
+		if number <= r.from || r.gone.Overlaps(number-1, number) {
 			return nil
 		}
 		letter := &pb.DeadLetter{}

@@ -176,7 +176,8 @@ type oneSchema struct {
 // filter converts a frame for the joined stream. It returns nil if the frame must be skipped.
 func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 	isSchema := !s.inside && frame != nil
-	if s.inside = frame != nil; !isSchema {
+	s.inside = frame != nil
+	if !isSchema {
 		return frame, nil
 	}
 	columns, schema := cutColumns(frame)

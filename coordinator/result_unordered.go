@@ -50,7 +50,8 @@ func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 	}
 	for i := g.Done.After(at); i < len(g.Done.List) && len(parts) < most; i = g.Done.After(at) {
 		x := g.Done.List[i]
-		if at = u.gapFrom(x.To); u.gapFrom(x.From) >= x.To {
+		at = u.gapFrom(x.To)
+		if u.gapFrom(x.From) >= x.To {
 			continue
 		}
 		// The client has only some of this part, so the read can't resume. That happens if outputs were merged
@@ -82,7 +83,8 @@ func (r *reading) passUnordered(ctx context.Context, p part) error {
 	}
 	u.token.PartFrom, r.skip = int64(p.from), u.token.PartOutputs
 	return r.passPart(ctx, p, func() {
-		if u.token.PartOutputs++; u.token.PartOutputs == p.Count {
+		u.token.PartOutputs++
+		if u.token.PartOutputs == p.Count {
 			u.add(p)
 		}
 	})

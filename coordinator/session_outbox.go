@@ -47,7 +47,8 @@ func (b *outbox) Put(m *workpb.SessionResponse) error {
 	for _, waiting := range b.queue {
 		queued += countItems(waiting)
 	}
-	if b.slow = b.slow || queued > b.limit; b.slow {
+	b.slow = b.slow || queued > b.limit
+	if b.slow {
 		return errSlowWorker
 	}
 	if n := len(b.queue); n > 0 && !reopensJob(b.queue[n-1], m) {

@@ -13,7 +13,8 @@ import (
 func countItems(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	// The whole DropHeld list counts as one item, because it may be longer than the queue's limit.
-	if n += len(m.HandOver); len(m.DropHeld) > 0 {
+	n += len(m.HandOver)
+	if len(m.DropHeld) > 0 {
 		n++
 	}
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {

@@ -63,7 +63,8 @@ func (r *requests) join(m *workpb.SessionRequest) (*workpb.SessionRequest, error
 	case len(r.joined)+len(m.GetPiece()) > protocol.MaxMessageBytes:
 		return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
 	}
-	if r.joined = append(r.joined, m.GetPiece()...); !m.GetLastPiece() {
+	r.joined = append(r.joined, m.GetPiece()...)
+	if !m.GetLastPiece() {
 		return nil, nil
 	}
 	whole := &workpb.SessionRequest{}

@@ -118,7 +118,8 @@ func (c *housekeeping) countDeletions(id plan.JobID, n int) {
 		j = &jobCleanup{done: make(chan struct{})}
 		c.cleanups[id] = j
 	}
-	if j.left += n; j.left == 0 {
+	j.left += n
+	if j.left == 0 {
 		close(j.done)
 		delete(c.cleanups, id)
 	}

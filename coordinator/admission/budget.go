@@ -110,7 +110,8 @@ func (b *Budget) grow(caller string, from, to int64) bool {
 
 func (b *Budget) add(caller string, n int64) {
 	b.all += n
-	if b.taken[caller] += n; b.taken[caller] == 0 {
+	b.taken[caller] += n
+	if b.taken[caller] == 0 {
 		delete(b.taken, caller)
 	}
 }

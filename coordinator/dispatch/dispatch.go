@@ -181,7 +181,8 @@ func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
 		return
 	}
 	lease := d.held[r.Fence]
-	if delete(d.held, r.Fence); !lease.Guest {
+	delete(d.held, r.Fence)
+	if !lease.Guest {
 		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, Unsent: true})
 	}
 }

@@ -114,7 +114,8 @@ func (l *Ledger) split(whole *batch, at []int64) {
 				l.excludeFromBatch(part, x)
 			}
 		}
-		if from = part.to; waits && part.spent < stage.attempts() {
+		from = part.to
+		if waits && part.spent < stage.attempts() {
 			l.backOff(part)
 		} else {
 			l.makeReady(part)

@@ -32,7 +32,8 @@ func (l *Ledger) isolate(lease *lease, took time.Duration) {
 	batch.stage.meter.Failed(took / time.Duration(max(lease.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
 	batch.isolated, batch.lost = true, 0
-	if batch.crashes++; lease.alone {
+	batch.crashes++
+	if lease.alone {
 		l.doubtHost(batch, lease.worker, plan.ClassCrashed)
 	}
 	if !lease.alone || job.Crashes < maxCrashes {

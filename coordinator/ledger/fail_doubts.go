@@ -137,7 +137,8 @@ func (l *Ledger) doubtStage(stage *stage, worker *workers.Worker, reason string)
 	if stage.hasGoodHost {
 		stage.doubt.until = stage.doubt.briefly
 	}
-	if l.list(stage.doubt, reason); stage.doubt.isOpen() {
+	l.list(stage.doubt, reason)
+	if stage.doubt.isOpen() {
 		l.recallStage(stage, worker)
 	}
 }
@@ -153,7 +154,8 @@ func (l *Ledger) skippedRuns(stage *stage, worker *workers.Worker, o *workpb.Out
 	if failed < o.Counters.GetRecordsIn() {
 		return false
 	}
-	if record.failed += int(failed); l.failsAll(record) {
+	record.failed += int(failed)
+	if l.failsAll(record) {
 		l.doubtStage(stage, worker, failures[plan.ClassRetryable].ofHost)
 	}
 	return true
@@ -163,7 +165,8 @@ func (l *Ledger) skippedRuns(stage *stage, worker *workers.Worker, o *workpb.Out
 func (l *Ledger) newDoubt(batch *batch, worker *workers.Worker) *doubt {
 	d := &doubt{host: worker.Host, pool: l.poolOf(worker), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
 	l.excluding[batch.stage.job.ID] = true
-	if l.checkDoubt(d, batch); d.isOpen() && d.pool == nil {
+	l.checkDoubt(d, batch)
+	if d.isOpen() && d.pool == nil {
 		l.watchDoubts(batch.stage.job)
 	}
 	return d

@@ -48,7 +48,8 @@ func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
 			l.endJob(job, state.PhaseFailed, fault)
 			return
 		}
-		if job.failing = (&failing{r, fault, beforeLimit}); !beforeLimit {
+		job.failing = &failing{r, fault, beforeLimit}
+		if !beforeLimit {
 			l.failIn(job, failureWait)
 		}
 	}

@@ -465,7 +465,8 @@ func (l *Ledger) checkExcluded(batch *batch) {
 	if !batch.pending() {
 		return
 	}
-	if l.checkDoubt(batch.doubt, batch); len(batch.excluded)+len(stage.excluded) == 0 {
+	l.checkDoubt(batch.doubt, batch)
+	if len(batch.excluded)+len(stage.excluded) == 0 {
 		return
 	}
 	left, class := failJob, plan.ClassUnable

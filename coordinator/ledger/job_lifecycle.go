@@ -457,7 +457,8 @@ func (l *Ledger) closeJob(job *job) {
 		l.endStage(stage)
 	}
 	delete(l.excluding, job.ID)
-	if job.user.jobs--; job.user.jobs == 0 {
+	job.user.jobs--
+	if job.user.jobs == 0 {
 		delete(l.users, job.user.name)
 	}
 	l.promiseEnd(job.Job)

@@ -69,7 +69,8 @@ func (l *Ledger) permitsAsked(e PermitsAsked) {
 		return
 	}
 	// If other requests are queued, a timer is already set for them.
-	if r.asks = append(r.asks, e); len(r.asks) == 1 {
+	r.asks = append(r.asks, e)
+	if len(r.asks) == 1 {
 		// Round the slack down to whole intervals, so that with a low rate, calls are always a full interval
 		// apart.
 		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval)))

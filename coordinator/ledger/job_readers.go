@@ -16,7 +16,8 @@ func (l *Ledger) readerOpened(e ReaderOpened) {
 	if l.state.Job(e.Job) == nil {
 		return
 	}
-	if l.readers[e.Job]++; l.readers[e.Job] == 1 {
+	l.readers[e.Job]++
+	if l.readers[e.Job] == 1 {
 		l.setReading(e.Job, true)
 	}
 }
@@ -26,7 +27,8 @@ func (l *Ledger) readerClosed(e ReaderClosed) {
 	if l.readers[e.Job] == 0 {
 		return
 	}
-	if l.readers[e.Job]--; l.readers[e.Job] == 0 {
+	l.readers[e.Job]--
+	if l.readers[e.Job] == 0 {
 		delete(l.readers, e.Job)
 		l.setReading(e.Job, false)
 	}

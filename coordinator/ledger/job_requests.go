@@ -136,7 +136,8 @@ func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
 	if e.TemporaryKey && k.Temporary {
 		return a
 	}
-	if a.Differences = jobspec.Compare(identity, e.Settings.Identity); len(a.Differences) > 0 {
+	a.Differences = jobspec.Compare(identity, e.Settings.Identity)
+	if len(a.Differences) > 0 {
 		a.Code = AnswerKeyTaken
 	}
 	return a

@@ -91,7 +91,8 @@ func (l *Ledger) fillSlots(worker *workers.Worker) {
 		if taken >= worker.Slots {
 			return
 		}
-		if taken += lease.slots; !lease.running {
+		taken += lease.slots
+		if !lease.running {
 			lease.running, lease.began = true, l.now
 			l.historyBegin(lease)
 			lease.batch.stage.job.running += lease.slots

@@ -57,7 +57,8 @@ func (l *Ledger) needsNoSlot(batch *batch, worker *workers.Worker) bool {
 	slotOwners := 0
 	for _, lease := range batch.stage.slotOwners {
 		if l.canShareSlot(lease, batch) {
-			if slotOwners++; lease.worker == worker {
+			slotOwners++
+			if lease.worker == worker {
 				return true
 			}
 		}
@@ -77,7 +78,8 @@ func (l *Ledger) canShareSlot(slotOwner *lease, batch *batch) bool {
 // addSlotOwner registers a lease that has a slot, so that slot sharers can share the slot.
 func (l *Ledger) addSlotOwner(lease *lease) {
 	stage := lease.batch.stage
-	if stage.slotOwners = append(stage.slotOwners, lease); len(stage.slotOwners) == 1 {
+	stage.slotOwners = append(stage.slotOwners, lease)
+	if len(stage.slotOwners) == 1 {
 		l.sharingSlots = append(l.sharingSlots, stage)
 	}
 }
@@ -88,7 +90,8 @@ func (l *Ledger) removeSlotOwner(lease *lease) {
 	if !slices.Contains(stage.slotOwners, lease) {
 		return
 	}
-	if stage.slotOwners = without(stage.slotOwners, lease); len(stage.slotOwners) == 0 {
+	stage.slotOwners = without(stage.slotOwners, lease)
+	if len(stage.slotOwners) == 0 {
 		l.sharingSlots = without(l.sharingSlots, stage)
 	}
 	l.newWork = true

@@ -127,7 +127,8 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	_, wanted := placed.count(own)
 	p.detour = placed.detours[p]
 	p.Attached, p.Wanted = uint32(len(p.workers)), min(max(uint32(wanted), p.Min), p.Max)
-	if p.shortSince = min(p.shortSince, l.now); p.Attached >= p.Wanted {
+	p.shortSince = min(p.shortSince, l.now)
+	if p.Attached >= p.Wanted {
 		p.shortSince = plan.Never
 	}
 	return AnswerOK

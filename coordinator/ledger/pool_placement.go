@@ -75,7 +75,8 @@ func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
 		if job := l.jobs[sj.ID]; job != nil {
 			for _, x := range l.wantsOf(job, max(budget, maxPlaced/len(l.jobs), 1), at) {
 				budget -= x.leases
-				if x.leases -= m.keep(x.running, x.leases); x.leases > 0 {
+				x.leases -= m.keep(x.running, x.leases)
+				if x.leases > 0 {
 					waiting = append(waiting, x)
 				}
 			}
@@ -134,8 +135,11 @@ func (m *placement) fillAttached(batch *batch, n int) int {
 	for i := 0; i < len(open) && n > 0; i++ {
 		if m.l.canFinish(batch, open[i].worker).Kind == why.Nothing {
 			n -= open[i].take(stage, n)
-		} else if m.refusals++; m.refusals <= maxRefusals {
-			continue
+		} else {
+			m.refusals++
+			if m.refusals <= maxRefusals {
+				continue
+			}
 		}
 		if n > 0 {
 			open[full], open[i] = open[i], open[full]

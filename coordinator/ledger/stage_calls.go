@@ -120,7 +120,8 @@ func (stage *stage) enoughAt() plan.Position {
 	}
 	made := durable.Records
 	for _, x := range durable.Done.List[durable.Done.After(durable.Front):] {
-		if made += x.Value.GetRecords(); made >= stage.plan.GetPrefixLimit() {
+		made += x.Value.GetRecords()
+		if made >= stage.plan.GetPrefixLimit() {
 			return min(last, x.From)
 		}
 	}
@@ -211,7 +212,8 @@ func (stage *stage) isFree(from, to plan.Position) bool {
 // bad. But the machine may be the cause, so a function's record gets one more call on another worker. A program's
 // run doesn't get this extra call. The breaker ignores these failures, for both functions and programs.
 func (l *Ledger) callFailed(batch *batch, worker *workers.Worker, e attemptError) {
-	if batch.noteFailedCall(e); !batch.failedAsRun(e) && !batch.runsOnce() {
+	batch.noteFailedCall(e)
+	if !batch.failedAsRun(e) && !batch.runsOnce() {
 		// Blame this worker for now. If a second worker fails too, the blame is withdrawn.
 		l.blameWorker(worker, batch)
 	}

@@ -60,7 +60,8 @@ func (job *job) inputOf(index int) (input cut.Exchange, count int) {
 		}
 		input.Keyed = input.Keyed || plan.ByKey(r)
 		for _, x := range job.outputs(r) {
-			if count++; count > mostCounted {
+			count++
+			if count > mostCounted {
 				return input, count
 			}
 			*sum += cut.OutputBytes(x.Value)
@@ -77,7 +78,8 @@ const mostCounted = 1 << 22
 // job.
 func (l *Ledger) measureInputs(stage *stage) {
 	input, count := stage.job.inputOf(stage.index)
-	if stage.reads, stage.input = plan.Reads(stage.job.Plan, stage.index), input; count > l.cfg.MaxOutputs {
+	stage.reads, stage.input = plan.Reads(stage.job.Plan, stage.index), input
+	if count > l.cfg.MaxOutputs {
 		stage.reads, stage.tooManyInputs = nil, true
 		l.scheduleJob(stage.job, l.now, l.jobDue)
 	}
@@ -99,7 +101,8 @@ func (l *Ledger) spillInputs(stage *stage) {
 			inline += len(x.Value.GetData())
 		}
 	}
-	if stage.awaitsSpill = inline > limit; !stage.awaitsSpill {
+	stage.awaitsSpill = inline > limit
+	if !stage.awaitsSpill {
 		return
 	}
 	for _, r := range stage.reads {
@@ -138,7 +141,8 @@ func inputsAt[T any](batch *batch, all *cut.Spans[T], outputOf func(T) *workpb.O
 		if x.From >= batch.to {
 			break
 		}
-		if list = append(list, outputOf(x.Value)); len(list) == 1 {
+		list = append(list, outputOf(x.Value))
+		if len(list) == 1 {
 			from = int64(x.From)
 		}
 	}

@@ -63,7 +63,8 @@ func (l *Ledger) addExecutor(lease *lease) {
 	stage := lease.batch.stage
 	stage.job.lastBatch++
 	lease.batch.number = stage.job.lastBatch
-	if stage.executors.leases = append(stage.executors.leases, lease); len(stage.executors.leases) == 1 {
+	stage.executors.leases = append(stage.executors.leases, lease)
+	if len(stage.executors.leases) == 1 {
 		l.executing = append(l.executing, stage)
 	}
 }
@@ -71,7 +72,8 @@ func (l *Ledger) addExecutor(lease *lease) {
 // removeExecutor notes the end of an executor.
 func (l *Ledger) removeExecutor(lease *lease, how ending) {
 	stage := lease.batch.stage
-	if stage.executors.leases = without(stage.executors.leases, lease); len(stage.executors.leases) == 0 {
+	stage.executors.leases = without(stage.executors.leases, lease)
+	if len(stage.executors.leases) == 0 {
 		l.executing = without(l.executing, stage)
 	}
 	if lease.running {

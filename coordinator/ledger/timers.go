@@ -73,7 +73,8 @@ func (l *Ledger) sweepTimers() {
 	// A sweep visits every timer, so wait until its cost is at most this many timers per ended job.
 	const timersPerJob = 8
 	t := &l.timers
-	if t.ended++; t.ended*timersPerJob < len(t.list) {
+	t.ended++
+	if t.ended*timersPerJob < len(t.list) {
 		return
 	}
 	t.ended, t.list = 0, slices.DeleteFunc(t.list, l.orphaned)

@@ -50,7 +50,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		if lease := stage.keeper(); lease != nil {
 			// Prefer the stage's last status, because a new lease has none at first. After a failure, show only
 			// the new attempt's status.
-			if v.Stats.Status = lease.read.GetStatus(); lease.batch.tries == 1 {
+			v.Stats.Status = lease.read.GetStatus()
+			if lease.batch.tries == 1 {
 				v.Stats.Status = stage.status
 			}
 		}

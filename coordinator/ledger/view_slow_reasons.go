@@ -60,7 +60,8 @@ func (l *Ledger) hasSpareSlots(stage *stage) bool {
 func (l *Ledger) meterWait(job *job) {
 	slowest, running := l.bottleneck(job), 0
 	for _, stage := range job.openStages {
-		if running += stage.leasedBatches(); stage != slowest {
+		running += stage.leasedBatches()
+		if stage != slowest {
 			stage.meter.Enter(l.now, slow.Nothing, stage.leasedBatches())
 		}
 	}
@@ -102,7 +103,8 @@ func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) sl
 			continue
 		}
 		m.RunningTime += max(lease.link.at.Sub(lease.began), 0)
-		if m.RunningOnLinks.Add(lease.link.wait); lease.link.wait != nil {
+		m.RunningOnLinks.Add(lease.link.wait)
+		if lease.link.wait != nil {
 			m.HeldUp = append(m.HeldUp, lease.measured(lease.batch.to, 0, 0))
 		}
 		if own := at.Sub(lease.began) - lease.heldUp(at); own > m.Oldest.Took {

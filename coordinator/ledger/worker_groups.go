@@ -92,7 +92,8 @@ func (stage *stage) plansOrCommits() bool {
 
 // releaseGroup deletes a group when its last stage has ended.
 func (l *Ledger) releaseGroup(g *group) {
-	if g.stages--; g.stages > 0 {
+	g.stages--
+	if g.stages > 0 {
 		return
 	}
 	delete(l.groups, g.key)

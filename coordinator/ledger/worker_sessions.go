@@ -173,7 +173,8 @@ func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	if !l.awaited[id] {
 		return
 	}
-	if delete(l.awaited, id); len(l.awaited) == 0 {
+	delete(l.awaited, id)
+	if len(l.awaited) == 0 {
 		l.endGrace()
 	}
 }

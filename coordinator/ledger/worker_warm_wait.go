@@ -38,7 +38,8 @@ func (l *Ledger) prefersWarmWorkers(stage *stage) bool {
 // workers that have loaded its function.
 func (l *Ledger) awaitWarmWorkers(stage *stage) {
 	stage.flow.offeredAt = l.now
-	if stage.flow.warmOnlyUntil = l.now.Add(max(warmWait, min(stage.flow.loading, maxSlice))); !stage.flow.hasTimer {
+	stage.flow.warmOnlyUntil = l.now.Add(max(warmWait, min(stage.flow.loading, maxSlice)))
+	if !stage.flow.hasTimer {
 		l.warmWaitDue(stage)
 	}
 }
@@ -49,7 +50,8 @@ func (l *Ledger) warmWaitDue(stage *stage) {
 	if l.now >= stage.flow.warmOnlyUntil && l.now < stage.flow.offeredAt.Add(ownWarmWait) && l.lendsSlot(stage) {
 		stage.flow.warmOnlyUntil = l.now.Add(warmWait)
 	}
-	if stage.flow.hasTimer = l.now < stage.flow.warmOnlyUntil; stage.flow.hasTimer {
+	stage.flow.hasTimer = l.now < stage.flow.warmOnlyUntil
+	if stage.flow.hasTimer {
 		l.scheduleJob(stage.job, stage.flow.warmOnlyUntil, func(job *job) {
 			if job.stageAt(stage.index) == stage {
 				l.warmWaitDue(stage)

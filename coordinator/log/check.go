@@ -156,7 +156,8 @@ func (a *audit) reach(ctx context.Context, n consensus.Number) error {
 		case !errors.Is(err, store.ErrMissing):
 			return err
 		default:
-			if a.resume(n); a.broken {
+			a.resume(n)
+			if a.broken {
 				a.find(next.Object(), errors.New("it is missing, but later entries exist"))
 			}
 		}
@@ -191,7 +192,8 @@ func (a *audit) resume(n consensus.Number) {
 		return
 	}
 	i := slices.IndexFunc(a.snapshots, func(s *consensus.Snapshot) bool { return s.Number >= n })
-	if a.broken = i < 0; !a.broken {
+	a.broken = i < 0
+	if !a.broken {
 		a.begin(a.snapshots[i])
 	}
 }

@@ -24,7 +24,8 @@ func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 			value, size = protowire.ConsumeBytes(message)
 			return value, size >= 0
 		}
-		if size = protowire.ConsumeFieldValue(n, kind, message); size < 0 {
+		size = protowire.ConsumeFieldValue(n, kind, message)
+		if size < 0 {
 			break
 		}
 		message = message[size:]

@@ -44,11 +44,13 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 		return nil, api.AsError(err)
 	}
 	answer := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.coordinators().Servers}
-	if answer.Authorities, err = os.ReadFile(s.server.config.TLS.CA); err != nil {
+	answer.Authorities, err = os.ReadFile(s.server.config.TLS.CA)
+	if err != nil {
 		return nil, api.AsError(err)
 	}
 	if owner.Has(identity.Worker) {
-		if answer.GossipKeys, err = s.gossipKeys(); err != nil {
+		answer.GossipKeys, err = s.gossipKeys()
+		if err != nil {
 			return nil, api.AsError(err)
 		}
 	}

@@ -132,13 +132,15 @@ func (s *Server) open() error {
 	if err := s.restrictWorkers(); err != nil {
 		return err
 	}
-	if s.watched, err = telemetry.Listen(s.config.Watch, s.reloader, s.config.Logger); err != nil {
+	s.watched, err = telemetry.Listen(s.config.Watch, s.reloader, s.config.Logger)
+	if err != nil {
 		return err
 	}
 	if err := s.checkAdvertised(peers); err != nil {
 		return err
 	}
-	if s.listener, err = net.Listen("tcp", s.config.Listen); err != nil {
+	s.listener, err = net.Listen("tcp", s.config.Listen)
+	if err != nil {
 		return fmt.Errorf("listen for clients and workers: %w", err)
 	}
 	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String())
@@ -156,7 +158,8 @@ func (s *Server) open() error {
 	c.Leads = func(term uint64, log gossip.LogName) { s.gossip.Lead(term, log) }
 	c.Members = func() []gossip.Member { return s.gossip.Members() }
 	c.Leave = func() { s.drained() }
-	if s.coordinator, err = coordinator.New(c); err != nil {
+	s.coordinator, err = coordinator.New(c)
+	if err != nil {
 		return err
 	}
 	s.grpc = grpc.NewServer(slices.Concat(s.coordinator.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
@@ -308,7 +311,8 @@ func (s *Server) ownFolder() error {
 		s.config.Store = s.scratch
 		return err
 	}
-	if s.config.Store, err = store.MakeStateFolder(port); err != nil {
+	s.config.Store, err = store.MakeStateFolder(port)
+	if err != nil {
 		return fmt.Errorf("there is no default folder for the store: %w; set --store", err)
 	}
 	return nil

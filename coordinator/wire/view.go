@@ -130,7 +130,8 @@ func failure(v *facts.Fault) *pb.Failure {
 	case v.Reason != "" && v.Reason != ledger.FailedPermanently:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
-	if f.Notes = slices.Concat(v.Causes, f.Notes); len(f.Notes) == 0 {
+	f.Notes = slices.Concat(v.Causes, f.Notes)
+	if len(f.Notes) == 0 {
 		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
 	}
 	// Name the input only if no worker has reported an error, because a worker's error already names it.

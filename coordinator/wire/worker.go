@@ -153,7 +153,8 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	}
 	var err error
 	holder := o.Output.GetHolder()
-	if o.Output, err = checkedOutput(o.Output, o.Range, o.Fence); err == nil && o.Letters != nil {
+	o.Output, err = checkedOutput(o.Output, o.Range, o.Fence)
+	if err == nil && o.Letters != nil {
 		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
 	}
 	if err == nil && holder != nil && o.Output.GetObject() != "" {

@@ -36,7 +36,8 @@ const rate = 0.02
 func train(_ context.Context, batch *worker.Input[point], emit func(model)) error {
 	var m model
 	for p := range batch.All() {
-		if m.Points++; m.Points == 1 {
+		m.Points++
+		if m.Points == 1 {
 			m.Slope, m.Intercept = p.Slope, p.Intercept
 		}
 		miss := m.Slope*p.X + m.Intercept - p.Y

@@ -34,7 +34,8 @@ func run(ctx context.Context, server string, files []string, to io.Writer) error
 	}
 	defer client.Close()
 	for i, file := range files {
-		if files[i], err = filepath.Abs(file); err != nil {
+		files[i], err = filepath.Abs(file)
+		if err != nil {
 			return err
 		}
 	}

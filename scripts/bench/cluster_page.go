@@ -26,7 +26,8 @@ func (b *bench) page() error {
 				time.Sleep(time.Second)
 				answer, began := httptest.NewRecorder(), time.Now()
 				site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.Root()+view, nil))
-				if size = answer.Body.Len(); answer.Code != http.StatusOK {
+				size = answer.Body.Len()
+				if answer.Code != http.StatusOK {
 					err = cmp.Or(err, fmt.Errorf("/%s has the status %d", view, answer.Code))
 				}
 				return time.Since(began).Seconds()

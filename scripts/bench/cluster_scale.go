@@ -94,7 +94,8 @@ func (s *simulation) run(b *bench) error {
 	}
 	group.Go(func() error {
 		err := s.measure(ctx, c.server)
-		if measured = err == nil; measured {
+		measured = err == nil
+		if measured {
 			cancel()
 		}
 		return err
@@ -269,7 +270,8 @@ func (m *memoryStream) Context() context.Context { return m.ctx }
 func (m *memoryStream) Recv() (_ *workpb.SessionRequest, err error) {
 	select {
 	case sent := <-m.requests:
-		if m.in, err = (proto.MarshalOptions{}).MarshalAppend(m.in[:0], sent); err != nil {
+		m.in, err = (proto.MarshalOptions{}).MarshalAppend(m.in[:0], sent)
+		if err != nil {
 			return nil, err
 		}
 		request := &workpb.SessionRequest{}
@@ -280,7 +282,8 @@ func (m *memoryStream) Recv() (_ *workpb.SessionRequest, err error) {
 }
 
 func (m *memoryStream) Send(response *workpb.SessionResponse) (err error) {
-	if m.out, err = (proto.MarshalOptions{}).MarshalAppend(m.out[:0], response); err != nil {
+	m.out, err = (proto.MarshalOptions{}).MarshalAppend(m.out[:0], response)
+	if err != nil {
 		return err
 	}
 	return put(m.ctx, m.responses, response)

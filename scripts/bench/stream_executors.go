@@ -93,7 +93,8 @@ func (b *bench) executors() error {
 	var failed error
 	for i, t := range trials {
 		r := &trialRun{broker: broker.Address, in: fmt.Sprint("in", i), out: fmt.Sprint("out", i)}
-		if r.cluster, err = b.startCluster(); err == nil {
+		r.cluster, err = b.startCluster()
+		if err == nil {
 			err = r.run(t)
 			r.stop()
 		}

@@ -114,7 +114,8 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 			a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
 		}
 		if err == nil && opened == nil {
-			if opened, err = a.config.OpenStore(a.ctx, address); opened != nil {
+			opened, err = a.config.OpenStore(a.ctx, address)
+			if opened != nil {
 				a.post(func() { a.access.opened[address] = opened })
 			}
 		}

@@ -85,7 +85,8 @@ func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error
 	case s.GetKafka() != nil:
 		text := s.GetFormat() == pb.Format_FORMAT_LINES || s.GetFormat() == pb.Format_FORMAT_CSV
 		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: s.GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends, AcceptsInputs: acceptsInputs}
-		if topics.Newest = s.GetSince() != nil; len(s.GetFiles()) == 0 {
+		topics.Newest = s.GetSince() != nil
+		if len(s.GetFiles()) == 0 {
 			return topics, nil
 		}
 		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true, AcceptsInputs: acceptsInputs}, Live: topics}, nil
@@ -99,7 +100,8 @@ func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error
 func (a *Agent) sinkOf(job *workpb.JobContext) sink.Sink {
 	to := target.Of(a.config.Roots, a.config.Network, job)
 	if w, is := to.(*webhook.Webhook); is {
-		if w.Log = a.log; a.config.Console.isDryRun() {
+		w.Log = a.log
+		if a.config.Console.isDryRun() {
 			w.Print = a.config.Console.Results.To
 		}
 	}
@@ -143,7 +145,8 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 	waits := time.AfterFunc(silentFor, func() { a.log.Warn("waiting for the first input record") })
 	text, name, err := input.Sample(ctx)
 	waits.Stop()
-	if b.Sample = text; err != nil || of.GetSource().GetKafka().GetRegistry() != "" {
+	b.Sample = text
+	if err != nil || of.GetSource().GetKafka().GetRegistry() != "" {
 		return b, err
 	}
 	folder, err := os.MkdirTemp(a.temp.Path(), "sample-")

@@ -105,7 +105,8 @@ func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_Ses
 		}
 		current := attached
 		a.post(func() {
-			if a.received(l, from, response); l == a.link && response.GetStoreProbe() != "" {
+			a.received(l, from, response)
+			if l == a.link && response.GetStoreProbe() != "" {
 				a.useProbe(current, probe)
 			}
 		})

@@ -130,7 +130,8 @@ func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull boo
 	var used needs.Usage
 	slots := s.slots
 	for _, x := range s.pool.processes {
-		if used.Add(x.lease, x.of.share); !x.ending {
+		used.Add(x.lease, x.of.share)
+		if !x.ending {
 			slots += x.of.slots
 		}
 	}

@@ -204,7 +204,8 @@ func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) proc
 // plan makes the plan of a job.
 func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps, trial := a.plannerDeps(files), a.runner.Trial(job)
-	if deps.SlotBytes = trial.MemoryBytes; !a.config.SingleUser {
+	deps.SlotBytes = trial.MemoryBytes
+	if !a.config.SingleUser {
 		deps.FleetSlots = slots
 	}
 	// The hosts may not have attached yet, so assume that each host has as many cores as this machine.

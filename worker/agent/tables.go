@@ -40,7 +40,8 @@ type withTables struct {
 // Run runs the step with the tables.
 func (w *withTables) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	own := *a
-	if own.Tables, own.TableFolder, err = w.load(ctx, a); err != nil {
+	own.Tables, own.TableFolder, err = w.load(ctx, a)
+	if err != nil {
 		return err
 	}
 	return w.Step.Run(ctx, &own, in, out)
@@ -128,7 +129,8 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *workpb.T
 		err = w.snapshot(ctx, a, t, kept)
 		content = kept.Bytes()
 	}
-	if in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil); in.Format == pb.Format_FORMAT_LINES {
+	in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil)
+	if in.Format == pb.Format_FORMAT_LINES {
 		open := func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
 		in.Parts = []processor.Part{{Offset: -1, Open: open}}
 		return in, err

@@ -385,7 +385,8 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	from = from.WithNotes(b.noteOfSource)
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
-	if b.attempt.Output, _ = out.(processor.NamedOutput); b.attempt.Output == nil {
+	b.attempt.Output, _ = out.(processor.NamedOutput)
+	if b.attempt.Output == nil {
 		b.attempt.Output = sink.Preview(ctx, r.Roots, job, lease.GetSplits(), out)
 	}
 	if job.GetStage().GetCut().GetSerial() {
@@ -424,14 +425,18 @@ func (b *batch) finish(ctx context.Context, err error, out writer, name string, 
 func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err error) {
 	_, writing := telemetry.StartChildSpan(ctx, "write")
 	defer writing.End()
-	if b.outcome.Letters, err = b.letters.finish(); err != nil {
+	b.outcome.Letters, err = b.letters.finish()
+	if err != nil {
 		out.Abandon()
 		return err
 	}
 	if b.job.GetStage().GetReplans() || b.idle {
 		out.Abandon()
-	} else if b.outcome.Output, err = out.Finish(); err != nil {
-		return err
+	} else {
+		b.outcome.Output, err = out.Finish()
+		if err != nil {
+			return err
+		}
 	}
 	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
 }
@@ -554,7 +559,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		if classified {
 			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
 		}
-		if f.Detail.FailedRun = isOneRun(job.GetStage()); f.Detail.FailedRun {
+		f.Detail.FailedRun = isOneRun(job.GetStage())
+		if f.Detail.FailedRun {
 			f.TimedOut(lease.GetTimeout().AsDuration())
 		}
 		return f.Class, f.Detail

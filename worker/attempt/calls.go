@@ -58,7 +58,8 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	rules.Timeout = limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration()
 	calls := processor.NewCalls(rules)
 	c.live.calls.Store(calls)
-	if c.attempt.Calls = calls.Later(); rules.MayStop {
+	c.attempt.Calls = calls.Later()
+	if rules.MayStop {
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
 	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
@@ -81,7 +82,8 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if !report.Began.IsZero() && rules.For > 0 {
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
-	if c.repeated = report.Repeated; report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
+	c.repeated = report.Repeated
+	if report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
 		// Leave out the failed record. It is counted as repeated later, when it is set aside.
 		c.repeated = max(c.repeated-1, 0)
 	}
@@ -175,7 +177,8 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 		bytes += part.Bytes
 	}
 	if splits := c.lease.GetSplits(); c.last != nil {
-		if bytes = c.last.BytesTo; len(splits) > 0 {
+		bytes = c.last.BytesTo
+		if len(splits) > 0 {
 			c.forgetFrom(c.last.Mark, splits[c.last.Split+1:])
 		}
 	}

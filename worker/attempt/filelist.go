@@ -15,7 +15,8 @@ import (
 // storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.
 func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
 	if job.GetFileList() != nil {
-		if plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments()); err != nil {
+		plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments())
+		if err != nil {
 			return err
 		}
 	}

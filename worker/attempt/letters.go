@@ -50,7 +50,8 @@ func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.n++; l.out == nil {
+	l.n++
+	if l.out == nil {
 		name := output.Name(output.Letters(l.lease.GetRange()), l.lease.GetFence())
 		l.out = exchange.Create(l.ctx, l.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
 	}

@@ -39,7 +39,8 @@ func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.I
 			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads)))
 		}
 	}
-	if b.idle = errors.Is(err, processor.ErrNothingToDo); b.idle {
+	b.idle = errors.Is(err, processor.ErrNothingToDo)
+	if b.idle {
 		return nil
 	}
 	return err

@@ -117,7 +117,8 @@ func (s *Server) join(ctx context.Context) (err error) {
 // makeAgent creates the agent, its coordinator dialer and the telemetry server.
 func (s *Server) makeAgent() (err error) {
 	c := &s.config
-	if s.watched, err = telemetry.Listen(c.Watch, s.reloader, c.Logger); err != nil {
+	s.watched, err = telemetry.Listen(c.Watch, s.reloader, c.Logger)
+	if err != nil {
 		return err
 	}
 	credentials := insecure.NewCredentials()

@@ -41,7 +41,8 @@ func (c Config) enrol() (Config, *os.File, error) {
 		c.Join = c.TokenAddresses.Gossip
 	}
 	if c.Labels[protocol.PoolLabel] != "" {
-		if c.Keys, err = token.Content(); err != nil {
+		c.Keys, err = token.Content()
+		if err != nil {
 			err = fmt.Errorf("--token: %w", err)
 		}
 		return c, nil, err

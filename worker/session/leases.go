@@ -60,7 +60,8 @@ func (m *Machine) granted(lease Lease) {
 	if m.leases.held[lease.Fence] != nil {
 		return // a duplicate grant
 	}
-	if lease.Slots = min(max(lease.Slots, 1), m.config.Slots); lease.SlotSharer {
+	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
+	if lease.SlotSharer {
 		lease.Slots = 0
 	}
 	e := &entry{lease: lease}

@@ -37,7 +37,8 @@ func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft
 			break
 		}
 		encoded, field := data[:size], message.Fields().ByNumber(number)
-		if data = data[size:]; field == nil {
+		data = data[size:]
+		if field == nil {
 			continue
 		}
 		var content []byte

@@ -75,7 +75,8 @@ func (c *History) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) At
 // Read notes how many records an attempt has read in all.
 func (c *History) Read(a *Attempt, records int64, at plan.Time) {
 	c.line.advance(at)
-	if records -= a.earlier; records > a.records {
+	records -= a.earlier
+	if records > a.records {
 		c.line.spread(float64(records-a.records), a.counted)
 		a.records, a.counted = records, at
 	}

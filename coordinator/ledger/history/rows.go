@@ -75,7 +75,8 @@ func (list *rows) choose(worker plan.WorkerID) *row {
 		if r.worker != worker {
 			continue
 		}
-		if own++; best == nil || r.running < best.running {
+		own++
+		if best == nil || r.running < best.running {
 			best = r
 		}
 		if r.running == 0 {
@@ -115,7 +116,8 @@ func (list *rows) shrink(keep int) {
 		return
 	}
 	for i := 1; i < len(all); i++ {
-		if run++; all[i].worker != all[i-1].worker {
+		run++
+		if all[i].worker != all[i-1].worker {
 			run = 1
 		}
 		if run > keep {

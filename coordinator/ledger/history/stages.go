@@ -72,7 +72,8 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 	for _, n := range c.shownStages() {
 		g, s := c.job.Stages[n], c.peek(n)
 		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
-		if m.Counters = plan.Add(nil, g.Total().Sum); m.Counters != nil {
+		m.Counters = plan.Add(nil, g.Total().Sum)
+		if m.Counters != nil {
 			m.Counters.Custom, m.Counters.Notes = nil, nil // the job's status already has their totals
 		}
 		for _, x := range running {

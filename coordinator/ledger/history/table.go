@@ -22,7 +22,8 @@ func (c *History) inheritItems() {
 			for _, bad := range f.BadRecords {
 				// Add no more items than there are bad records. If a stage ran again, it may have reported a
 				// record twice.
-				if records--; records >= 0 {
+				records--
+				if records >= 0 {
 					c.ended.addFailed(ofBadRecord(bad))
 				}
 			}
@@ -63,7 +64,8 @@ func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 			if f := files[it.file]; f != nil && it.file != "" {
 				it.file = clip(givenName(f))
 			}
-			if bytes += it.bytes(); len(table.Rows) == maxItems || bytes > maxItemBytes {
+			bytes += it.bytes()
+			if len(table.Rows) == maxItems || bytes > maxItemBytes {
 				break
 			}
 			table.Rows, all = append(table.Rows, c.row(it, state)), all-1

@@ -153,7 +153,8 @@ func onePositionEach(c *workpb.Cut) bool {
 func checkReads(n int, s *workpb.StagePlan) error {
 	edges := 0
 	for i, r := range s.Reads {
-		switch edges += max(len(r.Stages), 1); {
+		edges += max(len(r.Stages), 1)
+		switch {
 		case edges > jobspec.MaxPlanStages:
 			return fmt.Errorf("reads more than %d stages", jobspec.MaxPlanStages)
 		case r.Table == "" && (i > 0 || Scans(s)):

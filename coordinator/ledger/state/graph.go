@@ -154,7 +154,8 @@ func (job *Job) Combines() bool {
 // a Weight too, it counts units of Weight instead.
 func (job *Job) Progress() (done, total plan.Position) {
 	for i, stage := range job.Stages[1:] {
-		if total += plan.Position(stage.Weight); stage.Complete() {
+		total += plan.Position(stage.Weight)
+		if stage.Complete() {
 			done += plan.Position(stage.Weight)
 		} else {
 			done += plan.Position(float64(stage.Weight) * float64(stage.Done.Size) / max(job.ExpectedWidth(i+1), 1))

@@ -148,7 +148,8 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	if stage.Done.Overlaps(r.From, r.To) {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, job.ID)
 	}
-	if job.Repeats += int64(f.CallRetries); f.Kind == plan.KindSetAside {
+	job.Repeats += int64(f.CallRetries)
+	if f.Kind == plan.KindSetAside {
 		job.notRepeated(r)
 	}
 	stage.Failed.RemoveOverlapping(r.From, r.To)
@@ -180,7 +181,8 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 		job.Crashes = 0
 	}
 	front := stage.Front
-	if stage.insert(r.From, r.To, f.Output); job.InPipeline(r.Stage) {
+	stage.insert(r.From, r.To, f.Output)
+	if job.InPipeline(r.Stage) {
 		job.flow(r, front)
 	}
 	if r.Stage == 0 {
@@ -374,7 +376,8 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	if f.Postponed != nil {
 		known.Postponed, known.Reported = f.Postponed, append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
-	if job.Repeats += int64(f.CallRetries); f.Call {
+	job.Repeats += int64(f.CallRetries)
+	if f.Call {
 		known.Calls++
 	} else if f.Spends {
 		job.Repeats++
@@ -400,7 +403,8 @@ func (job *Job) rangeStarted(f *facts.RangeStarted) error {
 	if err != nil {
 		return err
 	}
-	if stage.Started.RemoveOverlapping(r.From, r.To); f.Worker != "" {
+	stage.Started.RemoveOverlapping(r.From, r.To)
+	if f.Worker != "" {
 		stage.Started.Put(r.From, r.To, f)
 	}
 	return nil
@@ -516,7 +520,8 @@ func (stage *Stage) joinInline(from, to plan.Position) {
 	stage.Apart = false
 	for i := stage.Done.After(from - 1); i+1 < len(stage.Done.List) && stage.Done.List[i+1].To <= to; {
 		before := len(stage.Done.List)
-		if stage.join(i); len(stage.Done.List) == before {
+		stage.join(i)
+		if len(stage.Done.List) == before {
 			i++
 		}
 	}

@@ -61,7 +61,8 @@ func (f *Fleet) reindex(worker *Worker) {
 		}
 		f.byDemand[worker.listed].Remove(worker.place)
 	}
-	switch worker.listed = h; {
+	worker.listed = h
+	switch {
 	case h == NoDemand:
 		worker.place = nil
 	case h == Idle && worker.Done > 0 && worker.health.streak == 0:
@@ -87,7 +88,8 @@ func (f *Fleet) WithDemand(h Demand) iter.Seq[*Worker] {
 			if !yield(e.Value.(*Worker)) {
 				return
 			}
-			if e = next; e != nil && e.Value.(*Worker).place != e {
+			e = next
+			if e != nil && e.Value.(*Worker).place != e {
 				e = f.byDemand[h].Front() // the next worker has left the list, so start over
 			}
 		}

@@ -280,7 +280,8 @@ func (f *Fleet) Fail(worker *Worker, batch any, othersSucceed bool, at plan.Time
 	t := &worker.health
 	worker.Failed++
 	f.failing[worker] = true
-	if t.streak++; t.streak == 1 {
+	t.streak++
+	if t.streak == 1 {
 		t.since = at
 	}
 	if !slices.Contains(t.failed, batch) && len(t.failed) < f.cfg.PauseAfter {

@@ -42,7 +42,8 @@ func (l *LogLimit) Allow(key string, now time.Time) (suppressed int, ok bool) {
 	if now.Sub(l.since) >= logEvery {
 		l.since, l.lines = now, 0
 	}
-	if l.lines++; l.lines > maxLogLines {
+	l.lines++
+	if l.lines > maxLogLines {
 		return 0, false
 	}
 	if l.seen == nil || len(l.seen) >= maxLogKeys {

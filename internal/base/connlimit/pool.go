@@ -99,7 +99,8 @@ func (p *Pool) remove(e *entry) {
 		return
 	}
 	p.open--
-	if p.peers[e.peer] = slices.Delete(list, i, i+1); len(list) == 1 {
+	p.peers[e.peer] = slices.Delete(list, i, i+1)
+	if len(list) == 1 {
 		delete(p.peers, e.peer)
 	}
 }

@@ -28,11 +28,13 @@ func (a *app) loadSettings(cmd *cobra.Command) error {
 	a.configFile = settings.Path(named, os.LookupEnv)
 	var err error
 	if a.configFile != "" {
-		if a.file, err = settings.Read(a.configFile, a.scratchCommands()); err != nil {
+		a.file, err = settings.Read(a.configFile, a.scratchCommands())
+		if err != nil {
 			return &exitError{statusUsage, err}
 		}
 	}
-	if a.settings, err = settings.Resolve(cmd, os.LookupEnv, a.file); err != nil {
+	a.settings, err = settings.Resolve(cmd, os.LookupEnv, a.file)
+	if err != nil {
 		return &exitError{statusUsage, err}
 	}
 	return a.setLevel(cmd.Name())

@@ -133,7 +133,8 @@ var errFound = errors.New("found")
 func (conn *connection) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
 	last := 0
 	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
-		if last = n; n < number {
+		last = n
+		if n < number {
 			return nil
 		}
 		found = letter
@@ -267,7 +268,8 @@ func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inpu
 	}
 	plan := explained.GetPlan()
 	l.encoding, l.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
-	if l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+	l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
+	if err != nil {
 		return l, failed(err)
 	}
 	switch {

@@ -54,7 +54,8 @@ func (a *app) describeCommand() *cobra.Command {
 		if _, err := os.Lstat(args[0]); err != nil && plainWord.MatchString(args[0]) {
 			return failed(fmt.Errorf("%s: no such file or folder; describe is for files: for a job, use millrace get, and for workers, millrace workers", args[0]))
 		}
-		if job.Job, err = job.flags.ParseInput(args); err != nil {
+		job.Job, err = job.flags.ParseInput(args)
+		if err != nil {
 			return &exitError{statusUsage, err}
 		}
 		return a.describe(cmd.Context(), job, o)

@@ -90,7 +90,8 @@ func (a *app) getCommand() *cobra.Command {
 			}
 			return a.printPlan(explained, job)
 		}
-		if job = marked(job, conn.record); a.json {
+		job = marked(job, conn.record)
+		if a.json {
 			return a.printJSON(job)
 		}
 		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job), conn.store))

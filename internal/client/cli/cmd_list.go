@@ -137,7 +137,8 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 	seen, user := map[string]bool{}, loginName()
 	add := func(found *record.Record) {
 		job := marked(found.GetJob(), found)
-		if job.User = cmp.Or(job.User, user); isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
+		job.User = cmp.Or(job.User, user)
+		if isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
 			jobs, seen[job.GetId()] = append(jobs, job), true
 		}
 	}
@@ -146,7 +147,8 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
 			break
 		}
-		if err = cmp.Or(err, readErr); readErr == nil {
+		err = cmp.Or(err, readErr)
+		if readErr == nil {
 			add(found)
 		}
 	}

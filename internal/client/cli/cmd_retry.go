@@ -100,7 +100,8 @@ func (a *app) retryCommand() *cobra.Command {
 	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	a.addReportFlags(cmd, &o.report)
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) (err error) {
-		if o.request, err = changes.Changes(); err != nil {
+		o.request, err = changes.Changes()
+		if err != nil {
 			return &exitError{statusUsage, err}
 		}
 		o.takesNewest = len(args) == 0
@@ -147,7 +148,8 @@ func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retr
 		return nil, failed(err)
 	}
 	var found *record.Record
-	if err = record.ErrNotFound; p.records != nil {
+	err = record.ErrNotFound
+	if p.records != nil {
 		found, err = p.records.Newest(ctx, workDir)
 	}
 	switch {
@@ -239,7 +241,8 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 		return err
 	}
 	retry := runner.ClusterRetry{Request: o.request, Wait: !o.noWait}
-	if retry.Job, err = conn.Get(ctx, o.request.Id); err != nil {
+	retry.Job, err = conn.Get(ctx, o.request.Id)
+	if err != nil {
 		return conn.callError(ctx, err)
 	}
 	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {

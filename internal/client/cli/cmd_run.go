@@ -191,7 +191,8 @@ func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 
 // parse builds the job from the flags and the arguments.
 func (j *newJob) parse(args []string) (err error) {
-	if j.Job, err = j.flags.Parse(args); err != nil {
+	j.Job, err = j.flags.Parse(args)
+	if err != nil {
 		return &exitError{statusUsage, err}
 	}
 	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
@@ -227,7 +228,8 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 
 // run runs a job in this process.
 func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
-	if o.GPUs, err = gpu.Find(o.gpuDevices); err != nil {
+	o.GPUs, err = gpu.Find(o.gpuDevices)
+	if err != nil {
 		return &exitError{statusUsage, err}
 	}
 	if err := o.useHosts(job.Spec); err != nil {

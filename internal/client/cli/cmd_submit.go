@@ -219,7 +219,8 @@ func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportO
 		if err != nil || isRun(found) || found.GetKey() != o.Key || runner.FileVersion(outputFileOf(found)) != version {
 			continue
 		}
-		if report.overwrite = report.overwrite || found.GetOutput().GetReplaces() == version; found.GetComplete() {
+		report.overwrite = report.overwrite || found.GetOutput().GetReplaces() == version
+		if found.GetComplete() {
 			o.Delivered = found.GetJob().GetId()
 		}
 		return

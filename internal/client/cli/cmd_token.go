@@ -107,7 +107,8 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
 	if o.ca != "" {
 		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
-		if spec.GossipKeys, err = o.gossipKeys(); err == nil {
+		spec.GossipKeys, err = o.gossipKeys()
+		if err == nil {
 			token, err = identity.NewToken(identity.AuthorityIn(o.ca), spec)
 		}
 		if err != nil {

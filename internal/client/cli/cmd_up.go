@@ -137,7 +137,8 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 		return failed(err)
 	}
 	site := poolSite{id: fmt.Sprintf("%s-%.3x", o.name, sha256.Sum256(authority)), conn: c.conn, logger: logger}
-	if site.folder, err = store.MakeStateFolder("pools", site.id); err != nil {
+	site.folder, err = store.MakeStateFolder("pools", site.id)
+	if err != nil {
 		return failed(err)
 	}
 	launcher, tokens, err := open(site)

@@ -50,7 +50,8 @@ func (a *app) upKubernetesCommand() *cobra.Command {
 		f.Lookup(name).Hidden = true
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if m.Name = "millrace"; o.name != cmd.Name() {
+		m.Name = "millrace"
+		if o.name != cmd.Name() {
 			m.Name += "-" + o.name
 		}
 		if *inPod {
@@ -100,7 +101,8 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 		w.DataRoots = append(w.DataRoots, kubernetes.DataFolder)
 	}
 	clusterFlags := []string{"server"}
-	if m.Coordinator = !o.joins(); m.Coordinator {
+	m.Coordinator = !o.joins()
+	if m.Coordinator {
 		clusterFlags, m.BucketStore = upCoordinatorFlags, o.coordinator.config.Store != ""
 		o.trust(o.owner())
 	}

@@ -149,7 +149,8 @@ func shortHelp(cmd *cobra.Command) string {
 	}
 	head := fmt.Sprintf("%s.\n\nUsage:\n  %s\n\nExamples:\n", cmd.Short, line)
 	for example := range strings.SplitSeq(cmd.Example, "\n\n") {
-		if example += "\n\n"; lineCount(head+example+tail) <= maxShortHelp {
+		example += "\n\n"
+		if lineCount(head+example+tail) <= maxShortHelp {
 			head += example
 		}
 	}

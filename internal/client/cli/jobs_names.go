@@ -39,7 +39,8 @@ func (p *places) idOf(ctx context.Context, word string) (string, error) {
 	}
 	own, others, err := p.clusterJobsNamed(ctx, word, receipts)
 	runsSuffice := p.isAbsent(err) && len(receipts) == 0
-	switch jobs = append(jobs, own...); {
+	jobs = append(jobs, own...)
+	switch {
 	case runsSuffice && len(jobs) == 0:
 		return "", failed(fmt.Errorf("no run on this machine has the ID, name or key %.80q (see millrace list), and %w", word, err))
 	case err != nil && !runsSuffice:

@@ -59,7 +59,8 @@ func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, erro
 	if cmd.Flag("store") == nil {
 		return p, nil
 	}
-	if p.store = cmd.Flag("store").Value.String(); p.store != "" && p.namedServer {
+	p.store = cmd.Flag("store").Value.String()
+	if p.store != "" && p.namedServer {
 		return nil, usage("--store has the jobs of millrace run, and --server those of a cluster: give only one")
 	}
 	switch records, err := record.Existing(ctx, p.store); {
@@ -102,7 +103,8 @@ var localID = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
 // find returns this machine's record of a job. For a cluster's job, that record is the receipt that `submit`
 // saved. It returns nil if the job belongs to a cluster and was submitted from another machine.
 func (p *places) find(ctx context.Context, id string) (found *record.Record, err error) {
-	if err = record.ErrNotFound; p.records != nil {
+	err = record.ErrNotFound
+	if p.records != nil {
 		found, err = p.records.Find(ctx, id)
 	}
 	switch {
@@ -152,7 +154,8 @@ func (p *places) withJob(ctx context.Context, word string, do func(conn *connect
 // marked sets the job's Local and Key fields from this machine's record of the job, and returns the job. The
 // record may be nil.
 func marked(job *pb.Job, found *record.Record) *pb.Job {
-	if job.Local = isRun(found); found != nil {
+	job.Local = isRun(found)
+	if found != nil {
 		job.Key = found.GetKey()
 	}
 	return job

@@ -92,11 +92,13 @@ func reportPath(path *string) pflag.Value {
 func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
-	if formats = append(formats, further...); len(further) > 0 {
+	formats = append(formats, further...)
+	if len(further) > 0 {
 		names += ", compressed text such as csv.gz and json.zst, delta for a table in a folder, or files for a file from each record's path and content"
 	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
-		if *format = s; s == "markdown" || s == "md" {
+		*format = s
+		if s == "markdown" || s == "md" {
 			return errors.New(noMarkdown)
 		} else if s != "" && !slices.Contains(formats, s) {
 			return fmt.Errorf("%q is not one of %s", s, names)
@@ -169,7 +171,8 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 	case o.file == os.DevNull:
 		r.out = output.New(io.Discard, nil)
 	case o.file != "":
-		if r.out, err = output.Create(ctx, o.file, o.overwrite); err != nil {
+		r.out, err = output.Create(ctx, o.file, o.overwrite)
+		if err != nil {
 			return r.withStatus(err)
 		}
 	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.deadLetters, r.app.events.path}, jobflags.Stdout):
@@ -318,7 +321,8 @@ func (r *reporter) showWaiting(reason string) {
 	r.bar.setWaiting(reason)
 	hasBar := r.bar.enabled && !inBackground(r.bar.to)
 	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
-	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !hasBar {
+	r.waitText = reason
+	if isNew && r.shouldExplainWaiting() && !hasBar {
 		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), reason)
 	}
 }

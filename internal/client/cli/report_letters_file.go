@@ -33,7 +33,8 @@ func (r *reporter) addsLetters() bool {
 // in the file. Such duplicates occur because a job reads some records again after a crash.
 func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
 	if r.addsLetters() && r.deadLetters.stale {
-		if r.oldLetters, err = continueLetters(r.deadLetters); err != nil {
+		r.oldLetters, err = continueLetters(r.deadLetters)
+		if err != nil {
 			return err
 		}
 	}

@@ -91,7 +91,8 @@ func (r *reporter) showTrouble(stats *pb.JobStats) {
 	}
 	seen := map[uint32]bool{}
 	for _, batch := range stats.GetSlow() {
-		if seen[batch.GetBatch()] = true; !l.slowSeen[batch.GetBatch()] {
+		seen[batch.GetBatch()] = true
+		if !l.slowSeen[batch.GetBatch()] {
 			l.slowAt = time.Now()
 			fmt.Fprintf(r.bar, "millrace: slow: %s\n", view.SlowBatch(batch))
 		}

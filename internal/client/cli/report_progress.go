@@ -170,7 +170,8 @@ func programRow(p *pb.RunningProgram, width int) string {
 func (p *progressBar) hide() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.hidden++; p.bars != nil {
+	p.hidden++
+	if p.bars != nil {
 		p.bar.Abort(true)
 		p.bars.Wait()
 		p.bars, p.bar = nil, nil
@@ -181,7 +182,8 @@ func (p *progressBar) hide() {
 func (p *progressBar) unhide() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.hidden--; p.timer != nil {
+	p.hidden--
+	if p.timer != nil {
 		p.timer.Reset(barDelay)
 	}
 }
@@ -221,7 +223,8 @@ func (b *besideBar) Write(text []byte) (int, error) {
 		b.bar.hide()
 	}
 	b.left -= int64(len(text))
-	if b.midLine = b.left > 0 && text[len(text)-1] != '\n'; !b.midLine {
+	b.midLine = b.left > 0 && text[len(text)-1] != '\n'
+	if !b.midLine {
 		defer b.bar.unhide()
 	}
 	return b.to.Write(text)

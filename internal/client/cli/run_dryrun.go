@@ -28,7 +28,8 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	if spec.GetFollow() != nil {
 		printResults(job, o)
 	}
-	if o.DryRunOf = proto.CloneOf(spec); spec.GetIncremental() {
+	o.DryRunOf = proto.CloneOf(spec)
+	if spec.GetIncremental() {
 		if to := spec.GetSink(); !jobspec.GoesToClient(to) && to.GetWebhook() == nil {
 			// Removing the sink below makes the job print its result, and such an incremental job is valid only if
 			// it names a bookmark. So set a dummy name. The planner ignores it, and opens the bookmark of the real

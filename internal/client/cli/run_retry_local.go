@@ -24,7 +24,8 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 		return failed(err)
 	}
 	defer rec.Unlock()
-	if o.Retries, err = runner.Reopen(ctx, rec, changes); err != nil {
+	o.Retries, err = runner.Reopen(ctx, rec, changes)
+	if err != nil {
 		return new(reporter).withStatus(err)
 	}
 	had := rec.Resources

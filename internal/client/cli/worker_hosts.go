@@ -35,7 +35,8 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	if spec.GetFollow() != nil {
 		return usage("--ssh can't follow a stream, which runs on one machine: leave out --ssh, or use millrace up ssh and millrace submit")
 	}
-	if o.Hosts, err = ssh.ParseHosts(o.hosts); err != nil {
+	o.Hosts, err = ssh.ParseHosts(o.hosts)
+	if err != nil {
 		return usage("--ssh: %w", err)
 	}
 	o.TimeZone = jobflags.LocalTimeZone()

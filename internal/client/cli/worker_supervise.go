@@ -57,7 +57,8 @@ func (a *app) superviseWorker(ctx context.Context, c *server.Config) error {
 		return err
 	}
 	c.Logger = logger
-	if c.Token, err = readToken(c.Token); err != nil {
+	c.Token, err = readToken(c.Token)
+	if err != nil {
 		return err
 	}
 	a.drains.Store(true)
@@ -128,7 +129,8 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
 	bucket.SetLogger(c.Logger)
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
-	if c.TempDir, err = filepath.Abs(c.TempDir); err != nil {
+	c.TempDir, err = filepath.Abs(c.TempDir)
+	if err != nil {
 		return failed(err)
 	}
 	bucket.SetDownloads(c.TempDir, c.TempBytes)

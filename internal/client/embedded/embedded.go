@@ -261,7 +261,8 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	hosts := *config.Origin
 	hosts.Output = func(entry *pb.LogEntry) {
 		// The job's number is always 1, because this cluster runs only one job.
-		if c.hostLogs.Relay(1, entry); config.ProgramOutput != nil {
+		c.hostLogs.Relay(1, entry)
+		if config.ProgramOutput != nil {
 			config.ProgramOutput(entry)
 		}
 	}
@@ -307,7 +308,8 @@ func (c *Cluster) join(config Config) error {
 	if err != nil {
 		return err
 	}
-	if c.Client = api.NewClient(forClient); config.Slots == 0 {
+	c.Client = api.NewClient(forClient)
+	if config.Slots == 0 {
 		return nil
 	}
 	workerConfig := agent.Config{

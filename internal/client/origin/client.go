@@ -164,7 +164,8 @@ type upload struct {
 }
 
 func (u *upload) send(data []byte) error {
-	if u.next.Data = data; u.err != nil {
+	u.next.Data = data
+	if u.err != nil {
 		return u.err
 	}
 	defer linkwait.On(u.ctx, linkwait.Origin)()

@@ -89,7 +89,8 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 		if _, err := to.Write(chunk); err != nil {
 			return err
 		}
-		if at, left = at+int64(len(chunk)), left-int64(len(chunk)); left == 0 {
+		at, left = at+int64(len(chunk)), left-int64(len(chunk))
+		if left == 0 {
 			return to.Close()
 		}
 	}

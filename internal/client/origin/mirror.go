@@ -139,10 +139,12 @@ func (m *mirror) release(path string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	held := m.copies[path]
-	if held.users--; held.users > 0 {
+	held.users--
+	if held.users > 0 {
 		return
 	}
-	if delete(m.copies, path); sameVersion(versionOf(m.Path(path)), held.version) {
+	delete(m.copies, path)
+	if sameVersion(versionOf(m.Path(path)), held.version) {
 		// Ignore the error: the whole folder is removed later anyway.
 		_ = os.Remove(m.Path(path))
 	}
@@ -197,7 +199,8 @@ func (c *Client) CheckWritten(ctx context.Context) {
 		return
 	}
 	path := c.findWritten()
-	if c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began)); c.written {
+	c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began))
+	if c.written {
 		// Rel can't fail, because both paths are absolute.
 		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path)
 		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host for %d days, in %s: "+

@@ -95,7 +95,8 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 	for _, h := range s.hosts {
 		s.observe(h, gossip.Alive)
 	}
-	if s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger}); err != nil {
+	s.workers, err = ssh.Start(ssh.Config{Hosts: config.Hosts, Args: config.Args, Report: s.changed, Logger: config.Logger})
+	if err != nil {
 		return nil, err
 	}
 	s.serving.Go(func() {

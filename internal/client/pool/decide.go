@@ -140,7 +140,8 @@ func (s *state) isAttached(m *member) bool { return s.attached[letters(m.Worker)
 
 // avoid records the hosts that the coordinator considers bad.
 func (s *state) avoid(hosts []string) {
-	if s.bad = hosts; !slices.Contains(hosts, s.unavoidable) {
+	s.bad = hosts
+	if !slices.Contains(hosts, s.unavoidable) {
 		s.unavoidable = ""
 	}
 }
@@ -151,7 +152,8 @@ func (s *state) placed(m *member, name string) {
 	if !m.firstSeen.IsZero() || len(m.avoid) == 0 {
 		return
 	}
-	if s.unavoidable = m.avoid[len(m.avoid)-1]; name != protocol.WorkerName(namePattern(m.Worker), s.unavoidable) {
+	s.unavoidable = m.avoid[len(m.avoid)-1]
+	if name != protocol.WorkerName(namePattern(m.Worker), s.unavoidable) {
 		s.unavoidable = ""
 	}
 }
@@ -182,7 +184,8 @@ func (s *state) seen(now time.Time, m *member) {
 	if now.Sub(m.firstSeen) < s.trial {
 		return
 	}
-	if m.onTrial = false; m.startedAt.After(m.site.failedAt) {
+	m.onTrial = false
+	if m.startedAt.After(m.site.failedAt) {
 		m.site.pause = 0
 	}
 }
@@ -239,7 +242,8 @@ func (s *state) listed(now time.Time, list []Allocation) {
 // state.trial.
 func (m *member) judgeEnd(now time.Time) {
 	if m.State == Ending {
-		if m.endingAt = cmp.Or(m.endingAt, now); !m.onTrial || now.Sub(m.endingAt) >= longestEnding {
+		m.endingAt = cmp.Or(m.endingAt, now)
+		if !m.onTrial || now.Sub(m.endingAt) >= longestEnding {
 			m.State = Ended
 		}
 	}

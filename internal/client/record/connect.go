@@ -170,7 +170,8 @@ func (r *Record) dropLetters(ctx context.Context) error {
 	if err = errors.Join(err, cluster.Close()); err != nil {
 		return err
 	}
-	if r.Job.DeadLettersDropped = job.GetDeadLettersDropped(); r.Job.Retriable && r.Committed != nil && !job.GetRetriable() {
+	r.Job.DeadLettersDropped = job.GetDeadLettersDropped()
+	if r.Job.Retriable && r.Committed != nil && !job.GetRetriable() {
 		r.Complete = true
 		return r.giveUp(ctx, "")
 	}

@@ -68,7 +68,8 @@ func (r *Record) Stored(ctx context.Context) (*coordinator.Stored, error) {
 // run has just taken the same key.
 func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err error) {
 	r = &Record{Header: h, store: s}
-	if r.unlock, err = Lock(ctx, s.objects, s.at, r.lockName()); err != nil {
+	r.unlock, err = Lock(ctx, s.objects, s.at, r.lockName())
+	if err != nil {
 		return nil, err
 	}
 	err = r.Save(ctx)
@@ -132,7 +133,8 @@ func (r *Record) refresh(ctx context.Context) error {
 	if conn, job := r.dial(ctx); conn != nil {
 		conn.Close()
 		// Don't adopt an ended status yet, because the run may still be writing the job's result.
-		if r.Job.Stats = job.GetStats(); !api.Ended(job.GetState()) {
+		r.Job.Stats = job.GetStats()
+		if !api.Ended(job.GetState()) {
 			r.Job = job
 		}
 	}
@@ -145,7 +147,8 @@ func (r *Record) reread(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if *r = *now; r.runs() {
+	*r = *now
+	if r.runs() {
 		r.killed, r.Socket, r.SizeBytes = true, "", 0
 		for o := range r.Objects().List(ctx, "log/", "") { // the retention period starts at the run's last log write
 			if o.Changed.After(r.Updated.AsTime()) {
@@ -190,7 +193,8 @@ type Ending struct {
 // header marks the job as retriable.
 func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	hasLog := r.HasBatches
-	switch r.Socket = ""; {
+	r.Socket = ""
+	switch {
 	// Save the header before deleting the batches, so that a kill in between can't leave a header that promises
 	// them.
 	case !r.Job.Retriable && hasLog:
@@ -208,7 +212,8 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	}
 	// Fall back to the earlier bookmark ID, because a retry that failed before planning reports no bookmark.
 	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy)
-	if r.AwaitedBy = ""; r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
+	r.AwaitedBy = ""
+	if r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
 		r.AwaitedBy, r.Job.Expires = bookmarkID, nil
 		// Remove the job from the index of incomplete jobs, so that later runs with the same output needn't read
 		// its record.

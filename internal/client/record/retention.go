@@ -137,7 +137,8 @@ func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsR
 			return err
 		}
 	}
-	if r.HasBatches = keepsResult; outputOf(r.Header) == 0 {
+	r.HasBatches = keepsResult
+	if outputOf(r.Header) == 0 {
 		return left
 	}
 	return cmp.Or(left, r.store.objects.Delete(ctx, r.outputEntry()))
@@ -177,7 +178,8 @@ func (r *Record) measure(ctx context.Context) {
 func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
 	hasPruned := false
 	for o := range s.objects.List(ctx, prunedName, "") {
-		if hasPruned = true; time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
+		hasPruned = true
+		if time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
 			return
 		}
 	}

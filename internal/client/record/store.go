@@ -111,7 +111,8 @@ func Existing(ctx context.Context, at string) (_ *Store, err error) {
 }
 
 func openStore(ctx context.Context, at string, synced bool) (s *Store, err error) {
-	if s = (&Store{at: at, isHome: at == ""}); s.isHome {
+	s = &Store{at: at, isHome: at == ""}
+	if s.isHome {
 		s.at, err = store.MakeStateFolder()
 	} else if !location.IsURL(at) {
 		s.at, err = filepath.Abs(at) // make the path absolute, as a retry changes the working directory

@@ -71,7 +71,8 @@ func isHopeless(job *pb.Job, err error) bool {
 // describes only the new job.
 func (r *run) closeSummary() {
 	job := r.latest.Swap(nil)
-	if r.summary.Job = job; api.Finished(job.GetState()) {
+	r.summary.Job = job
+	if api.Finished(job.GetState()) {
 		for line := range strings.Lines(view.Summary(r.summary)) {
 			r.hintf("%s", strings.TrimSpace(line))
 		}

@@ -30,7 +30,8 @@ func RunHost(ctx context.Context, config agent.Config) error {
 	}
 	defer conn.Close()
 	return temp.WithIn(config.TempDir, func(folder string) error {
-		if config.TempDir, err = filepath.Abs(folder); err != nil {
+		config.TempDir, err = filepath.Abs(folder)
+		if err != nil {
 			return err
 		}
 		client, err := origin.Connect(ctx, conn, config.TempDir)
@@ -43,7 +44,8 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		if err := enterWorkDir(ctx, client); err != nil {
 			return fmt.Errorf("copy the program's files: %w", err)
 		}
-		if config.Exchange, err = hostExchange(config.Exchange.Listen, client.Setup.GetKeys()); err != nil {
+		config.Exchange, err = hostExchange(config.Exchange.Listen, client.Setup.GetKeys())
+		if err != nil {
 			return err
 		}
 		worker, err := agent.New(hostConfig(ctx, config, client))

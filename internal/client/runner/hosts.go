@@ -36,7 +36,8 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 		Inputs: sync.OnceValue(func() []*source.Scope { return inputScopes(ctx, r.spec) }),
 		Notef:  r.notef, Hintf: r.hintf, GiveUp: giveUp,
 	}
-	if err = runOn(running, config); ctx.Err() == nil {
+	err = runOn(running, config)
+	if ctx.Err() == nil {
 		return orInterrupted(running, err)
 	}
 	return err

@@ -107,7 +107,8 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 
 // runLocal runs the job as a retry, as a run without a record, or as a recorded run.
 func (r *run) runLocal(ctx context.Context, local Local) error {
-	switch r.isDry = local.isDry(); {
+	r.isDry = local.isDry()
+	switch {
 	case local.Retries != nil:
 		return r.runReopened(ctx, local)
 	case r.Explain, r.isDry, local.Revise != nil:
@@ -203,7 +204,8 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 // for Local.Revise.
 func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
 	if jobspec.HasBookmark(r.spec) {
-		if config.Bookmarks, err = local.viewBookmarks(ctx); err != nil {
+		config.Bookmarks, err = local.viewBookmarks(ctx)
+		if err != nil {
 			return err
 		}
 		defer config.Bookmarks.Close()

@@ -257,7 +257,8 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		return cantInline("it is not text")
 	}
 	if s.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
-		if s.Format = source.FormatOfText(data, source.TakesBytes(r.spec)); s.GetFormat() == pb.Format_FORMAT_CSV {
+		s.Format = source.FormatOfText(data, source.TakesBytes(r.spec))
+		if s.GetFormat() == pb.Format_FORMAT_CSV {
 			return cantInline("it looks like CSV with a header (--format lines sends it as lines)")
 		}
 	}

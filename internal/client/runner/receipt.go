@@ -133,7 +133,8 @@ func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
 	var unreadable error
 	for stage, path := range h.GetModules() {
 		text, err := readModule(path)
-		if unreadable = cmp.Or(unreadable, err); err == nil {
+		unreadable = cmp.Or(unreadable, err)
+		if err == nil {
 			request.Modules[stage] = text
 		}
 	}

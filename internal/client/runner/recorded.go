@@ -124,7 +124,8 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 		spec.Sink = nil
 	}
 	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, LocalTimeZone: local.FilledTimeZone, RealPaths: jobspec.RealPaths(spec)})
-	if h.Output.File = local.OutputFile; r.Output.CanReset() {
+	h.Output.File = local.OutputFile
+	if r.Output.CanReset() {
 		jobspec.SetOutputFile(h.Identity, absolute(h.WorkDir, local.OutputFile))
 		h.Output.Replaces = FileVersion(local.OutputFile)
 	}
@@ -140,13 +141,15 @@ func (c *recording) openStore(ctx context.Context) (err error) {
 	case len(l.Key) > jobspec.MaxKeyBytes:
 		return invalid("--key has %d bytes; at most %d are allowed", len(l.Key), jobspec.MaxKeyBytes)
 	case c.header.Identity.GetBookmark() != 0:
-		if c.store, err = record.OpenSynced(ctx, l.Store); err != nil && l.Store == "" {
+		c.store, err = record.OpenSynced(ctx, l.Store)
+		if err != nil && l.Store == "" {
 			return invalid("the job needs a place for its bookmark: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
 		}
 	case l.isDurable() && l.Keep == 0:
 		return invalid("--key and --store need the job's record, but --keep 0 keeps nothing: leave out one of them")
 	case l.isDurable():
-		if c.store, err = record.OpenSynced(ctx, l.Store); err != nil && l.Store == "" {
+		c.store, err = record.OpenSynced(ctx, l.Store)
+		if err != nil && l.Store == "" {
 			return invalid("--key needs a place for the job's record: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
 		}
 	case l.Keep > 0:
@@ -211,7 +214,8 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 	}
 	if c.record != nil {
 		config.Socket, config.Outlives = h.Socket, true
-		if config.Logged = h.HasBatches; config.Logged {
+		config.Logged = h.HasBatches
+		if config.Logged {
 			config.Store = c.record.Objects()
 		}
 	}
@@ -245,7 +249,8 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	default:
 		retainBytes = maxQueryResult
 	}
-	if c.record, err = c.store.Create(ctx, h); err != nil && !h.Durable {
+	c.record, err = c.store.Create(ctx, h)
+	if err != nil && !h.Durable {
 		return 0, nil
 	}
 	return retainBytes, err
@@ -308,7 +313,8 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 		c.notef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
 	}
 	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsSetAside(job) > 0
-	if h.Complete = delivered && !lacksRecords; !h.Complete {
+	h.Complete = delivered && !lacksRecords
+	if !h.Complete {
 		h.Obstacle = cmp.Or(h.Obstacle, c.obstacle(job, e.Stored, interrupted))
 	}
 	if c.Output.Saved() != nil {
@@ -366,7 +372,8 @@ func (r *run) forHeader(job *pb.Job) *pb.Job {
 	r.restoreNames(job)
 	r.emitting.Lock()
 	defer r.emitting.Unlock()
-	if job.Notes = note.Add(job.Notes, r.notices...); job.Failure != nil {
+	job.Notes = note.Add(job.Notes, r.notices...)
+	if job.Failure != nil {
 		job.Failure.Call = nil
 	}
 	job, _ = mask.Excerpt(mask.Of(r.spec), job, maxStatusBytes)

@@ -267,7 +267,8 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 	}
 	c.note(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
 	c.started = time.Now()
-	if c.latest.Store(old.Job); !old.IsGone() {
+	c.latest.Store(old.Job)
+	if !old.IsGone() {
 		c.summary.Local.Record = id
 	}
 	if !c.printsResult(c.local) {
@@ -314,9 +315,11 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 	}
 	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
-	if c.summarizeRetry(retry); retry.GetFolder() != "" {
+	c.summarizeRetry(retry)
+	if retry.GetFolder() != "" {
 		// Leave the output out of the summary, because its totals would include the earlier run's files.
-		if c.summary.Output = nil; err == nil {
+		c.summary.Output = nil
+		if err == nil {
 			c.notef("%s", view.RetrySummary(c.summary))
 		}
 	}

@@ -39,7 +39,8 @@ func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 			continue
 		}
 		if program, err := exec.LookPath(word); err == nil {
-			if files.code = append(files.code, program); i == 0 && program != word && !isPython {
+			files.code = append(files.code, program)
+			if i == 0 && program != word && !isPython {
 				// The program is on the PATH, so ignore a local file with the same name.
 				continue
 			}

@@ -97,7 +97,8 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 		}
 		toUpload := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 		for _, name := range s.Tables {
-			if toUpload.Tables[name] = r.spec.GetTables()[name]; toUpload.Tables[name] == "" {
+			toUpload.Tables[name] = r.spec.GetTables()[name]
+			if toUpload.Tables[name] == "" {
 				return invalid("--upload-table: the job has no table %q: add --table %[1]s=FILE", name)
 			}
 		}

@@ -211,7 +211,8 @@ func (u *uploadList) add(file *pb.Upload) {
 	if err != nil {
 		resolved = file.GetPath()
 	}
-	if file.SameAs = u.numbers[resolved]; file.SameAs == 0 {
+	file.SameAs = u.numbers[resolved]
+	if file.SameAs == 0 {
 		u.numbers[resolved] = uint32(len(u.files) + 1)
 	}
 	u.files = append(u.files, file)

@@ -68,7 +68,8 @@ func examplesOf(records []*pb.BadRecord) (examples []*pb.BadRecord) {
 	seen := map[string]int{}
 	for _, bad := range records {
 		group := protocol.Fingerprint(&pb.Failure{Message: bad.GetReason()})
-		if seen[group]++; seen[group] <= maxExamples {
+		seen[group]++
+		if seen[group] <= maxExamples {
 			examples = append(examples, bad)
 		}
 	}

@@ -90,7 +90,8 @@ func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 		} else if binary := letter.GetBinaryRecord(); len(binary) > maxRecordBytes {
 			protocol.SetLetterRecord(letter, slices.Clone(binary[:maxRecordBytes]))
 		}
-		if next.first = append(next.first, letter); len(next.first) == maxLetters {
+		next.first = append(next.first, letter)
+		if len(next.first) == maxLetters {
 			break
 		}
 	}

@@ -58,7 +58,8 @@ func (p *poller) ask(ctx context.Context, request *pb.InspectRequest) (*pb.Inspe
 	p.watched = slices.DeleteFunc(p.watched, func(q *question) bool { return now.Sub(q.asked) > watchedFor })
 	for _, q := range p.watched {
 		if proto.Equal(q.request, request) {
-			if q.asked = now; now.Sub(q.answered) >= pollEvery {
+			q.asked = now
+			if now.Sub(q.answered) >= pollEvery {
 				p.refresh(q, p.watched)
 			}
 			return q.answer, q.err
@@ -95,7 +96,8 @@ func (p *poller) refresh(first *question, others []*question) {
 	defer cancel()
 	rest, err := inspectAll(ctx, p.inspect, all)
 	for _, q := range asked {
-		if q.answered, q.answer, q.err = p.now(), nil, err; err == nil {
+		q.answered, q.answer, q.err = p.now(), nil, err
+		if err == nil {
 			q.answer = &pb.InspectResponse{
 				Overview:    rest.Overview,
 				Jobs:        take(&rest.Jobs, len(q.request.Jobs)),

@@ -133,7 +133,8 @@ func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 	v := page.Job{Detail: detail, Result: resultElsewhere(detail), Output: r.entries(), Letters: r.letters.first}
 	complete := r.client == nil && api.Finished(job.GetState())
 	if result := resultOf(&r.Preview, r.Secrets); v.Result == nil && (complete || len(result.Rows) > 0) {
-		if v.Result = result; !complete {
+		v.Result = result
+		if !complete {
 			result.Note = "The result is not complete."
 		}
 	}

@@ -88,7 +88,8 @@ func (g *Gossip) start(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if g.profile, err = profileOf(g.config.Profile, advertised.Addr().AsSlice()); err != nil {
+	g.profile, err = profileOf(g.config.Profile, advertised.Addr().AsSlice())
+	if err != nil {
 		return err
 	}
 	c := *g.profile.base
@@ -112,11 +113,13 @@ func (g *Gossip) start(ctx context.Context) error {
 	if g.keys != nil {
 		c.Keyring = g.keys.ring
 	}
-	if g.list, err = memberlist.Create(&c); err != nil {
+	g.list, err = memberlist.Create(&c)
+	if err != nil {
 		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}
-	if g.listReader, err = newListReader(t, c.Keyring); err != nil {
+	g.listReader, err = newListReader(t, c.Keyring)
+	if err != nil {
 		g.list.Shutdown() //nolint:errcheck // err is the cause
 		return fmt.Errorf("gossip: %w", err)
 	}

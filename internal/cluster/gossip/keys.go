@@ -131,7 +131,8 @@ func (f *KeyFile) refresh() {
 func (f *KeyFile) load() (changed bool, err error) {
 	text, err := f.read()
 	read := fmt.Sprint(string(text), err)
-	if changed, f.last = read != f.last, read; !changed || err != nil {
+	changed, f.last = read != f.last, read
+	if !changed || err != nil {
 		return changed, err
 	}
 	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&0o077 != 0 {

@@ -44,10 +44,12 @@ func bindPorts(at netip.AddrPort) (_ *Ports, err error) {
 	}
 	for range tries {
 		p := &Ports{}
-		if p.tcp, err = net.ListenTCP("tcp", &net.TCPAddr{IP: ip, Port: int(at.Port())}); err != nil {
+		p.tcp, err = net.ListenTCP("tcp", &net.TCPAddr{IP: ip, Port: int(at.Port())})
+		if err != nil {
 			break
 		}
-		if p.udp, err = net.ListenUDP("udp", &net.UDPAddr{IP: ip, Port: int(p.number())}); err == nil {
+		p.udp, err = net.ListenUDP("udp", &net.UDPAddr{IP: ip, Port: int(p.number())})
+		if err == nil {
 			_ = p.udp.SetReadBuffer(packetBuffer)
 			return p, nil
 		}

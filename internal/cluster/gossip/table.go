@@ -59,7 +59,8 @@ func byName(a, b Member) int {
 }
 
 func memberOf(n *memberlist.Node) (m Member, err error) {
-	if m.Name, m.Incarnation, err = splitName(n.Name); err != nil {
+	m.Name, m.Incarnation, err = splitName(n.Name)
+	if err != nil {
 		return Member{}, err
 	}
 	if err := decodeMeta(n.Meta, &m); err != nil {

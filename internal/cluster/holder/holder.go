@@ -147,7 +147,8 @@ func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os
 		return nil, nil, ""
 	}
 	if h.port == nil {
-		if h.port, err = h.openPort(); err != nil {
+		h.port, err = h.openPort()
+		if err != nil {
 			h.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
 				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
 			h.holdAgain = time.Now().Add(pauseFor)
@@ -174,7 +175,8 @@ func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64
 		if !fits {
 			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
 		}
-		if written += int64(n); err == io.EOF {
+		written += int64(n)
+		if err == io.EOF {
 			return written, nil, nil
 		}
 	}

@@ -102,7 +102,8 @@ func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (
 		open = o.peers[from.GetAddress()].open
 	}
 	var err error
-	if r.from, err = open(ctx, name, offset, length); err != nil {
+	r.from, err = open(ctx, name, offset, length)
+	if err != nil {
 		err = r.turnToStore(err)
 	}
 	if err != nil {
@@ -123,7 +124,8 @@ type reader struct {
 
 func (r *reader) Read(into []byte) (int, error) {
 	n, err := r.from.Read(into)
-	if r.offset += int64(n); r.left >= 0 {
+	r.offset += int64(n)
+	if r.left >= 0 {
 		r.left -= int64(n)
 	}
 	if err == nil || err == io.EOF || r.inStore {

@@ -45,14 +45,16 @@ func (h *Holder) peer(job uint64, address string) *peer {
 		return peers[address]
 	}
 	p := &peer{isLocal: identity.IsLocal(address)}
-	if peers[address] = p; h.config.Client != nil {
+	peers[address] = p
+	if h.config.Client != nil {
 		// The error is ignored: p.conn then stays nil, which marks the peer as failed below.
 		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client),
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
 			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
 	}
-	if p.failed.Store(p.conn == nil); p.conn != nil {
+	p.failed.Store(p.conn == nil)
+	if p.conn != nil {
 		p.conn.Connect()
 	}
 	return p
@@ -93,7 +95,8 @@ func (p *peer) open(ctx context.Context, object string, offset, length int64) (i
 	d.ctx, d.cancel = context.WithCancel(ctx)
 	defer linkwait.On(ctx, linkwait.Worker)()
 	var err error
-	if d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request); err != nil {
+	d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request)
+	if err != nil {
 		defer d.Close()
 		return nil, d.check(err)
 	}

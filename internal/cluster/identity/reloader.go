@@ -53,7 +53,8 @@ func Open(f Files) (*Reloader, error) {
 	}
 	r := &Reloader{files: f, log: slog.Default(), stamps: stampsOf(f)}
 	var err error
-	if r.loaded, err = f.Read(); err != nil {
+	r.loaded, err = f.Read()
+	if err != nil {
 		return nil, err
 	}
 	return r, nil

@@ -88,7 +88,8 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	if slices.Contains(spec.Roles, Worker) {
 		w.GossipKeys = spec.GossipKeys
 	}
-	if w.Certificate, err = signer.sign(c, public); err != nil {
+	w.Certificate, err = signer.sign(c, public)
+	if err != nil {
 		return "", err
 	}
 	for _, c := range signer.cas {
@@ -138,7 +139,8 @@ func decode(encoded string) (*Token, error) {
 	if err != nil {
 		return nil, err
 	}
-	if t.cas, err = x509.ParseCertificates(w.Authorities); err != nil {
+	t.cas, err = x509.ParseCertificates(w.Authorities)
+	if err != nil {
 		return nil, err
 	}
 	if len(w.Seed) != ed25519.SeedSize {

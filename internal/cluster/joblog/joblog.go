@@ -106,7 +106,8 @@ func (w *Writer) append(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	if c.kept > maxKept {
 		return
 	}
-	if c.kept += len(text); c.kept > maxKept {
+	c.kept += len(text)
+	if c.kept > maxKept {
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
 	}
 	e.Time = timestamppb.Now()

@@ -109,7 +109,8 @@ func (p *Pairs) remove(number uint64, c *call) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	j := p.jobs[number]
-	if delete(j.calls, c); len(j.calls) == 0 {
+	delete(j.calls, c)
+	if len(j.calls) == 0 {
 		delete(p.jobs, number)
 	}
 }

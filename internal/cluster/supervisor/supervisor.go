@@ -85,7 +85,8 @@ func Run(c Config) (status int, err error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	b := briefing{Supervisor: max(rand.Uint64(), 1), Name: processName(), Files: len(c.Files)}
-	if b.Settings, err = json.Marshal(c.Settings); err != nil {
+	b.Settings, err = json.Marshal(c.Settings)
+	if err != nil {
 		return 0, err
 	}
 	killOrphans := adoptOrphans()

@@ -143,7 +143,8 @@ func (s *Server) Run(ctx context.Context, metrics ...prometheus.Collector) error
 // serve serves HTTPS with the certificate that keeper holds, or plain HTTP if keeper is nil.
 func (s *Server) serve(ctx context.Context, at net.Listener, reloader *identity.Reloader, handler http.Handler) error {
 	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
-	if at = limited; reloader != nil {
+	at = limited
+	if reloader != nil {
 		at = tls.NewListener(at, reloader.Server())
 	}
 	server := &http.Server{

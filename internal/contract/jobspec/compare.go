@@ -247,7 +247,8 @@ const maxRealPaths = 1_000
 func RealPaths(spec *pb.JobSpec) map[string]string {
 	found, left := map[string]string{}, maxRealPaths
 	resolved(spec, func(path string) string {
-		if left--; left >= 0 && filepath.IsAbs(path) {
+		left--
+		if left >= 0 && filepath.IsAbs(path) {
 			if target := realPath(path); target != path {
 				found[path] = strings.ToValidUTF8(target, "?")
 			}

@@ -149,7 +149,8 @@ func (d *decoder) parse(data []byte) (root ast.Node) {
 		d.syntax(err)
 		return nil
 	}
-	if root = d.document(file); root == nil {
+	root = d.document(file)
+	if root == nil {
 		return nil
 	}
 	for _, node := range ast.Filter(ast.AnchorType, root) {

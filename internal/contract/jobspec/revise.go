@@ -45,7 +45,8 @@ func takeChangeable(to, from protoreflect.Message) {
 			}
 		default:
 			had, group := to.Has(field), to.Mutable(field).Message()
-			if takeChangeable(group, from.Get(field).Message()); !had && proto.Size(group.Interface()) == 0 {
+			takeChangeable(group, from.Get(field).Message())
+			if !had && proto.Size(group.Interface()) == 0 {
 				to.Clear(field)
 			}
 		}
@@ -53,7 +54,8 @@ func takeChangeable(to, from protoreflect.Message) {
 }
 
 func take(to, from protoreflect.Message, field protoreflect.FieldDescriptor) {
-	if to.Clear(field); from.Has(field) {
+	to.Clear(field)
+	if from.Has(field) {
 		to.Set(field, from.Get(field))
 	}
 }

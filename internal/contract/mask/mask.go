@@ -87,10 +87,12 @@ const maxPassword = 256
 // Start is like Text, but shortens the result to at most `limit` bytes. A shortened text ends with an ellipsis.
 func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
 	text = s.withoutValues(text)
-	if cut = len(text)-maxPassword > limit; cut {
+	cut = len(text)-maxPassword > limit
+	if cut {
 		text = text[:limit+maxPassword]
 	}
-	if text = withoutPasswords(text); !cut && len(text) <= limit {
+	text = withoutPasswords(text)
+	if !cut && len(text) <= limit {
 		return text, false
 	}
 	return protocol.Clip(text, limit-len(ellipsis)) + ellipsis, true

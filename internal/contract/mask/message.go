@@ -35,7 +35,8 @@ func Excerpt[M proto.Message](s Secrets, m M, size int) (excerpt M, shortened bo
 		}
 		c := copier{secrets: s, limits: l}
 		excerpt = c.message(m.ProtoReflect()).Interface().(M)
-		if shortened = c.shortened; proto.Size(excerpt) <= size {
+		shortened = c.shortened
+		if proto.Size(excerpt) <= size {
 			break
 		}
 	}

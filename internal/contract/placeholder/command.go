@@ -32,10 +32,12 @@ type Command struct {
 // appends {} to the command.
 func New(argv []string, shell bool, names Names) (_ *Command, err error) {
 	namesItem := func(text string) bool { return slices.ContainsFunc(names.parse(text).holes, hole.isOfItem) }
-	switch argv = slices.Clone(argv); {
+	argv = slices.Clone(argv)
+	switch {
 	case len(argv) == 0, slices.ContainsFunc(argv, namesItem):
 	case shell:
-		if argv[len(argv)-1], err = withItem(argv[len(argv)-1]); err != nil {
+		argv[len(argv)-1], err = withItem(argv[len(argv)-1])
+		if err != nil {
 			return nil, err
 		}
 	default:
@@ -57,7 +59,8 @@ func Parse(argv []string, shell bool, names Names) (_ *Command, err error) {
 	if c.words[0].rest != argv[0] || shell && c.words[len(argv)-1].isAlone() {
 		return nil, ErrFirstWord
 	}
-	if c.Out, err = takeOut(c.words); err != nil {
+	c.Out, err = takeOut(c.words)
+	if err != nil {
 		return nil, err
 	}
 	c.written = slices.Clone(c.words)

@@ -137,7 +137,8 @@ func isOption(arg string) bool { return strings.HasPrefix(arg, "-") }
 func operands(args []string, letters string, long ...string) []string {
 	for len(args) > 0 && isOption(args[0]) {
 		takesNext := strings.IndexAny(args[0], letters) == len(args[0])-1 || slices.Contains(long, args[0])
-		if args = args[1:]; takesNext && len(args) > 0 {
+		args = args[1:]
+		if takesNext && len(args) > 0 {
 			args = args[1:]
 		}
 	}
@@ -185,7 +186,8 @@ func (c *Command) findScripts() (err error) {
 			c.inspect(outlines[i:], i == 0)
 			continue
 		}
-		if c.words[at], err = newScript(c.words[at], outlines[i]); err != nil {
+		c.words[at], err = newScript(c.words[at], outlines[i])
+		if err != nil {
 			return err
 		}
 		c.noteShell(outlines[i], i == 0)
@@ -201,7 +203,8 @@ func (c *Command) inspectScript(outline string) {
 	for _, command := range commandsOf(outline) {
 		for i := 0; i < len(command) && !startsNothing(command[0]); i++ {
 			first := i == 0 || command[i-1] == "{"
-			if c.inspect(command[i:], first); readsCode(command[i:], first) {
+			c.inspect(command[i:], first)
+			if readsCode(command[i:], first) {
 				c.parser = command[i]
 			}
 		}

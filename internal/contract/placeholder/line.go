@@ -62,7 +62,8 @@ func withBackslashes(text, special string) string {
 func quoteAll(words []string) string {
 	quoted := make([]string, len(words))
 	for i, text := range words {
-		if quoted[i] = text; text == "" || strings.ContainsFunc(text, isSyntax) {
+		quoted[i] = text
+		if text == "" || strings.ContainsFunc(text, isSyntax) {
 			quoted[i] = "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 		}
 	}

@@ -17,7 +17,8 @@ func SplitName(name string) (stem, extension string) {
 	if plain := compressed.ReplaceAllString(name, ""); plain != "" {
 		name = plain
 	}
-	if extension = path.Ext(name); extension == name { // .profile has no extension
+	extension = path.Ext(name)
+	if extension == name { // .profile has no extension
 		return name, ""
 	}
 	return strings.TrimSuffix(name, extension), extension

@@ -41,13 +41,15 @@ func takeOut(words []word) (found *Out, _ error) {
 			if h.column != out {
 				continue
 			}
-			if found = new(Out); h.part == "" {
+			found = new(Out)
+			if h.part == "" {
 				following = append(following, words[i].after(j))
 				extensions = append(extensions, leadingExtension.FindString(strings.TrimPrefix(*words[i].after(j), `"`)))
 			}
 		}
 	}
-	if slices.Sort(extensions); len(extensions) > 0 {
+	slices.Sort(extensions)
+	if len(extensions) > 0 {
 		found.Extension, found.FileExtension = extensions[0], extensions[0]
 	}
 	for _, extension := range extensions {

@@ -21,7 +21,8 @@ var ErrNoPlace error = &Mistake{"has no place for the value at its end", "write 
 func withItem(script string) (string, error) {
 	script = strings.TrimSpace(script)
 	var q quoting
-	if q.read(script); len(q.open) > 0 || beforeCommand.MatchString(script) {
+	q.read(script)
+	if len(q.open) > 0 || beforeCommand.MatchString(script) {
 		return "", ErrNoPlace
 	}
 	return script + " {}", nil
@@ -185,7 +186,8 @@ func (q *quoting) unquoted(text string) int {
 		if found == nil {
 			return 2
 		}
-		if q.delimiter, q.next = found[2], []construct{document}; found[1] != "" {
+		q.delimiter, q.next = found[2], []construct{document}
+		if found[1] != "" {
 			q.next[0] = literalDocument
 		}
 		return len(found[0])

@@ -105,7 +105,8 @@ func outlineOfVariable(name string) string {
 }
 
 func (l *level) add(text string) {
-	if l.word = append(l.word, text...); hasValue(text) {
+	l.word = append(l.word, text...)
+	if hasValue(text) {
 		l.output = derivedMark
 	} else if l.output == "" && strings.Contains(text, variableMark) {
 		l.output = variableMark

@@ -121,7 +121,8 @@ func quotedWords(line string) []quotedWord {
 		c, depth, w := line[0], len(q.open), &words[len(words)-1]
 		n := min(q.advance(line), len(line))
 		token := line[:n]
-		switch line = line[n:]; {
+		line = line[n:]
+		switch {
 		case q.in(comment), len(q.open) != depth && strings.ContainsAny(token, `'"`):
 		case !q.in(single, dollarSingle, double) && strings.IndexByte(" \t\n;&|<>", c) >= 0:
 			if len(w.text) > 0 {

@@ -59,7 +59,8 @@ func RestartNote(list []*pb.Widening) *pb.Note {
 			in = " in " + w.GetFile()
 		}
 		result := fmt.Sprintf("it is %s, not %s", w.GetWider(), w.GetGuessed())
-		if table = w.GetTable(); onlyReorders(w) {
+		table = w.GetTable()
+		if onlyReorders(w) {
 			format = w.GetTimeFormat()
 			result = "its format is " + format
 		} else {

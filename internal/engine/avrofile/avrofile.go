@@ -50,12 +50,14 @@ func read(content *bufio.Reader) (array.RecordReader, error) {
 		return nil, err
 	}
 	f := &file{blocks: blocks}
-	if f.values, err = schema.Avro(blocks.schema, nil); err != nil {
+	f.values, err = schema.Avro(blocks.schema, nil)
+	if err != nil {
 		return nil, fmt.Errorf("its schema: %.300v", err)
 	}
 	columns, _ := f.values.Extend(nil)
 	request := format.Request{Columns: columns, Fallback: parseBinary}
-	if f.decoder, err = request.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes}); err != nil {
+	f.decoder, err = request.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: 2 * maxBlockBytes})
+	if err != nil {
 		return nil, err
 	}
 	f.schema = format.Marked(f.decoder.Schema(), columns)
@@ -93,12 +95,14 @@ func (f *file) appendRecord(text []byte) (_ []byte, err error) {
 		if len(f.block) > 0 {
 			return text, errors.New("a block has more bytes than its records")
 		}
-		if f.block, f.left, err = f.blocks.next(); err != nil {
+		f.block, f.left, err = f.blocks.next()
+		if err != nil {
 			return text, err
 		}
 	}
 	f.left, f.converted = f.left-1, f.converted+1
-	if text, f.block, err = f.values.AppendRecord(text, f.block, maxBlockBytes); err != nil {
+	text, f.block, err = f.values.AppendRecord(text, f.block, maxBlockBytes)
+	if err != nil {
 		return text, fmt.Errorf("record %d: %w", f.converted, err)
 	}
 	return append(text, '\n'), nil

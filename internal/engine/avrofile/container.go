@@ -88,7 +88,8 @@ func (c *container) next() (content []byte, records int64, err error) {
 	// Look up the codec here and not in openContainer, so that an unsupported codec is an error only if the blocks
 	// are read. A job may just pass the file's path to a program that supports the codec.
 	if c.decompress == nil {
-		if c.decompress, err = decompressorOf(c.codec); err != nil {
+		c.decompress, err = decompressorOf(c.codec)
+		if err != nil {
 			return nil, 0, err
 		}
 	}

@@ -14,7 +14,8 @@ func Borrow(use func(*DB) error) (err error) {
 			return err
 		}
 	}
-	if err = use(d); d.Abandoned() {
+	err = use(d)
+	if d.Abandoned() {
 		return err
 	}
 	select {

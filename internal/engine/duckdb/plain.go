@@ -164,7 +164,8 @@ func plainLists(a array.ListLike) (arrow.Array, error) {
 	offsets := make([]int32, a.Len()+1)
 	last := first
 	for i := range a.Len() {
-		if _, last = a.ValueOffsets(i); last-first > math.MaxInt32 {
+		_, last = a.ValueOffsets(i)
+		if last-first > math.MaxInt32 {
 			return nil, errLongLists
 		}
 		offsets[i+1] = int32(last - first)

@@ -117,7 +117,8 @@ func (r *Result) Records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for more := true; more; {
 			batch, err := r.next()
-			if more = (batch != nil || err != nil) && yield(batch, err) && err == nil; batch != nil {
+			more = (batch != nil || err != nil) && yield(batch, err) && err == nil
+			if batch != nil {
 				batch.Release()
 			}
 		}

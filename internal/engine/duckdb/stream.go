@@ -57,7 +57,8 @@ type wantedColumn struct{ schema, batch, chunk int }
 func NewStream(ctx context.Context, records processor.Records) (*Stream, error) {
 	s := NewProjectedStream(ctx, nil, nil)
 	s.start(records)
-	if s.batch = <-s.batches; s.batch != nil {
+	s.batch = <-s.batches
+	if s.batch != nil {
 		s.schema = s.batch.Schema()
 		return s, nil
 	}
@@ -165,7 +166,8 @@ func (s *Stream) rows() (batch arrow.RecordBatch, from, to int64, err error) {
 		if s.batch != nil {
 			s.batch.Release()
 		}
-		if s.batch, s.at = <-s.batches, 0; s.batch == nil {
+		s.batch, s.at = <-s.batches, 0
+		if s.batch == nil {
 			return nil, 0, 0, s.err
 		}
 	}

@@ -82,7 +82,8 @@ func (s scan) end() {
 func (t *Table) stop(s *Stream) {
 	delete(t.scans, s)
 	s.columns = nil
-	if s.Close(); t.err == nil && !errors.Is(s.err, context.Canceled) {
+	s.Close()
+	if t.err == nil && !errors.Is(s.err, context.Canceled) {
 		t.err = s.err
 	}
 }

@@ -178,10 +178,12 @@ type remotePart struct {
 
 func openPart(ctx context.Context, part processor.Part) (p remotePart, err error) {
 	// For a whole file, ignore the row range, because the parts of a stream's table have no row counts.
-	if p.Part, p.rows = part, (span{part.FromRow, part.ToRow}); part.Whole {
+	p.Part, p.rows = part, span{part.FromRow, part.ToRow}
+	if part.Whole {
 		p.rows = span{0, math.MaxInt64}
 	}
-	if p.object, err = part.Object(); err == nil {
+	p.object, err = part.Object()
+	if err == nil {
 		p.footer, err = ReadFooter(ctx, p.object)
 	}
 	return p, err

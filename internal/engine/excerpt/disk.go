@@ -107,7 +107,8 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 	defer d.lock.Unlock()
 	e := d.excerpts[k]
 	if e == nil {
-		if d.made++; d.excerpts == nil {
+		d.made++
+		if d.excerpts == nil {
 			d.excerpts = map[key]*excerpt{}
 		}
 		e = &excerpt{key: k, path: filepath.Join(k.folder.path, strconv.Itoa(d.made)+".parquet"), turn: make(chan struct{}, 1)}
@@ -122,7 +123,8 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 func (d *Disk) release(e *excerpt, unfinished bool) {
 	d.lock.Lock()
 	defer d.lock.Unlock()
-	if e.users--; d.released != nil {
+	e.users--
+	if d.released != nil {
 		close(d.released)
 		d.released = nil
 	}

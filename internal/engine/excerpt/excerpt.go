@@ -68,7 +68,8 @@ func (f *Footer) blocks(rows span) (blocks [][]group) {
 	}
 	least := max(blockBytes, dataPerMetadata*repeated)
 	for i, g := range f.groups {
-		if bytes += g.bytes; bytes < least && i+1 < len(f.groups) {
+		bytes += g.bytes
+		if bytes < least && i+1 < len(f.groups) {
 			continue
 		}
 		if f.groups[first].firstRow < rows.to && rows.from < g.firstRow+g.rows {
@@ -121,7 +122,8 @@ func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, er
 			starts[i] = l.place(g.chunks[i].from)
 		}
 		var err error
-		if encoded[k], err = g.moved(starts); err != nil {
+		encoded[k], err = g.moved(starts)
+		if err != nil {
 			return nil, err
 		}
 		rows += g.rows

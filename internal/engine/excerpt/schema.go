@@ -43,7 +43,8 @@ func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 		if depth < 0 || depth > maxDepth || element.GetNumChildren() < 0 {
 			return nil, errDamaged
 		}
-		if awaited[depth]--; depth == 1 {
+		awaited[depth]--
+		if depth == 1 {
 			column = sqlname.Fold(element.Name)
 			renamed, seen[column] = renamed || seen[column], true
 		}
@@ -91,7 +92,8 @@ func orderOf(m metadata.FileMetaData, i int) order {
 	switch {
 	case logical != nil && logical.IsSetTIMESTAMP():
 		t := logical.GetTIMESTAMP()
-		if o.family = "TIMESTAMP"; t.IsAdjustedToUTC {
+		o.family = "TIMESTAMP"
+		if t.IsAdjustedToUTC {
 			o.family = "TIMESTAMP WITH TIME ZONE"
 		}
 		switch {

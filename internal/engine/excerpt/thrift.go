@@ -95,7 +95,8 @@ func (f *Footer) decode(encoded []byte) error {
 	if m.IsSetEncryptionAlgorithm() {
 		return errEncrypted
 	}
-	if f.leaves, err = leavesOf(m); err != nil {
+	f.leaves, err = leavesOf(m)
+	if err != nil {
 		return err
 	}
 	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
@@ -113,7 +114,8 @@ func (f *Footer) decode(encoded []byte) error {
 		if len(g.chunks) != len(f.leaves) || slices.ContainsFunc(g.chunks, func(c chunk) bool { return !data.holds(c.span) }) {
 			return errDamaged
 		}
-		if room -= g.bytes; room < 0 {
+		room -= g.bytes
+		if room < 0 {
 			return errDamaged
 		}
 		f.groups, rows = append(f.groups, group{rows, g.rows, g.bytes, encoded}), rows+g.rows
@@ -215,7 +217,8 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 		if m.GetDictionaryPageOffset() >= int64(len(magic)) { // some writers use offset 0 for "no dictionary"
 			c.from = m.GetDictionaryPageOffset()
 		}
-		if c.to = c.from + m.TotalCompressedSize; m.Statistics != nil {
+		c.to = c.from + m.TotalCompressedSize
+		if m.Statistics != nil {
 			s := m.Statistics
 			c.statistics = statistics{bounds{s.MinValue, s.MaxValue}, bounds{s.Min, s.Max}, s.NullCount}
 		}
@@ -227,7 +230,8 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 		for i, column := range stored.Columns {
 			m := column.MetaData
 			m.DataPageOffset += starts[i] - g.chunks[i].from
-			if m.DictionaryPageOffset = nil; m.DataPageOffset != starts[i] {
+			m.DictionaryPageOffset = nil
+			if m.DataPageOffset != starts[i] {
 				m.DictionaryPageOffset = &starts[i]
 			}
 			// Drop the Bloom filters and page indexes. They only help to skip reads, and the data is already

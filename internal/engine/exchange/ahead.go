@@ -89,7 +89,8 @@ func (a *ahead) request() {
 	for len(a.pieces) < readsAhead && a.waiting < a.mostBytes && len(a.spans) > 0 {
 		s := a.spans[0]
 		s.to = min(s.to, s.from+a.pieceBytes)
-		if a.spans[0].from = s.to; s.to == a.spans[0].to {
+		a.spans[0].from = s.to
+		if s.to == a.spans[0].to {
 			a.spans = a.spans[1:]
 		}
 		next := &piece{done: make(chan struct{})}
@@ -104,10 +105,12 @@ func (a *ahead) request() {
 // Read copies from one piece.
 func (a *ahead) Read(p []byte) (_ int, err error) {
 	for len(a.current) == 0 {
-		if a.request(); len(a.pieces) == 0 {
+		a.request()
+		if len(a.pieces) == 0 {
 			return 0, io.EOF
 		}
-		if a.current, err = a.await(a.pieces[0]); err != nil {
+		a.current, err = a.await(a.pieces[0])
+		if err != nil {
 			return 0, err
 		}
 		a.pieces[0], a.pieces, a.waiting = nil, a.pieces[1:], a.waiting-int64(len(a.current))

@@ -172,7 +172,8 @@ func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
 	h, size := &hashes{}, int64(0)
 	for _, x := range slices.Concat(indexes...) {
 		x.each(func(_ int64, b block) {
-			switch size += b.size; {
+			size += b.size
+			switch {
 			case slices.ContainsFunc(b.keys, notNumber):
 				err = processor.Fatal("the plan is invalid: a stage reads partitions, but a key of its input is not a partition number")
 			case size > maxHashedBytes:
@@ -186,13 +187,15 @@ func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
 		return nil, err
 	}
 	for i, in := range inputs {
-		if h.reads = append(h.reads, newHistogram(indexes[i], h.partitions)); in.Read.GetMaySplit() {
+		h.reads = append(h.reads, newHistogram(indexes[i], h.partitions))
+		if in.Read.GetMaySplit() {
 			h.maySplit = append(h.maySplit, i)
 		}
 	}
 	h.dominant, h.sum = h.findDominant(), newHistogram(nil, h.partitions)
 	for p := range h.partitions + 1 {
-		if h.sum[p+1] = h.sum[p]; !slices.Contains(h.dominant, p) {
+		h.sum[p+1] = h.sum[p]
+		if !slices.Contains(h.dominant, p) {
 			h.sum[p+1] += h.weight(p)
 		}
 	}

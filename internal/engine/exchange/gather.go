@@ -90,7 +90,8 @@ func Joined(records processor.Records) processor.Records {
 		defer held.release()
 		flush := func() bool {
 			defer held.release()
-			if size = 0; len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
+			size = 0
+			if len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
 				// If gather doesn't support a column's type, the batches are yielded one by one below.
 				if all, err := gather(held.batches, held.rows); err == nil {
 					defer all.Release()

@@ -293,7 +293,8 @@ func onlyFrame(from *output.Reader) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	switch _, err = from.OwnFrame(); err {
+	_, err = from.OwnFrame()
+	switch err {
 	case io.EOF:
 		return frame, nil
 	case nil:

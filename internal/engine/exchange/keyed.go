@@ -163,7 +163,8 @@ func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment,
 		trimmed := keyless.NewSlice(k.low.rowsBefore(keys, rows, s.low), k.high.rowsBefore(keys, rows, s.high))
 		keyless.Release()
 		more := yield(trimmed, nil)
-		if trimmed.Release(); !more {
+		trimmed.Release()
+		if !more {
 			return false
 		}
 	}

@@ -112,10 +112,12 @@ func (c *cursor) load(ctx context.Context) (bool, error) {
 		}
 		// No Release is needed, because the garbage collector frees the frame.
 		frame.Retain()
-		if c.keys, err = keysOf(frame); err != nil {
+		c.keys, err = keysOf(frame)
+		if err != nil {
 			return false, damaged(ctx, c.of, err.Error())
 		}
-		if c.frame = frame; frame.NumRows() > 0 {
+		c.frame = frame
+		if frame.NumRows() > 0 {
 			c.rowBytes, c.source, c.row, c.key = rowBytes(frame), -1, 0, c.keys.at(0)
 			return true, nil
 		}
@@ -205,7 +207,8 @@ func (m *merger) take(c *cursor) {
 // advance moves the first cursor to its next row.
 func (m *merger) advance(ctx context.Context) error {
 	c := m.inputs[0]
-	if c.row++; c.row < int(c.frame.NumRows()) {
+	c.row++
+	if c.row < int(c.frame.NumRows()) {
 		c.key = c.keys.at(c.row)
 	} else if hasRows, err := c.load(ctx); !hasRows {
 		heap.Pop(&m.inputs)

@@ -50,13 +50,15 @@ func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.members == nil {
-		if p.members, err = loadPack(ctx, p.store, p.Output, nil); err != nil {
+		p.members, err = loadPack(ctx, p.store, p.Output, nil)
+		if err != nil {
 			return nil, err
 		}
 		p.unread = len(p.members)
 	}
 	m := p.members[i]
-	if p.unread--; p.unread == 0 {
+	p.unread--
+	if p.unread == 0 {
 		p.members = nil
 	}
 	return m.open(ctx, p.store), nil

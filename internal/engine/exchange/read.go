@@ -92,7 +92,8 @@ type streams struct {
 
 // message returns the next message of the current stream. Only a schema has no body.
 func (s *streams) message() (metadata, body []byte, err error) {
-	if metadata, s.schema = s.schema, nil; metadata == nil {
+	metadata, s.schema = s.schema, nil
+	if metadata == nil {
 		metadata, body, err = readMessage(s.from, s.limit)
 	}
 	if err == nil && body == nil && s.began {

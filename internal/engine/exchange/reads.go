@@ -60,7 +60,8 @@ func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs
 	}
 	reads := make([]processor.Read, len(inputs))
 	for i, in := range inputs {
-		if reads[i] = in.whole(from); in.byKey() {
+		reads[i] = in.whole(from)
+		if in.byKey() {
 			reads[i].Parts, parts = parts[0], parts[1:]
 		}
 	}
@@ -70,7 +71,8 @@ func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs
 // whole returns a read of all of the input's outputs.
 func (in Input) whole(from store.Store) processor.Read {
 	opened := Whole(from, in.Outputs)
-	if opened.Table = in.Read.GetTable(); opened.Table != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, notArrow) {
+	opened.Table = in.Read.GetTable()
+	if opened.Table != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, notArrow) {
 		opened.Parts = []processor.Part{joinedPart(from, in.Outputs)}
 	}
 	if in.Read.GetMode().IsAll() {
@@ -101,7 +103,8 @@ func Slice(from store.Store, outputs []*workpb.Output, first, end int64) process
 					}
 					begin, stop := max(first-at, 0), min(end-at, batch.NumRows())
 					wanted := begin < stop || records == 0 // keep an empty batch, because it carries the schema
-					if at += batch.NumRows(); wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
+					at += batch.NumRows()
+					if wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
 						return
 					}
 				}
@@ -220,7 +223,8 @@ func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, po
 		case slices.ContainsFunc(in.Outputs, func(o *workpb.Output) bool { return !isKeyed(o) }):
 			return processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")
 		}
-		if c.indexes[i], err = loadIndexes(ctx, from, in.Outputs); err != nil {
+		c.indexes[i], err = loadIndexes(ctx, from, in.Outputs)
+		if err != nil {
 			return err
 		}
 		byInput[i] = slices.Concat(c.indexes[i]...)
@@ -273,7 +277,8 @@ func loadPackIndexes(ctx context.Context, from store.Store, o *workpb.Output) ([
 	}
 	indexes := make([]index, len(members))
 	for i, m := range members {
-		if indexes[i], err = readIndex(ctx, from, m.span, m.data); err != nil {
+		indexes[i], err = readIndex(ctx, from, m.span, m.data)
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -35,7 +35,8 @@ func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 			part, to = batch.NewSlice(int64(from), int64(rows)), rows
 		}
 		each, err = rowBytes(part), w.writeAtSeekPoint(part)
-		if part.Release(); err != nil {
+		part.Release()
+		if err != nil {
 			return err
 		}
 	}
@@ -64,7 +65,8 @@ func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
 // partsFrom is like Parts, but may skip some of the records before record number first. It also returns the number
 // of skipped records.
 func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
-	if parts = Parts(from, outputs); len(parts) == 0 {
+	parts = Parts(from, outputs)
+	if len(parts) == 0 {
 		return nil, 0
 	}
 	o := outputs[0]

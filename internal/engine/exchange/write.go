@@ -135,7 +135,8 @@ func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
 		}
 		from, each = to, (each+rowBytes(frame))/2
 		err = w.writeKeyed(frame)
-		if frame.Release(); err != nil {
+		frame.Release()
+		if err != nil {
 			return err
 		}
 	}

@@ -29,7 +29,8 @@ func Take(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, 
 		return nil, err
 	}
 	f := &bookmarkpb.Fingerprint{Bytes: n}
-	if f.Ends, err = c.ends(n); err != nil {
+	f.Ends, err = c.ends(n)
+	if err != nil {
 		return nil, err
 	}
 	f.Start = xxhash.Sum64(c.start[:floorPowerOfTwo(len(c.start))])

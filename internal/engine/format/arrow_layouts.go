@@ -17,7 +17,8 @@ func Sliceable(t arrow.DataType) arrow.DataType {
 	}
 	children := childrenOf(t)
 	for i, child := range children {
-		if children[i].Type = Sliceable(child.Type); children[i].Type != child.Type {
+		children[i].Type = Sliceable(child.Type)
+		if children[i].Type != child.Type {
 			t = withChildren(t, children)
 		}
 	}
@@ -36,7 +37,8 @@ func castToSparse(c *array.DenseUnion, to *arrow.SparseUnionType) (_ arrow.Array
 				rows = append(rows, null)
 			}
 		}
-		if members[k], err = array.Concatenate(rows, memory.DefaultAllocator); err != nil {
+		members[k], err = array.Concatenate(rows, memory.DefaultAllocator)
+		if err != nil {
 			return nil, err
 		}
 	}

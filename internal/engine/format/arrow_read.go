@@ -141,7 +141,8 @@ func (arrowMessages) Release() {}
 func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) {
 	defer recoverMalformed(&err)
 	var size int32
-	if err = binary.Read(from, binary.LittleEndian, &size); size == -1 { // -1 is the continuation marker of Arrow 0.15 and later
+	err = binary.Read(from, binary.LittleEndian, &size)
+	if size == -1 { // -1 is the continuation marker of Arrow 0.15 and later
 		err = unexpectedEOF(binary.Read(from, binary.LittleEndian, &size))
 	}
 	if err != nil {

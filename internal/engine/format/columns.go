@@ -27,7 +27,8 @@ func NamesOf(columns []*workpb.Column) []string {
 func Distinct(schema *arrow.Schema) []string {
 	names := make([]string, schema.NumFields())
 	for i, field := range schema.Fields() {
-		if names[i] = field.Name; field.Name == "" {
+		names[i] = field.Name
+		if field.Name == "" {
 			names[i] = fmt.Sprintf("v%d", i)
 		}
 	}

@@ -132,7 +132,8 @@ func encodeParquet(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder
 }
 
 func encodeArrow(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	if schema = storedSchema(schema, pb.Format_FORMAT_ARROW, o); !o.ArrowFile {
+	schema = storedSchema(schema, pb.Format_FORMAT_ARROW, o)
+	if !o.ArrowFile {
 		return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
 	}
 	e, err := ipc.NewFileWriter(w, ipc.WithSchema(schema))
@@ -291,14 +292,16 @@ func (d csvWriter) quoteFrom(b []byte, start int) []byte {
 func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byte {
 	keys := make([]string, schema.NumFields())
 	for k, name := range Distinct(schema) {
-		if keys[k] = string(AppendJSONString(nil, name)) + ":"; k > 0 {
+		keys[k] = string(AppendJSONString(nil, name)) + ":"
+		if k > 0 {
 			keys[k] = "," + keys[k]
 		}
 	}
 	return func(b []byte, columns []column, i int) []byte {
 		b = append(b, '{')
 		for k := range columns {
-			if b = append(b, keys[k]...); columns[k].null(i) {
+			b = append(b, keys[k]...)
+			if columns[k].null(i) {
 				b = append(b, "null"...)
 			} else {
 				b = columns[k].text(b, i)

@@ -31,7 +31,8 @@ func (e *exporter) WriteRecords(batch arrow.RecordBatch) (err error) {
 	}
 	columns := make([]arrow.Array, batch.NumCols())
 	for k, col := range batch.Columns() {
-		if columns[k], err = Cast(context.Background(), col, e.to.Field(k).Type); err != nil {
+		columns[k], err = Cast(context.Background(), col, e.to.Field(k).Type)
+		if err != nil {
 			return processor.Fatal("the column %q can't be written: %v", batch.ColumnName(k), err)
 		}
 		defer columns[k].Release()

@@ -43,7 +43,8 @@ func item(col arrow.Array, f arrow.Field, s style) appender {
 			return append(b, null...)
 		}
 		start := len(b)
-		if b = inner(b, i); quote && needsQuote(b[start:]) {
+		b = inner(b, i)
+		if quote && needsQuote(b[start:]) {
 			return append(b[:start], quoted(string(b[start:]))...)
 		}
 		return b
@@ -106,7 +107,8 @@ func structs(c *array.Struct, s style, asList bool) appender {
 	t := c.DataType().(*arrow.StructType)
 	fields, labels, brackets := make([]appender, c.NumField()), make([]string, c.NumField()), "{}"
 	for k, f := range t.Fields() {
-		if fields[k] = item(c.Field(k), f, s); k > 0 {
+		fields[k] = item(c.Field(k), f, s)
+		if k > 0 {
 			labels[k] = s.separator()
 		}
 		switch {

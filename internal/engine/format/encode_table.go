@@ -69,7 +69,8 @@ func (t *table) Write(batch arrow.RecordBatch) error {
 func tableCells(columns []column, i int) []string {
 	cells := make([]string, len(columns))
 	for k, c := range columns {
-		if cells[k] = "NULL"; !c.null(i) {
+		cells[k] = "NULL"
+		if !c.null(i) {
 			cells[k] = printable(c.text(nil, i))
 		}
 	}
@@ -122,7 +123,8 @@ func (t *table) draw() (lines []string) {
 	for _, r := range t.first {
 		lines = append(lines, l.row(r, true))
 	}
-	if t.shown += len(t.first) + len(t.last); t.rows > t.shown+t.omitted {
+	t.shown += len(t.first) + len(t.last)
+	if t.rows > t.shown+t.omitted {
 		lines = append(lines, l.line("│ ", " │ ", " │", func(c shownColumn) string { return runewidth.FillRight("·", c.width) }))
 	}
 	for _, r := range t.last {

@@ -146,7 +146,8 @@ func appendCount(b []byte, n int32, unit string) []byte {
 	if n == 0 {
 		return b
 	}
-	if b = append(strconv.AppendInt(b, int64(n), 10), unit...); n != 1 && n != -1 {
+	b = append(strconv.AppendInt(b, int64(n), 10), unit...)
+	if n != 1 && n != -1 {
 		b = append(b, 's')
 	}
 	return append(b, ' ')

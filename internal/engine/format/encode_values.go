@@ -119,7 +119,8 @@ func decimals(c *array.Decimal128) appender {
 		case low < 0:
 			b, low = append(b, '-'), -low
 		}
-		if b = appendPadded(b, low, int(scale)+1); scale == 0 {
+		b = appendPadded(b, low, int(scale)+1)
+		if scale == 0 {
 			return b
 		}
 		return slices.Insert(b, len(b)-int(scale), '.')

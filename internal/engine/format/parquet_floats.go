@@ -49,7 +49,8 @@ func doubleDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 			isValid := noNulls || chunk.IsValid(i)
 			index, ok := known[math.Float64bits(v)]
 			if !ok && isValid {
-				if index = int32(len(known)); (index+1)*8 >= dictionaryBytes {
+				index = int32(len(known))
+				if (index+1)*8 >= dictionaryBytes {
 					return column, false
 				}
 				known[math.Float64bits(v)] = index

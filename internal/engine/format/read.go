@@ -129,7 +129,8 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 		for _, part := range in.Parts {
 			file, left := r.file(part), part.Bytes
 			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }, envelope...) {
-				if c.err = err; err != nil {
+				c.err = err
+				if err != nil {
 					yield(c)
 					return
 				}

@@ -29,7 +29,8 @@ func (c *Counter) Count(text []byte, last bool) int64 {
 	if d.Format != reader.CSV && d.RecordStart == nil {
 		return c.countLines(text, last)
 	}
-	if c.rest = append(c.rest, text...); len(c.rest) < 2*c.tried && !last {
+	c.rest = append(c.rest, text...)
+	if len(c.rest) < 2*c.tried && !last {
 		return 0 // avoid searching a long record again for every piece
 	}
 	size, records := 0, 0

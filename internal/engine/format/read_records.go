@@ -78,7 +78,8 @@ func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input)
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		none, columns := true, in.Columns
 		for rows, err := range PlacedRecords(ctx, a, in) {
-			if none = false; err == nil {
+			none = false
+			if err == nil {
 				a.Read(rows.NumRows(), 0)
 			}
 			if !yield(rows.RecordBatch, err) {

@@ -63,7 +63,8 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 		r.Members = nil
 	}
 	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), NotesUnknown: in.Follows, Fallback: r.Fallback}
-	if o.Zone, err = time.LoadLocation(r.TimeZone); err != nil {
+	o.Zone, err = time.LoadLocation(r.TimeZone)
+	if err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
 	}
 	own := ownColumns(in)
@@ -186,7 +187,8 @@ func DialectOf(in processor.Input) (*reader.Dialect, error) {
 		}
 	case in.RecordStart != "":
 		var err error
-		if d.RecordStart, err = regexp.Compile(in.RecordStart); err != nil {
+		d.RecordStart, err = regexp.Compile(in.RecordStart)
+		if err != nil {
 			return nil, processor.Fatal("source.record_start: %v", err)
 		}
 	}

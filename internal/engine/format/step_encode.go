@@ -133,7 +133,8 @@ func (j *joiner) add(ctx context.Context, part processor.Part) error {
 	for err == nil {
 		var n int
 		before := append(j.text, gap...)
-		if n, err = from.Read(before[len(before):cap(before)]); n > 0 {
+		n, err = from.Read(before[len(before):cap(before)])
+		if n > 0 {
 			j.text, gap = before[:len(before)+n], nil
 			j.unfinished = j.text[len(j.text)-1] != j.newline
 		}
@@ -150,7 +151,8 @@ func (j *joiner) add(ctx context.Context, part processor.Part) error {
 }
 
 func (j *joiner) flush(last bool) (err error) {
-	if j.count(j.counter.Count(j.text, last), int64(len(j.text))); len(j.text) > 0 {
+	j.count(j.counter.Count(j.text, last), int64(len(j.text)))
+	if len(j.text) > 0 {
 		_, err = j.to.Write(j.text)
 	}
 	j.text = j.text[:0]

@@ -220,8 +220,11 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	for row := range col.Len() {
 		if col.IsNull(row) {
 			b.AppendNull()
-		} else if one = withoutFinalZeros(before(one[:0], row)); !appendNumberText(b, string(one)) {
-			return nil, changedValue(col, row)
+		} else {
+			one = withoutFinalZeros(before(one[:0], row))
+			if !appendNumberText(b, string(one)) {
+				return nil, changedValue(col, row)
+			}
 		}
 	}
 	converted := b.NewArray()

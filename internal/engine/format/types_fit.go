@@ -69,7 +69,8 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 		}
 	}
 	disjoint := len(missing) == len(fitted)
-	if f.headerless = disjoint && o.Existing.GetHeaderless() && len(fields) == len(theirs); f.headerless {
+	f.headerless = disjoint && o.Existing.GetHeaderless() && len(fields) == len(theirs)
+	if f.headerless {
 		f.from, fitted = nil, nil
 	}
 	for at, field := range fields {
@@ -135,8 +136,11 @@ func (f *fitting) apply(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error
 	for i, at := range f.from {
 		if field := f.fitted.Field(i); at < 0 {
 			columns[i] = nullsOf(field.Type, int(batch.NumRows()))
-		} else if columns[i], err = convertExactly(batch.Column(at), f.own.Field(at), field); err != nil {
-			return nil, typeMisfit(f.own.Field(at), field, err)
+		} else {
+			columns[i], err = convertExactly(batch.Column(at), f.own.Field(at), field)
+			if err != nil {
+				return nil, typeMisfit(f.own.Field(at), field, err)
+			}
 		}
 		defer columns[i].Release()
 	}
@@ -225,7 +229,8 @@ func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
 		return nil
 	}
 	if e.fitting == nil || !e.fitting.own.Equal(batch.Schema()) {
-		if e.fitting, err = newFitting(e.file, batch.Schema(), e.options); err != nil {
+		e.fitting, err = newFitting(e.file, batch.Schema(), e.options)
+		if err != nil {
 			return err
 		}
 	}
@@ -237,7 +242,8 @@ func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	if e.encoder == nil {
 		o := e.options
 		o.Existing, o.Header, o.categories = nil, o.Header && !e.fitting.headerless, e.fitting.categories
-		if e.encoder, err = NewEncoder(e.file, e.to, fitted.Schema(), o); err != nil {
+		e.encoder, err = NewEncoder(e.file, e.to, fitted.Schema(), o)
+		if err != nil {
 			return err
 		}
 	}

@@ -77,7 +77,8 @@ func CommonForm(a, b *workpb.Form) *workpb.Form {
 		common.Python = a.GetPython()
 	}
 	for name, part := range a.GetParts() {
-		if part = CommonForm(part, b.GetParts()[name]); part != nil {
+		part = CommonForm(part, b.GetParts()[name])
+		if part != nil {
 			common.Parts[name] = part
 		}
 	}

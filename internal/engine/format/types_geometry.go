@@ -49,7 +49,8 @@ func geoMetadata(schema *arrow.Schema) string {
 			continue
 		}
 		crs, _ := crsOf(f).(map[string]any) // GeoParquet allows only PROJJSON, or null
-		if columns[f.Name] = (map[string]any{"encoding": "WKB", "geometry_types": []string{}, "crs": crs}); len(columns) == 1 {
+		columns[f.Name] = map[string]any{"encoding": "WKB", "geometry_types": []string{}, "crs": crs}
+		if len(columns) == 1 {
 			primary = f.Name
 		}
 	}
@@ -64,7 +65,8 @@ func geoMetadata(schema *arrow.Schema) string {
 // appendGeometry appends a geometry as well-known text. Malformed bytes are written as a BLOB.
 func appendGeometry(b, wkb []byte) []byte {
 	g := geometryText{in: wkb, out: b}
-	if g.geometry(true, 0); g.broken || len(g.in) > 0 {
+	g.geometry(true, 0)
+	if g.broken || len(g.in) > 0 {
 		return appendBlob(b, wkb, `\x`)
 	}
 	return g.out
@@ -109,7 +111,8 @@ func (g *geometryText) take(n int) []byte {
 // geometry converts one geometry. If named is false, it omits the type's name, as for the parts of a MULTI
 // geometry.
 func (g *geometryText) geometry(named bool, depth int) {
-	if g.order = binary.LittleEndian; g.take(1)[0] == 0 {
+	g.order = binary.LittleEndian
+	if g.take(1)[0] == 0 {
 		g.order = binary.BigEndian
 	}
 	code := g.order.Uint32(g.take(4))
@@ -124,7 +127,8 @@ func (g *geometryText) geometry(named bool, depth int) {
 	vertex := func() { g.vertex(dimensions[extra]) }
 	switch start := len(g.out); kind {
 	case wkbPoint:
-		if vertex(); len(bytes.Trim(g.out[start:], "nan ")) == 0 {
+		vertex()
+		if len(bytes.Trim(g.out[start:], "nan ")) == 0 {
 			g.out = append(g.out[:start], "EMPTY"...)
 		} else if named {
 			g.out = append(g.out[:start], "("+string(g.out[start:])+")"...)

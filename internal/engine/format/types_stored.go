@@ -145,7 +145,8 @@ type storingEncoder struct {
 func storedSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow.Schema {
 	fields, isParquet := schema.Fields(), file == pb.Format_FORMAT_PARQUET
 	for k, name := range Distinct(schema) {
-		if fields[k] = (storage{isParquet, func(change string) { o.note(name, change) }}).field(fields[k]); isParquet {
+		fields[k] = (storage{isParquet, func(change string) { o.note(name, change) }}).field(fields[k])
+		if isParquet {
 			fields[k].Name = name
 		}
 	}

@@ -137,7 +137,8 @@ func (d *Decoder) value(ctx context.Context, m *kgo.Record) (text []byte, _ *sch
 		return nil, nil, err
 	}
 	text, rest, err := s.AppendRecord(d.scratch[:0], data, d.maxBytes)
-	switch d.scratch = text; {
+	d.scratch = text
+	switch {
 	case err == schema.ErrTooLong:
 		err = faultf("the message is longer than %d bytes as JSON: raise the job's source.max_record_bytes", d.maxBytes)
 	case err != nil:
@@ -282,7 +283,8 @@ func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Tim
 		return nil, nil, faultf("the message doesn't fit its schema %d: %v", id, err)
 	}
 	if r.messages[name] == nil {
-		if r.messages[name], err = r.file.Message(name); err != nil {
+		r.messages[name], err = r.file.Message(name)
+		if err != nil {
 			return nil, nil, d.unusable(id, err)
 		}
 	}
@@ -308,7 +310,8 @@ func (d *Decoder) lookUp(ctx context.Context, id int, used time.Time) (*register
 			return nil, err
 		}
 		d.missing[id] = time.Now()
-		if isNew = time.Since(used).Abs() < replicaLag; isNew {
+		isNew = time.Since(used).Abs() < replicaLag
+		if isNew {
 			if err := sleep(ctx, replicaLag/10); err != nil {
 				return nil, err
 			}

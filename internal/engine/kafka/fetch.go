@@ -88,7 +88,8 @@ func (f *fetcher) findLeader(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if f.id = topics[f.of.Topic].TopicID; ID(f.id) != f.of.TopicId {
+	f.id = topics[f.of.Topic].TopicID
+	if ID(f.id) != f.of.TopicId {
 		return &Gap{Partition: f.of}
 	}
 	for _, p := range topics[f.of.Topic].Partitions {

@@ -45,7 +45,8 @@ func OneLine(text []byte) []byte {
 func AppendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
 	to = append(to, '{')
 	for _, name := range columns {
-		switch to = appendName(to, name); name {
+		to = appendName(to, name)
+		switch name {
 		case format.KafkaKey:
 			to = appendString(to, m.Key)
 		case format.KafkaTime:

@@ -151,7 +151,8 @@ func Since(ctx context.Context, client *kgo.Client, of *pb.Kafka, list []*workpb
 func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	for key := range o {
 		if known, _, id := ParseKey(key); known == p.Topic {
-			if name = true; id == p.TopicId {
+			name = true
+			if id == p.TopicId {
 				return true, true
 			}
 		}

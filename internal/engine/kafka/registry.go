@@ -204,7 +204,8 @@ func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []sche
 			}
 			seen = append(seen, ref)
 			s, err := r.byVersion(ctx, ref.Subject, ref.Version)
-			switch size += len(s.Schema.Schema); {
+			size += len(s.Schema.Schema)
+			switch {
 			case err == errNotRegistered:
 				return processor.Fatal("the schema registry at %s lacks version %d of the subject %.200q, to which a schema refers: register it", r.address, ref.Version, ref.Subject)
 			case err != nil:

@@ -136,7 +136,8 @@ func openObject(ctx context.Context, b bucket.Bucket, key string) (_ Opened, err
 	if err := o.fetch(0, blockBytes); err != nil {
 		return nil, err
 	}
-	if o.Object.Size = int64(len(o.block)); len(o.block) == blockBytes {
+	o.Object.Size = int64(len(o.block))
+	if len(o.block) == blockBytes {
 		o.Object, err = b.Stat(ctx, key)
 	}
 	return o, err

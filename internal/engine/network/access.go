@@ -107,7 +107,8 @@ func (a Access) TLS() (*tls.Config, error) {
 		if err != nil {
 			return nil, processor.Unable("read the CA of %s: %v", a.address, err)
 		}
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(text) {
+		config.RootCAs = x509.NewCertPool()
+		if !config.RootCAs.AppendCertsFromPEM(text) {
 			return nil, processor.Unable("the CA of %s: %s has no certificate in PEM format: convert it with openssl or keytool", a.address, a.ca)
 		}
 	}

@@ -125,7 +125,8 @@ func (t *Table) chooseCursor(ctx context.Context) (candidate, error) {
 		return candidate{}, err
 	}
 	if t.Cursor == "" {
-		if all = slices.DeleteFunc(all, func(c candidate) bool { return !c.Serial }); len(all) != 1 {
+		all = slices.DeleteFunc(all, func(c candidate) bool { return !c.Serial })
+		if len(all) != 1 {
 			return candidate{}, processor.Fatal("--incremental needs a NOT NULL column of %s that only grows: name it in the URL, as in &cursor=updated_at", t.Name())
 		}
 		return all[0], nil

@@ -50,7 +50,8 @@ func (t *Table) Read(ctx context.Context, planned []*workpb.Column, zone string,
 		}()
 		wantsMore := true
 		for batch := range s.batches {
-			if wantsMore = wantsMore && yield(batch, nil); !wantsMore {
+			wantsMore = wantsMore && yield(batch, nil)
+			if !wantsMore {
 				cancel()
 			}
 		}
@@ -94,7 +95,8 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	if _, err := s.conn.Begin(ctx, start); err != nil {
 		return err
 	}
-	if s.columns, err = s.describe(ctx); err != nil {
+	s.columns, err = s.describe(ctx)
+	if err != nil {
 		return err
 	}
 	sameColumn := func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }
@@ -265,7 +267,8 @@ func (r *rows) add(ctx context.Context, values [][]byte) error {
 		}
 		r.bytes += len(value)
 	}
-	if r.count++; r.count < batchRows && r.bytes < batchBytes {
+	r.count++
+	if r.count < batchRows && r.bytes < batchBytes {
 		return nil
 	}
 	return r.flush(ctx)

@@ -41,7 +41,8 @@ func Open(ctx context.Context, rules *network.Rules, in jobspec.PostgresInput) (
 		return nil, err
 	}
 	t := &Table{PostgresInput: in, rules: rules, config: config}
-	if t.conn, err = connect(ctx, rules, config); err != nil {
+	t.conn, err = connect(ctx, rules, config)
+	if err != nil {
 		return nil, err
 	}
 	if err = t.find(ctx); err == nil {

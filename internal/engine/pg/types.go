@@ -116,7 +116,8 @@ func newColumn(name, stored string, t storedType) *column {
 	if (t.Element == numericOID || t.Element == moneyOID) && t.Modifier >= 4 {
 		// Unpack the type modifier. The scale is a signed 11-bit number in the low bits.
 		precision, scale := int(t.Modifier-4)>>16, (int(t.Modifier-4)&0x7ff^0x400)-0x400
-		if precision, scale = max(precision-min(scale, 0), scale), max(scale, 0); precision <= maxDigits {
+		precision, scale = max(precision-min(scale, 0), scale), max(scale, 0)
+		if precision <= maxDigits {
 			c.kind = &kind{typ: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), add: decimalAdder(precision, scale), cast: "numeric"}
 		}
 	}

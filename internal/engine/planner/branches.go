@@ -117,7 +117,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 		err = b.addFunction(ctx, s)
 	}
 	b.watchLaterTables(n.stage)
-	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges() {
+	n.bytes = b.sizeOf(in)
+	if b.isOneBatch() && n.merges() {
 		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
 	} else if n.stage.GetPythonOptions().GetSplits() {
 		n.bytes = max(n.bytes, splitsBytes)
@@ -172,7 +173,8 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 		if err := b.openSQL(ctx); err != nil {
 			return err
 		}
-		if b.scanTable(in.table); b.flow.isText() {
+		b.scanTable(in.table)
+		if b.flow.isText() {
 			text = b.flow.format
 		}
 	default:
@@ -203,7 +205,8 @@ func (b *builder) copyAll(carry bool) (err error) {
 	step := &workpb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
 	seen := step.Result
 	if carry {
-		if step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns); err != nil {
+		step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns)
+		if err != nil {
 			return processor.Fatal("stage %s: its input can't be kept: %v", b.name, err)
 		}
 	}
@@ -213,7 +216,8 @@ func (b *builder) copyAll(carry bool) (err error) {
 
 // keep ends the current branch, and stores its output as a table, so that later stages can read node n.
 func (b *builder) keep(ctx context.Context, n *node) error {
-	if b.name = n.name; b.flow.isText() {
+	b.name = n.name
+	if b.flow.isText() {
 		n.text = b.flow.format
 	}
 	if err := b.queryable(ctx); err != nil {

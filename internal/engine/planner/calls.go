@@ -243,7 +243,8 @@ func (b *builder) measureCalls(ctx context.Context) error {
 		cut, calls := stage.GetCut(), stage.GetCalls()
 		bySpeed := cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
 		if scansInput(stage) && calls != nil && (bySpeed || b.numbered) {
-			if all = append(all, calls); calls.GetPositions() > 1 {
+			all = append(all, calls)
+			if calls.GetPositions() > 1 {
 				exact = countedBytesForSize
 			}
 		}

@@ -47,7 +47,8 @@ func (b *builder) continueState(ctx context.Context, d *derive.Derivation, c *de
 	if err != nil {
 		return nil, err
 	}
-	if b.carried = append(b.carried, now); b.carriedSoFar() == "" {
+	b.carried = append(b.carried, now)
+	if b.carriedSoFar() == "" {
 		return c.State, nil
 	}
 	all := b.increment.carried.GetQueries()
@@ -149,7 +150,8 @@ func (b *builder) draftCarried() error {
 		return nil
 	}
 	d, carries := b.bookmark, carriesNothing
-	if d.ReplacesResult = b.last.covers == allInput; d.ReplacesResult {
+	d.ReplacesResult = b.last.covers == allInput
+	if d.ReplacesResult {
 		carries = carriesTotals
 	} else if len(b.carried) > 0 {
 		carries = carriesKeys

@@ -38,7 +38,8 @@ func (p *planner) withoutCompanions(src *pb.Source, files []*workpb.Fragment) []
 		if formats.IsMedia(location.Ext(name)) {
 			called = pb.Format_FORMAT_FILES
 		}
-		if shared = cmp.Or(shared, called); called != shared || !formats.Of(called).HasColumns() {
+		shared = cmp.Or(shared, called)
+		if called != shared || !formats.Of(called).HasColumns() {
 			return files
 		}
 		rest = append(rest, f)

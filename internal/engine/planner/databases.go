@@ -44,7 +44,8 @@ func (p *planner) readDatabase(ctx context.Context) (err error) {
 	if err := p.checkDatabaseOptions(); err != nil {
 		return err
 	}
-	if p.database, err = source.OpenDatabase(ctx, p.spec.GetSource(), p.source); err != nil {
+	p.database, err = source.OpenDatabase(ctx, p.spec.GetSource(), p.source)
+	if err != nil {
 		return err
 	}
 	defer p.database.Close()

@@ -131,7 +131,8 @@ func (p *planner) define(what string, spellings ...string) error {
 	d := p.bookmark
 	earlier := strings.Fields(d.Head.GetDefinition()[what])
 	changed := len(earlier) > 0 && !slices.ContainsFunc(spellings, func(s string) bool { return slices.Contains(earlier, s) })
-	if p.changedQuery = p.changedQuery || changed; d.Repeats() { // retrying an old job must not restore its old definition
+	p.changedQuery = p.changedQuery || changed
+	if d.Repeats() { // retrying an old job must not restore its old definition
 		return nil
 	}
 	if changed && !p.isUpdate() && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {

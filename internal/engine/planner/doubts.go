@@ -81,7 +81,8 @@ func (p *planner) noteColumns() {
 			continue
 		}
 		if found.Ambiguity.Has != "" && c.GetGuessed() && c.GetType() == found.Type {
-			if doubts++; doubts <= mostTypeNotes {
+			doubts++
+			if doubts <= mostTypeNotes {
 				guess := note.GuessedType
 				if c.GetType() == "VARCHAR" && found.Ambiguity.Other == "DOUBLE" {
 					guess = note.GuessedText

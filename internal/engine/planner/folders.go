@@ -40,7 +40,8 @@ func folderKeys(src *pb.Source, fragments []*workpb.Fragment) (common []string) 
 			keys = append(keys, key)
 		}
 		slices.Sort(keys)
-		if keys = slices.Compact(keys); len(keys) == 0 || i > 0 && !slices.Equal(keys, common) {
+		keys = slices.Compact(keys)
+		if len(keys) == 0 || i > 0 && !slices.Equal(keys, common) {
 			return nil
 		}
 		common = keys
@@ -162,7 +163,8 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 		}
 		p.heldBack = nil
 	}
-	if p.plan.Fragments, _ = p.filterFiles(ctx, p.plan.GetFragments(), p.folders, d.FileCondition, now); len(p.plan.Fragments) == 0 {
+	p.plan.Fragments, _ = p.filterFiles(ctx, p.plan.GetFragments(), p.folders, d.FileCondition, now)
+	if len(p.plan.Fragments) == 0 {
 		p.plan.Fragments = all[:min(len(all), 1)]
 	}
 	if left := len(all) - len(p.plan.Fragments); left > 0 {

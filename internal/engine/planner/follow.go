@@ -414,7 +414,8 @@ func (b *builder) checkFilter(ctx context.Context, d *derive.Derivation, query s
 	if !b.replacesRows() {
 		return
 	}
-	if b.last.lasting = derive.Lasting(ctx, b.queries, query, columns, given); b.last.lasting == nil && d.Traits.Filters {
+	b.last.lasting = derive.Lasting(ctx, b.queries, query, columns, given)
+	if b.last.lasting == nil && d.Traits.Filters {
 		b.addNote(note.StaleRows.New("stage", b.name))
 	}
 }

@@ -76,7 +76,8 @@ func newGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string)
 		g.names = append(g.names, sqlname.Fold(s.GetName()))
 	}
 	var err error
-	if g.stages, err = g.addAll(spec.GetStages(), g.source, ""); err != nil {
+	g.stages, err = g.addAll(spec.GetStages(), g.source, "")
+	if err != nil {
 		return nil, err
 	}
 	if g.source.readers == 0 {
@@ -108,11 +109,13 @@ func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err erro
 	if s.GetRepeat() == nil {
 		return n, nil
 	}
-	if n.round, err = g.addAll(s.GetRepeat().GetStages(), n, name+"."); err != nil {
+	n.round, err = g.addAll(s.GetRepeat().GetStages(), n, name+".")
+	if err != nil {
 		return nil, err
 	}
 	if query := s.GetRepeat().GetUntil(); query != "" {
-		if n.until, err = g.add(&pb.Stage{Processor: &pb.Stage_Sql{Sql: query}}, name+".until", lastOf(n.round)); err != nil {
+		n.until, err = g.add(&pb.Stage{Processor: &pb.Stage_Sql{Sql: query}}, name+".until", lastOf(n.round))
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -135,7 +138,8 @@ func (g *graph) connect(n, previous *node) error {
 		input = known
 	}
 	n.inputs, n.byName = []*node{input}, !readsInput && !g.stream && len(named) > 0
-	switch n.reads = slices.Clone(named); {
+	n.reads = slices.Clone(named)
+	switch {
 	case !n.byName:
 		n.reads = append(n.reads, input)
 		input.readers++

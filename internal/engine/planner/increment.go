@@ -304,7 +304,8 @@ func (p *planner) leaveOutOwnFiles(l *growingListing, o source.Options) error {
 }
 
 func (l *growingListing) leaveOut(folder, what string, o source.Options) (err error) {
-	if folder = location.Clean(folder); !location.IsAbs(folder) {
+	folder = location.Clean(folder)
+	if !location.IsAbs(folder) {
 		if folder, err = filepath.Abs(folder); err != nil {
 			return err
 		}
@@ -346,7 +347,8 @@ func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListi
 	}
 	for _, f := range files {
 		if archive := archives[f.GetPath()]; archive != nil && l.MayBeOriginal(ctx, f, archive) {
-			if waits[archive] = true; len(waits) == 1 {
+			waits[archive] = true
+			if len(waits) == 1 {
 				p.addNote(note.WaitingInput.New("what", archive.GetName()))
 			}
 		}

@@ -90,7 +90,8 @@ func (p *planner) inheritType(c, earlier *workpb.Column) {
 		if c.GetTimeFormat() == earlier.GetTimeFormat() {
 			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
 		}
-		if c.Type = reader.Unite(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
+		c.Type = reader.Unite(earlier.GetType(), c.GetType())
+		if c.GetType() == "VARCHAR" {
 			c.TimeFormat, c.OrderGuessed = nil, false
 		}
 	}
@@ -188,7 +189,8 @@ func (p *planner) reportColumns() error {
 			isNull := p.isUntyped(c) || earlier != nil && format.Find(p.sniffed.Columns, c.GetName()) == nil
 			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
 		}
-		if guessed = append(guessed, c); earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
+		guessed = append(guessed, c)
+		if earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
 			p.source.Note(note.TypeChanged.New("column", c.GetName(), "type", protocol.Clip(c.GetType(), 200), "old", protocol.Clip(earlier.GetType(), 200)))
 		}
 	}
@@ -197,7 +199,8 @@ func (p *planner) reportColumns() error {
 	if len(p.detected) == 0 {
 		next.Csv = p.increment.earlier.GetCsv()
 	}
-	if p.bookmark.Keep(columnsPart, p.increment.earlier); !proto.Equal(next, p.increment.earlier) {
+	p.bookmark.Keep(columnsPart, p.increment.earlier)
+	if !proto.Equal(next, p.increment.earlier) {
 		p.bookmark.Replace(columnsPart, next)
 	}
 	return nil

@@ -42,7 +42,8 @@ func (p *planner) nextCursor(ctx context.Context) (*workpb.Cursor, error) {
 		return nil, err
 	}
 	reached := proto.CloneOf(next)
-	if reached.After, reached.Writers = "", nil; !proto.Equal(reached, done) && (hasNew || done.GetIdentity() != "") {
+	reached.After, reached.Writers = "", nil
+	if !proto.Equal(reached, done) && (hasNew || done.GetIdentity() != "") {
 		p.bookmark.Replace(cursorPart, reached)
 	}
 	if !hasNew {

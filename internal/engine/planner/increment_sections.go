@@ -28,7 +28,8 @@ func (s *selector) cutSections(ctx context.Context) error {
 		if formats.Of(source.FormatCalled(c.Path)).Binary() {
 			continue
 		}
-		if c.fragment.Section = (&workpb.Section{}); c.Kind == fileid.Grown || !isFinished(c.fragment) {
+		c.fragment.Section = &workpb.Section{}
+		if c.Kind == fileid.Grown || !isFinished(c.fragment) {
 			cut, text.plan.Fragments = append(cut, c), append(text.plan.Fragments, source.MayGrow(c.fragment))
 		}
 	}
@@ -68,7 +69,8 @@ func (p *planner) findDialect(ctx context.Context) (bool, error) {
 			samples = append(samples, reader.Sample{Text: lines})
 		}
 	}
-	if p.plan.Csv = p.csvOf(given.Dialect); len(samples) > 0 {
+	p.plan.Csv = p.csvOf(given.Dialect)
+	if len(samples) > 0 {
 		p.plan.Csv = p.csvOf(reader.DetectCSV(samples, given).Dialect)
 	}
 	return true, err
@@ -85,7 +87,8 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	}
 	unread, err := r.Unread(ctx, sniffed, done, c.Unpacked || isFinished(sniffed))
 	if errors.Is(err, source.ErrRecordGrown) {
-		if c.Kind, c.Unpacked = fileid.Changed, false; c.action == leaves {
+		c.Kind, c.Unpacked = fileid.Changed, false
+		if c.action == leaves {
 			return nil
 		}
 		return c.cutSection(ctx, r, sniffed)

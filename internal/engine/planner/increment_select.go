@@ -75,7 +75,8 @@ func (p *planner) selectFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if s.editions, err = s.compareEditions(ctx, compared); err != nil {
+	s.editions, err = s.compareEditions(ctx, compared)
+	if err != nil {
 		return err
 	}
 	for _, c := range s.files {
@@ -103,7 +104,8 @@ func (p *planner) selectFiles(ctx context.Context) error {
 func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error) {
 	n := s.increment
 	if n.listing == nil {
-		if n.listing, err = s.listGrowing(ctx, s.spec.GetSource(), s.source); err != nil {
+		n.listing, err = s.listGrowing(ctx, s.spec.GetSource(), s.source)
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -153,7 +153,8 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.plan.Fragments, err = p.finishedRecords(ctx, p.withoutUnfinishedArchives(ctx, listing)); err != nil {
+	p.plan.Fragments, err = p.finishedRecords(ctx, p.withoutUnfinishedArchives(ctx, listing))
+	if err != nil {
 		return nil, err
 	}
 	if len(p.plan.Fragments) == 0 {
@@ -240,7 +241,8 @@ func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) err
 		}
 		defer content.Close()
 		files[i] = &bookmarkpb.KnownFile{Version: listing.Files[i].Version}
-		if files[i].Read, err = fileid.Take(content, listing.Files[i].Size, true); err == io.EOF {
+		files[i].Read, err = fileid.Take(content, listing.Files[i].Size, true)
+		if err == io.EOF {
 			return source.Changed(fragments[i])
 		}
 		return err

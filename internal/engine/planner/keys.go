@@ -69,7 +69,8 @@ func (b *builder) giveKey(writers []uint32) {
 	for _, w := range writers {
 		for _, n := range b.copiesOf(w) {
 			own := b.copies[b.stages[n-1]]
-			if byKey[own] = append(byKey[own], n); len(byKey[own]) > len(byKey[key]) {
+			byKey[own] = append(byKey[own], n)
+			if len(byKey[own]) > len(byKey[key]) {
 				key = own
 			}
 		}

@@ -159,7 +159,8 @@ func describeSnapshot(name string, s *lake.Snapshot) string {
 
 // keepLakeFiles sets the plan's fragments. A plan needs at least one fragment, even for a table without rows.
 func (p *planner) keepLakeFiles(fragments []*workpb.Fragment) {
-	if p.plan.Fragments = fragments; len(fragments) == 0 {
+	p.plan.Fragments = fragments
+	if len(fragments) == 0 {
 		p.plan.Fragments = source.NoLakeFile()
 	}
 }

@@ -29,7 +29,8 @@ const ownFilesAdvice = "tables are listed before the job starts, so let a progra
 func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
 	all := jobspec.Stages(b.spec)
 	for _, later := range all[slices.Index(all, s)+1:] {
-		if tables = append(tables, catalog.Named(b.tables, later.GetReads())...); later.GetSql() != "" {
+		tables = append(tables, catalog.Named(b.tables, later.GetReads())...)
+		if later.GetSql() != "" {
 			tables = append(tables, b.tablesIn(later.GetSql())...)
 		} else {
 			tables = append(tables, b.named...)

@@ -55,7 +55,8 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
-	if b.uniteInBatches(); b.flow.varies {
+	b.uniteInBatches()
+	if b.flow.varies {
 		b.uniteAll()
 	}
 	keys := make([]string, len(names))

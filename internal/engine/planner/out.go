@@ -162,7 +162,8 @@ func (b *builder) addFileRuns(ctx context.Context, s *pb.Stage) error {
 // cutByItem cuts the current stage so that each batch is exactly one run of the program that was just added.
 func (b *builder) cutByItem(hasPositions bool) error {
 	stage := b.current
-	switch stage.ByItem = true; {
+	stage.ByItem = true
+	switch {
 	case !hasPositions, b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE:
 		return processor.Fatal("stage %s needs a batch for each of its runs: leave out its exchange and the job's batch size", b.name)
 	case scansInput(stage) && b.plan.GetFormat() == pb.Format_FORMAT_FILES:

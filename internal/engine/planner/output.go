@@ -260,7 +260,8 @@ func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) 
 		return ext, b.chooseCodec(step)
 	}
 	if files.GetExtension() != "" {
-		if own = cmp.Or(named, pb.Compression_COMPRESSION_NONE); cmp.Or(files.GetCompression(), own) != own {
+		own = cmp.Or(named, pb.Compression_COMPRESSION_NONE)
+		if cmp.Or(files.GetCompression(), own) != own {
 			return "", processor.Fatal("the name *%s and the job's compression, %s, differ: keep one", ext, jobspec.ShortName(files.GetCompression()))
 		}
 	}
@@ -287,7 +288,8 @@ func (b *builder) chooseCodec(step *workpb.EncodeStep) error {
 		return processor.Fatal("sink.files.compression and sink.parquet.compression differ: keep one")
 	}
 	if b.held != nil {
-		if own = cmp.Or(own, b.held.Codec); cmp.Or(b.held.Codec, own) != own {
+		own = cmp.Or(own, b.held.Codec)
+		if cmp.Or(b.held.Codec, own) != own {
 			return otherCompression(jobspec.ShortName(b.held.Codec), jobspec.ShortName(own))
 		}
 	}

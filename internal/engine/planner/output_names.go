@@ -132,7 +132,8 @@ func (b *builder) makeDry(s *pb.Stage, step *workpb.CommandStep) {
 	if len(real.GetStages()) > len(b.spec.GetStages()) {
 		b.addNote(note.DryRunEnds.New("stage", b.name))
 	}
-	if step.Prints, step.NamesOutput = true, b.namesOutputs(s) || jobspec.HasFilePerInput(real); !step.NamesOutput {
+	step.Prints, step.NamesOutput = true, b.namesOutputs(s) || jobspec.HasFilePerInput(real)
+	if !step.NamesOutput {
 		return
 	}
 	b.plan.DryOutput = real.GetSink().GetFiles()

@@ -48,7 +48,8 @@ func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) 
 	if isRunning := p.measured != nil || p.grown != nil; !isRunning {
 		found, theirs, err = to.Describe(ctx)
 	}
-	if p.plan.OutputTable = found; err != nil || found.GetId() == "" {
+	p.plan.OutputTable = found
+	if err != nil || found.GetId() == "" {
 		return p.asOutage(err)
 	}
 	files, how := p.spec.GetSink().GetFiles(), "not partitioned"

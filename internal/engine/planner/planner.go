@@ -370,7 +370,8 @@ func (p *planner) make(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if p.graph, err = newGraph(p.spec, p.tables, func(query string) ([]string, error) { return p.catalog.Reads(ctx, query) }); err != nil {
+	p.graph, err = newGraph(p.spec, p.tables, func(query string) ([]string, error) { return p.catalog.Reads(ctx, query) })
+	if err != nil {
 		return err
 	}
 	if p.spec.GetFollow() != nil {
@@ -465,7 +466,8 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	}
 	// Skip this for an incremental job. There, newFiles has already called detectMedia with all files, not just
 	// the new ones.
-	if p.plan.Fragments = fragments; p.increment == nil {
+	p.plan.Fragments = fragments
+	if p.increment == nil {
 		p.detectMedia(fragments)
 	}
 	if err := cmp.Or(p.nameFiles(ctx), p.placeOutputs(fragments)); err != nil {
@@ -486,7 +488,8 @@ func (p *planner) sniffOptions() source.Options {
 
 // sniff finds the format of the plan's fragments, and the dialect and columns of CSV.
 func (p *planner) sniff(ctx context.Context) (err error) {
-	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), p.plan.GetFragments(), p.sniffOptions()); err != nil {
+	p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), p.plan.GetFragments(), p.sniffOptions())
+	if err != nil {
 		return err
 	}
 	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents

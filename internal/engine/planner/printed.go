@@ -88,7 +88,8 @@ func (b *builder) printedTable(ctx context.Context, allText bool) error {
 		return nil
 	}
 	b.unite()
-	if b.flow = records(p.columns); readsExactly(pb.Format_FORMAT_JSON, p.columns) {
+	b.flow = records(p.columns)
+	if readsExactly(pb.Format_FORMAT_JSON, p.columns) {
 		return nil
 	}
 	return b.selectAll(ctx, p.columns)

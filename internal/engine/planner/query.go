@@ -104,7 +104,8 @@ func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.D
 		return d
 	}
 	formed, shown := *d, false
-	if formed.ResultColumns, shown = b.queries.WithForms(ctx, step); !shown {
+	formed.ResultColumns, shown = b.queries.WithForms(ctx, step)
+	if !shown {
 		b.addNote(note.LostForms.New())
 	}
 	return &formed
@@ -148,7 +149,8 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
 	}
 	whole := d.Whole
-	if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
+	reason = b.whyOneQuery(ctx, d, tables)
+	if reason == "" {
 		b.repeat(bytesOf(tables[1:]))
 		return b.addSplit(d)
 	} else if tables[0].Bytes > trialBytes {
@@ -210,7 +212,8 @@ func (b *builder) findReads(ctx context.Context, query string) (err error) {
 	}
 	in := b.sourceTable(b.flow.columns)
 	if b.checksMembers() {
-		if b.flow.members, err = derive.Members(ctx, b.queries, query, in); err != nil {
+		b.flow.members, err = derive.Members(ctx, b.queries, query, in)
+		if err != nil {
 			return err
 		}
 	}
@@ -392,7 +395,8 @@ func (b *builder) answer(query string, columns []*workpb.Column, d *derive.Deriv
 	step := &workpb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
 	seen := step.Result
 	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
-		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {
+		step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns)
+		if err != nil {
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
 		}
 	}

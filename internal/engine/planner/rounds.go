@@ -30,7 +30,8 @@ func (r RoundEnd) Run(ctx context.Context, a *processor.Attempt, in processor.In
 		return processor.Fatal("stage %s: `until` is not true after %s: raise max_rounds, or leave out `until` to accept the state after the last round",
 			a.Stage, plural(int64(step.GetRound()), "round"))
 	}
-	if a.Count("rounds of "+a.Stage, 1); done {
+	a.Count("rounds of "+a.Stage, 1)
+	if done {
 		a.Last()
 	}
 	return nil
@@ -47,7 +48,8 @@ func isTrue(ctx context.Context, stage string, in processor.Input) (answer bool,
 			if err != nil {
 				return false, err
 			}
-			if rows += batch.NumRows(); rows > 1 {
+			rows += batch.NumRows()
+			if rows > 1 {
 				return false, processor.Fatal("stage %s: `until` returns several rows: make it one with an aggregate, such as bool_and or max", stage)
 			}
 			if values, ok := batch.Column(0).(*array.Boolean); ok && values.Len() == 1 {

@@ -98,7 +98,8 @@ func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) 
 	members, isNamed := source.MembersIn(src, files)
 	// Select named members here only for an incremental job, whose listing has whole archives (see
 	// listArchivesWhole).
-	if isNamed = isNamed && p.increment != nil; !isNamed {
+	isNamed = isNamed && p.increment != nil
+	if !isNamed {
 		members = ""
 	}
 	wantsWholeArchives := takesArchives && !isNamed

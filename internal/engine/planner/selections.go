@@ -62,7 +62,8 @@ func (b *builder) eachQueryOver(matches func(files *workpb.Plan) bool, visit fun
 			if i == 0 && step.GetSql() != nil {
 				tables = append(tables, &workpb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
 			}
-			if tables = slices.DeleteFunc(tables, func(t *workpb.Table) bool { return !matches(t.GetFiles()) }); len(tables) > 0 {
+			tables = slices.DeleteFunc(tables, func(t *workpb.Table) bool { return !matches(t.GetFiles()) })
+			if len(tables) > 0 {
 				visit(step.GetSql(), tables)
 			}
 		}

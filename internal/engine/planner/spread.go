@@ -180,7 +180,8 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 		if err := s.readTables(ctx, stage); err != nil {
 			return err
 		}
-		if s.numbers[stage] = uint32(len(b.stages)); i < len(stages)-1 {
+		s.numbers[stage] = uint32(len(b.stages))
+		if i < len(stages)-1 {
 			s.addPart(stage)
 		}
 	}
@@ -258,7 +259,8 @@ func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 				return err
 			}
 		}
-		if read.Table = r.Name; r.Mode != workpb.ReadMode_READ_MODE_ALL {
+		read.Table = r.Name
+		if r.Mode != workpb.ReadMode_READ_MODE_ALL {
 			s.current.Reads = append(s.current.Reads, read)
 		}
 	}
@@ -279,7 +281,8 @@ func (b *builder) repeat(bytes int64) {
 // addPart adds the query for one intermediate stage of a query with exchanges, and ends that stage.
 func (s *spreading) addPart(part *derive.Stage) {
 	stage := s.addSQL(&workpb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
-	if explain(stage, part.Reason); part.Keyed {
+	explain(stage, part.Reason)
+	if part.Keyed {
 		stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	}
 	if part.Copies {

@@ -31,7 +31,8 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if p.catalog, err = catalog.Read(ctx, p.queries, p.spec); err != nil {
+	p.catalog, err = catalog.Read(ctx, p.queries, p.spec)
+	if err != nil {
 		return err
 	}
 	p.spec, p.plan.Notes = p.catalog.Spec, note.Add(p.plan.Notes, p.catalog.Notes...)
@@ -145,7 +146,8 @@ func (p *planner) chooseSource(ctx context.Context) error {
 		return cmp.Compare(total(a.GetFiles().GetFragments()), total(b.GetFiles().GetFragments()))
 	})
 	first := p.spec.GetStages()[0]
-	if first.Reads = ""; first.GetSql() != "" {
+	first.Reads = ""
+	if first.GetSql() != "" {
 		query, err := p.catalog.AsInput(ctx, first.GetSql(), t.GetName())
 		if err != nil {
 			return err
@@ -191,7 +193,8 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 			Note: func(n *pb.Note) { p.addNote(note.OfTable(n, t.GetName())) },
 		},
 	}
-	if p.described[t] = files; p.mayHoldBack(t) {
+	p.described[t] = files
+	if p.mayHoldBack(t) {
 		files.tableQuery, files.now = p.onlyReaderOf(t), p.clock()
 	}
 	defer files.source.Uploads.Close()

@@ -105,7 +105,8 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if err := cmp.Or(files.checkQuotes(), files.checkNoHeader(), files.unite(ctx)); err != nil {
 		return err
 	}
-	if p.adopt(files.table.Columns()); len(p.plan.Columns) == 0 {
+	p.adopt(files.table.Columns())
+	if len(p.plan.Columns) == 0 {
 		p.emptyTable()
 	}
 	p.textFault = cmp.Or(p.textFault, files.checkEarlierHeader())
@@ -247,8 +248,11 @@ func (f *csvFiles) unite(ctx context.Context) error {
 			s, sampled = sampled[0], sampled[1:]
 		} else if fragment.GetAssumed() {
 			continue
-		} else if fragment.Header = byLine[line]; fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
-			continue
+		} else {
+			fragment.Header = byLine[line]
+			if fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
+				continue
+			}
 		}
 		inSample := s.Text != nil
 		names, err := f.names(ctx, &s)
@@ -271,7 +275,8 @@ func (f *csvFiles) unite(ctx context.Context) error {
 		if isNew || inSample {
 			f.table.Add(s.Sample, names)
 		}
-		if fragment.Header = numbers[key]; line != "" {
+		fragment.Header = numbers[key]
+		if line != "" {
 			byLine[line] = fragment.Header
 		}
 	}
@@ -306,7 +311,8 @@ func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err
 		if size/4 > f.table.MaxRecord+sampleBytes {
 			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", f.nameOf(s.fragment))
 		}
-		if s.Sample, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source); err != nil {
+		s.Sample, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source)
+		if err != nil {
 			return nil, err
 		}
 		names, ok = f.table.Names(s.Sample)

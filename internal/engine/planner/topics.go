@@ -50,7 +50,8 @@ func (p *planner) readTopics(ctx context.Context) error {
 	if selects {
 		err = p.bookmark.Read(ctx, offsetsPart, done)
 	}
-	if p.plan.Partitions = p.before.GetPartitions(); isFirstPlan && err == nil {
+	p.plan.Partitions = p.before.GetPartitions()
+	if isFirstPlan && err == nil {
 		next, err = p.chooseOffsets(ctx, client, done)
 	}
 	if err != nil {
@@ -63,7 +64,8 @@ func (p *planner) readTopics(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if p.plan.Format = p.formatOfMessages(sample.text, next.Format); sample.hasNew {
+	p.plan.Format = p.formatOfMessages(sample.text, next.Format)
+	if sample.hasNew {
 		next.Format = p.plan.Format
 	}
 	if selects && !proto.Equal(done, next) {
@@ -114,7 +116,8 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 		} else if gap != nil {
 			p.addNote(gap.Skipped())
 		}
-		if part.From, next.Next[kafka.Key(part)] = from, part.To; from < part.To {
+		part.From, next.Next[kafka.Key(part)] = from, part.To
+		if from < part.To {
 			p.plan.Partitions = append(p.plan.Partitions, part)
 		}
 	}
@@ -170,7 +173,8 @@ func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client, parts []
 			}
 		}
 	}
-	if s.hasNew = len(s.text) > 0; s.hasNew {
+	s.hasNew = len(s.text) > 0
+	if s.hasNew {
 		return s, nil
 	}
 	earlier, part := &topicSample{}, parts[0]

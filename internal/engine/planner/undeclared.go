@@ -28,7 +28,8 @@ func (b *builder) chainAt(at int, previous *node) iter.Seq[*node] {
 		for i := at; at >= 0 && i < len(b.graph.stages); i++ {
 			n := b.graph.stages[i]
 			follows := previous.readers == 1 && slices.Equal(n.reads, []*node{previous}) && !n.byName
-			if previous = n; !follows || !jobspec.Forwards(n.stage.GetExchange()) || !yield(n) {
+			previous = n
+			if !follows || !jobspec.Forwards(n.stage.GetExchange()) || !yield(n) {
 				return
 			}
 		}
@@ -69,7 +70,8 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 		}
 		// A query must wait if it reads struct members or ambiguous names, because a single record batch may lack
 		// them.
-		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsAmbiguous {
+		leads = usage.TakesFirst
+		if leads || usage.ReadsMembers || usage.ReadsAmbiguous {
 			break
 		}
 		steps[n] = &workpb.SqlStep{RowByRow: true, Names: usage.Names}

@@ -50,7 +50,8 @@ func (b *builder) checkDeletes() error {
 	if to == nil || b.joinedIn == "" {
 		return nil
 	}
-	if to = jobspec.ResolvePostgres(to); to.GetDelete() == "" {
+	to = jobspec.ResolvePostgres(to)
+	if to.GetDelete() == "" {
 		if len(to.GetKey()) > 0 && b.spec.GetFollow() != nil && b.groups == nil {
 			b.addNote(note.JoinReorders.New("stage", b.joinedIn))
 		}

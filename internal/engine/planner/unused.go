@@ -23,7 +23,8 @@ func (b *builder) unusedBy(ctx context.Context, chain iter.Seq[*node]) *workpb.B
 		if usage == nil {
 			break
 		}
-		if read = append(read, usage.Names...); !usage.Passes {
+		read = append(read, usage.Names...)
+		if !usage.Passes {
 			return &workpb.BlankStep{Names: read, Others: true}
 		}
 		step.Names = append(step.Names, slices.DeleteFunc(usage.Dropped, func(name string) bool { return slices.Contains(read, name) })...)
@@ -43,7 +44,8 @@ func (b *builder) usageOf(ctx context.Context, n *node) *derive.Usage {
 	}
 	usage := &derive.Usage{Passes: jobspec.KeepsRecords(o)}
 	for _, name := range slices.Concat(o.GetInputs(), o.GetGroupBy()) {
-		if usage.Names = append(usage.Names, sqlname.Fold(name)); name == python.ContentAlias {
+		usage.Names = append(usage.Names, sqlname.Fold(name))
+		if name == python.ContentAlias {
 			usage.Names = append(usage.Names, source.Content)
 		}
 	}

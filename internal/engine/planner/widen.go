@@ -33,7 +33,8 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	// later means that queries will get values that were not in the sample.
 	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil)
 	if later && !p.graph.branches && (protocol.Restartable(p.spec) || slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty)) {
-		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, p.sourceTable(p.columns)); err != nil {
+		p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, p.sourceTable(p.columns))
+		if err != nil {
 			return err
 		}
 		p.plan.PassedOn = slices.DeleteFunc(p.plan.PassedOn, func(name string) bool { return format.Find(guessed, name) == nil })
@@ -75,7 +76,8 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
 		}
-		if c.Type = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType()); !slices.Contains(changed, c) {
+		c.Type = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType())
+		if !slices.Contains(changed, c) {
 			changed = append(changed, c)
 		}
 	}
@@ -107,7 +109,8 @@ func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 			Columns: columns, TimeZone: p.spec.GetTimeZone(), Threads: p.deps.Threads,
 			Skip: func(bad *processor.BadRecord) error { found.Add(bad); return nil },
 			Count: func(_, bytes int64) {
-				if read += bytes; read >= rescanBytes {
+				read += bytes
+				if read >= rescanBytes {
 					stop()
 				}
 			},
@@ -117,7 +120,8 @@ func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 			// the job's batches will report that.
 		}
 		stop()
-		if columns = p.widen(found.List); len(columns) > 0 {
+		columns = p.widen(found.List)
+		if len(columns) > 0 {
 			p.source.Note(protocol.RestartNote(found.List))
 		}
 	}

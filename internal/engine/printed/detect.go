@@ -109,11 +109,13 @@ func (l *layout) firstRecords(s reader.Sample) (records [][]string, isEven bool)
 			break
 		}
 		record := sample[:size]
-		if sample = sample[size:]; len(reader.TrimLineEnd(record)) == 0 {
+		sample = sample[size:]
+		if len(reader.TrimLineEnd(record)) == 0 {
 			continue
 		}
 		fields, err := l.Fields(record)
-		if records = append(records, fields); err != nil || len(fields) != len(records[0]) {
+		records = append(records, fields)
+		if err != nil || len(fields) != len(records[0]) {
 			return records, false
 		}
 	}
@@ -161,7 +163,8 @@ func (h *headers) add(l layout) {
 	if l.proven && !h.proven[l.header] && h.provenBytes < maxHeaderBytes {
 		h.proven[l.header], h.provenBytes = true, h.provenBytes+len(l.header)
 	}
-	if h.runs++; h.runs == 1 {
+	h.runs++
+	if h.runs == 1 {
 		h.common = l.header
 	} else if h.common != l.header {
 		h.common = ""

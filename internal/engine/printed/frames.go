@@ -53,7 +53,8 @@ type framer struct {
 // checkFirstLine collects the first line, and adds a dataFrame if that line comes from the program's input.
 func (f *framer) checkFirstLine(p []byte) {
 	line, _, isComplete := bytes.Cut(p, []byte("\n"))
-	if f.first = append(f.first, line...); !isComplete && len(f.first) < sampleBytes {
+	f.first = append(f.first, line...)
+	if !isComplete && len(f.first) < sampleBytes {
 		return
 	}
 	d := reader.Dialect{Format: reader.CSV, Quote: '"', Delimiter: delimiterOf(f.first), MaxRecord: sampleBytes}
@@ -150,7 +151,8 @@ func (f *frames) Read(p []byte) (int, error) {
 		return 0, io.EOF
 	}
 	n, err := f.from.Read(p[:min(len(p), f.left)])
-	if f.left -= n; err == io.EOF && f.left > 0 {
+	f.left -= n
+	if err == io.EOF && f.left > 0 {
 		err = errFrame
 	}
 	return n, err

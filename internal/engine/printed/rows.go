@@ -188,7 +188,8 @@ func appendJSON(to []byte, row []cell) []byte {
 		if i > 0 {
 			to = append(to, ',')
 		}
-		switch to = append(format.AppendJSONString(to, c.title), ':'); {
+		to = append(format.AppendJSONString(to, c.title), ':')
+		switch {
 		case c.isNull():
 			to = append(to, "null"...)
 		case c.format == reader.JSON, c.format == reader.CSV && c.isNumeric && reader.IsJSONNumber(c.text):

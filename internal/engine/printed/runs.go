@@ -63,7 +63,8 @@ func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
 				err = visit(r)
 			}
 		}
-		if framed.Close(); err != io.EOF {
+		framed.Close()
+		if err != io.EOF {
 			return err
 		}
 	}

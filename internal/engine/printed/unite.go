@@ -225,7 +225,8 @@ func (t *table) writeCSV(ctx context.Context, out io.Writer) error {
 		return err
 	}
 	return t.writeRows(ctx, out, func(to []byte, row []cell) []byte {
-		if fillFields(fields, row); slices.Equal(fields, []string{""}) {
+		fillFields(fields, row)
+		if slices.Equal(fields, []string{""}) {
 			return append(to, "\"\"\n"...) // quote the field, because an empty line isn't a record
 		}
 		return d.AppendRecord(to, fields)

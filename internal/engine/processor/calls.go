@@ -182,7 +182,8 @@ func (c *Calls) Loaded(took time.Duration) { c.locked(func() { c.report.Loading 
 // The time starts to run only at Begin, so the first call is always made.
 func (c *Calls) Left() (left time.Duration, limited bool) {
 	rules, r := c.Rules(), c.Report()
-	if left = rules.For; !r.Began.IsZero() {
+	left = rules.For
+	if !r.Began.IsZero() {
 		left += r.Loading - r.LoadingFirst - time.Since(r.Began)
 	}
 	return left, rules.For > 0 && c.mayStop()
@@ -224,7 +225,8 @@ const SlowCall = time.Second
 // string clears the report.
 func (c *Calls) Slow(record string) {
 	c.locked(func() {
-		if c.report.SlowRecord = record; record != "" {
+		c.report.SlowRecord = record
+		if record != "" {
 			c.slowSince = time.Now().Add(-SlowCall)
 		}
 	})

@@ -38,7 +38,8 @@ func (c *Calls) Item(record *pb.BadRecord) (it *Item) {
 // Called records one call for the item. The reason is the call's error, or empty if it succeeded.
 func (it *Item) Called(took time.Duration, reason string) *Item {
 	it.locked(func() {
-		if it.attempts, it.took, it.since = it.attempts+1, it.took+took, time.Now(); reason != "" {
+		it.attempts, it.took, it.since = it.attempts+1, it.took+took, time.Now()
+		if reason != "" {
 			it.reason = reason
 		}
 	})

@@ -99,7 +99,8 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	case arrow.IsInteger(t.ID()):
 		b.kind = kindInteger
 	case arrow.IsFloating(t.ID()):
-		if b.kind = kindFloat; column.Guessed && column.Versions != "" {
+		b.kind = kindFloat
+		if column.Guessed && column.Versions != "" {
 			b.versions = newVersions(column.Versions)
 		}
 	case typ == "HUGEINT":
@@ -202,7 +203,8 @@ func (b *builder) appendFallback(text []byte, quoted bool) bool {
 	if !ok || b.kind != kindFallback {
 		return ok && b.appendValue(value)
 	}
-	if b.data = append(b.data, value...); b.width == 0 {
+	b.data = append(b.data, value...)
+	if b.width == 0 {
 		b.endRow(len(b.data))
 	} else {
 		b.rows++

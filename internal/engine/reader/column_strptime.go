@@ -12,7 +12,8 @@ const defaultDay = -25567
 // CheckTimeFormat returns an error if a TimeFormat has a specifier that can't be read.
 func CheckTimeFormat(format string) error {
 	var f formatted
-	if f.read(format, true); f.unknown != "" {
+	f.read(format, true)
+	if f.unknown != "" {
 		return fmt.Errorf("%q has the unknown specifier %s; known are %%Y %%y %%m %%b %%B %%d %%j %%a %%A %%H %%I %%p %%M %%S %%g %%f %%n %%z %%Z %%c %%x %%X %%T %%%%", format, f.unknown)
 	}
 	return nil
@@ -65,7 +66,8 @@ func (f *formatted) read(format string, all bool) {
 		case '%':
 			start := i
 			// Skip the flag "-", as in %-d. It means no padding, and padding is optional anyway.
-			if i++; strings.HasPrefix(format[i:], "-") {
+			i++
+			if strings.HasPrefix(format[i:], "-") {
 				i++
 			}
 			if i == len(format) || !f.readPart(format[i]) {

@@ -74,7 +74,8 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 	case m.infinite != 0:
 		ticks = int64(m.infinite) * math.MaxInt64
 	case unit == arrow.Microsecond:
-		if ticks = seconds*1e6 + nanos/1e3; nanos%1e3 != 0 {
+		ticks = seconds*1e6 + nanos/1e3
+		if nanos%1e3 != 0 {
 			b.droppedNanos = true
 		}
 	case unit == arrow.Nanosecond && max(seconds, -seconds) < math.MaxInt64/int64(1e9):
@@ -296,7 +297,8 @@ func (p *timeText) optionalZone(m *moment) {
 	if len(p.rest) == 0 {
 		return
 	}
-	if m.zoned = true; !p.skip(' ') || len(p.rest) > 0 && (p.rest[0] == '+' || p.rest[0] == '-') {
+	m.zoned = true
+	if !p.skip(' ') || len(p.rest) > 0 && (p.rest[0] == '+' || p.rest[0] == '-') {
 		m.offset = p.offset()
 	} else {
 		m.offset = offsetIn(p.zone(), m.seconds)

@@ -156,7 +156,8 @@ func SplitTypes(list string) ([]string, bool) {
 		case c == '(':
 			depth++
 		case c == ')':
-			if depth--; depth < 0 {
+			depth--
+			if depth < 0 {
 				return nil, false
 			}
 		case c == ',' && depth == 0:

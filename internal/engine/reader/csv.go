@@ -143,10 +143,12 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	t.ends, s.lines = s.masks.places(t.ends, s.lines[:0])
 	var r row
 	for lines := s.lines[:min(room, len(s.lines))]; len(lines) > 0; lines = lines[1:] {
-		if lines, r = t.addUsualRows(lines, r, width); len(lines) == 0 {
+		lines, r = t.addUsualRows(lines, r, width)
+		if len(lines) == 0 {
 			break
 		}
-		if r.to = min(lines[0]+1, uint32(len(text))); !d.addOddRow(r) {
+		r.to = min(lines[0]+1, uint32(len(text)))
+		if !d.addOddRow(r) {
 			return 0, false
 		}
 		r.first, r.from = r.first+1+uint32(slices.Index(t.ends[r.first+1:], lines[0])), r.to
@@ -182,7 +184,8 @@ func (d *Decoder) addOddRow(r row) bool {
 	}
 	// Ignore the error, because computing the masks has already checked the quotes.
 	_, _ = d.options.scanCSV(record, true, func(raw []byte, _ bool) {
-		if fields++; len(raw) > 0 {
+		fields++
+		if len(raw) > 0 {
 			filled = fields
 		}
 	})
@@ -221,7 +224,8 @@ func (d *Decoder) splitByScanning(text []byte) (used int) {
 	s, fields, filled := &d.csv, 0, 0
 	t := s.start(s.copied[:0], false)
 	add := func(raw []byte, quoted bool) {
-		if fields++; len(raw) > 0 {
+		fields++
+		if len(raw) > 0 {
 			filled = fields
 		}
 		if quoted {

@@ -143,7 +143,8 @@ func (c *cells) appendTexts(b *builder, row int) int {
 	for short := c.ascii && !c.doubled; row < len(c.rows); row++ {
 		if short && len(c.raw(row)) <= shortText {
 			n, size := c.shortTexts(data, ends[len(ends):cap(ends)], c.rows[row:])
-			if data, ends, row = data[:size], ends[:len(ends)+n], row+n; row == len(c.rows) {
+			data, ends, row = data[:size], ends[:len(ends)+n], row+n
+			if row == len(c.rows) {
 				break
 			}
 		}
@@ -199,7 +200,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 		if n == len(values) {
 			break
 		}
-		if values[n], ok = shortBits(c.bare(c.raw(row+n)), float); !ok {
+		values[n], ok = shortBits(c.bare(c.raw(row+n)), float)
+		if !ok {
 			break
 		}
 	}
@@ -222,13 +224,15 @@ func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, f
 		if byte(x) == 0 && size > 1 && byte(x>>8) != point { // leave a number with a leading zero to the slow path
 			return i
 		}
-		if x <<= uint(8-size) * 8 & 63; float && x>>56 != point {
+		x <<= uint(8-size) * 8 & 63
+		if float && x>>56 != point {
 			x, places = cutPoint(x)
 		}
 		if !areDigits(x) {
 			return i
 		}
-		if x = joinDigits(x); float {
+		x = joinDigits(x)
+		if float {
 			x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
 		}
 		values[i] = x

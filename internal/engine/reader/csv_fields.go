@@ -41,7 +41,8 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 	for at := d.skipIndent(text); ; {
 		start, open, closing := at, d.openingQuote(text, at), -1
 		if open >= 0 {
-			if closing = d.closingQuote(text, open); closing < 0 {
+			closing = d.closingQuote(text, open)
+			if closing < 0 {
 				if !last && int64(len(text)-open) <= d.MaxRecord {
 					return -1, nil
 				}
@@ -50,17 +51,20 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 			at = closing + 1
 		}
 		if at >= size {
-			if size = d.lineEnd(text, at, last); size < 0 {
+			size = d.lineEnd(text, at, last)
+			if size < 0 {
 				return -1, nil
 			}
 			line = at + len(TrimLineEnd(text[at:size]))
 		}
 		end, next := d.fieldEnd(text[:max(line, at)], at)
 		if stray := closing; stray >= 0 && at < end && len(bytes.TrimLeft(text[at:end], " ")) > 0 {
-			if closing = -1; !d.Lenient {
+			closing = -1
+			if !d.Lenient {
 				flaw = ErrStrayQuote
 			} else if at >= searched {
-				if closing, end, next = d.lenientEnd(text[:line], at); closing < 0 {
+				closing, end, next = d.lenientEnd(text[:line], at)
+				if closing < 0 {
 					searched = line
 				}
 			}
@@ -74,7 +78,8 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 		} else if field != nil {
 			field(text[start:end], false)
 		}
-		if at = next; at < 0 {
+		at = next
+		if at < 0 {
 			return size, flaw
 		}
 	}
@@ -148,7 +153,8 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 	if i < 0 {
 		return len(line), -1
 	}
-	if rest = bytes.TrimLeft(rest[i:], " \t"); len(rest) == 0 {
+	rest = bytes.TrimLeft(rest[i:], " \t")
+	if len(rest) == 0 {
 		return at + i, -1
 	}
 	return at + i, len(line) - len(rest)
@@ -159,7 +165,8 @@ func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
 // -1, and the field is treated as unquoted.
 func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	for at := from; at >= 0; at = next {
-		if end, next = d.fieldEnd(line, at); end > at && line[end-1] == d.Quote {
+		end, next = d.fieldEnd(line, at)
+		if end > at && line[end-1] == d.Quote {
 			return end - 1, end, next
 		}
 	}

@@ -40,7 +40,8 @@ const windowBytes = 64 << 10
 // fit the dialect become bad records when they are read.
 func DetectCSV(samples []Sample, given Given) *Table {
 	d := detector{Given: given, samples: slices.Clone(samples), window: windowBytes / len(samples)}
-	if d.Format = CSV; !d.HasLineEnd {
+	d.Format = CSV
+	if !d.HasLineEnd {
 		d.CarriageReturn = endsInReturns(samples)
 	}
 	if m := excelDelimiter.FindSubmatch(samples[0].Text); m != nil && !d.HasSkip {
@@ -288,10 +289,12 @@ func (d *detector) table(best *trial) *Table {
 		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
 		// Skipping a fixed number of lines is unsafe if there is no header. A file outside the sample could have
 		// fewer comment lines, and would silently lose records.
-		if varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0; varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
+		varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0
+		if varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
 			t.Comment, t.Skip = '#', d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {
-			if t.Comment = '#'; !leader.hasTitle() {
+			t.Comment = '#'
+			if !leader.hasTitle() {
 				t.Skip = d.Skip
 			}
 		}

@@ -98,10 +98,12 @@ func (g *guess) add(value []byte) {
 	}
 	left := g.rules.all() &^ g.ruledOut
 	var fits typeSet
-	if value = bytes.TrimSpace(value); left&asNumber != 0 {
+	value = bytes.TrimSpace(value)
+	if left&asNumber != 0 {
 		fits = g.addNumber(value)
 	}
-	if g.seen = g.seen || fits == 0; left&asBoolean != 0 {
+	g.seen = g.seen || fits == 0
+	if left&asBoolean != 0 {
 		if _, ok := parseBoolean(value, true); ok {
 			fits |= asBoolean
 		}
@@ -135,7 +137,8 @@ func (g *guess) addNumber(value []byte) typeSet {
 	case mayBeName(value):
 		g.name = cmp.Or(g.name, string(value))
 	default:
-		if g.seen, g.fraction = true, true; !g.decimals.done() {
+		g.seen, g.fraction = true, true
+		if !g.decimals.done() {
 			digits, places, _ := shortNumber(unsigned(value))
 			g.decimals.add(value, digits, places)
 		}

@@ -137,7 +137,8 @@ func (l *layout) usualLook(values []string) look {
 	var counts [looks]int
 	for _, value := range values {
 		own := l.lookOf(value)
-		if counts[own]++; 2*counts[own] > len(values) {
+		counts[own]++
+		if 2*counts[own] > len(values) {
 			return own
 		}
 	}

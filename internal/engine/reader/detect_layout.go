@@ -80,7 +80,8 @@ func (l *layout) scan(sample Sample, window int) {
 	l.text = sample.Text[start:]
 	var r shape
 	count := func(raw []byte, quoted bool) {
-		if r.fields++; len(raw) > 0 {
+		r.fields++
+		if len(raw) > 0 {
 			r.filled = r.fields
 		}
 		if quoted {
@@ -170,7 +171,8 @@ func (l *layout) widthOf(records []shape) int {
 func usualWidth(records []shape) (width, count int) {
 	counts := map[int]int{}
 	for _, r := range records {
-		if counts[r.fields]++; counts[r.fields] > count {
+		counts[r.fields]++
+		if counts[r.fields] > count {
 			width, count = r.fields, counts[r.fields]
 		}
 	}

@@ -94,7 +94,8 @@ func (o tableOrder) apply(g *guess, c *Column) {
 		c.Type, c.Ambiguity = "VARCHAR", Ambiguity{Has: "another order of day and month than the table", Other: c.Type}
 		return
 	}
-	if left &^= o.other; o.shown && left&o.same != 0 {
+	left &^= o.other
+	if o.shown && left&o.same != 0 {
 		left &= o.same
 	}
 	c.Type, c.TimeFormat = g.rules.typeAt(bits.TrailingZeros64(uint64(left)))

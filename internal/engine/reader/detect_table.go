@@ -46,12 +46,16 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 		names = make([]string, t.width)
 	} else if size, header := t.Head(s.Text, s.Whole); header == nil {
 		return nil, size >= 0
-	} else if names, _ = t.Fields(header); len(names) == 0 { // the header has an unclosed quote
-		names = []string{string(TrimLineEnd(header))}
+	} else {
+		names, _ = t.Fields(header)
+		if len(names) == 0 { // the header has an unclosed quote
+			names = []string{string(TrimLineEnd(header))}
+		}
 	}
 	digits := len(strconv.Itoa(len(names) - 1))
 	for i, name := range names {
-		if names[i] = strings.TrimSpace(name); names[i] == "" {
+		names[i] = strings.TrimSpace(name)
+		if names[i] == "" {
 			names[i] = fmt.Sprintf("column%0*d", digits, i)
 		}
 	}

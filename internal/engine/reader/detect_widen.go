@@ -40,7 +40,8 @@ func Widen(a, b string) string {
 		return ""
 	}
 	for i := range x.Types {
-		if x.Types[i] = Widen(x.Types[i], y.Types[i]); x.Types[i] == "" {
+		x.Types[i] = Widen(x.Types[i], y.Types[i])
+		if x.Types[i] == "" {
 			return ""
 		}
 	}

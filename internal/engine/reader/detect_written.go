@@ -117,7 +117,8 @@ func (d *decimals) done() bool {
 
 // add adds a number that is not an integer. The digits and places arguments are the results of shortNumber, or 0.
 func (d *decimals) add(text []byte, digits uint64, places int) {
-	if d.added++; places == 0 || text[0] == '-' {
+	d.added++
+	if places == 0 || text[0] == '-' {
 		d.amount = true
 	} else if key := digits<<5 | uint64(places); !d.known[key] {
 		if d.known == nil {

@@ -168,7 +168,8 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 		return size, nil
 	}
 	for line := 0; line < d.Skip && (size < len(text) || !last); line++ {
-		if size = d.lineEnd(text, size, last); size < 0 {
+		size = d.lineEnd(text, size, last)
+		if size < 0 {
 			return -1, nil
 		}
 	}
@@ -178,7 +179,8 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 			return -1, nil
 		}
 		record := text[size : size+end]
-		if size += end; !d.IsComment(record) && len(TrimLineEnd(record)) > 0 {
+		size += end
+		if !d.IsComment(record) && len(TrimLineEnd(record)) > 0 {
 			return size, record
 		}
 	}

@@ -72,7 +72,8 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	for used < len(text) && d.room() > 0 && s.weight < batchBytes {
 		rows := len(d.batch.offsets)
 		s.begin(used)
-		if used = failed; len(s.layout.pieces) > 0 && s.layout.pays() {
+		used = failed
+		if len(s.layout.pieces) > 0 && s.layout.pays() {
 			used = d.addMatchingLine(block)
 		}
 		if d.options.Documents {
@@ -123,12 +124,14 @@ func (d *Decoder) dropRows(rows int) {
 // addJSONLine adds a row for each value of the next line, and returns the line's end.
 func (d *Decoder) addJSONLine(block Block) (end int) {
 	s := &d.json
-	if end = s.start + bytes.IndexByte(block.Text[s.start:], '\n') + 1; end == s.start {
+	end = s.start + bytes.IndexByte(block.Text[s.start:], '\n') + 1
+	if end == s.start {
 		end = len(block.Text)
 	}
 	s.text = block.Text[:s.start+len(TrimLineEnd(block.Text[s.start:end]))]
 	for at, place := skipSpace(s.text, s.start), s.start; at < len(s.text); place = at {
-		if at = d.addJSONRow(at, block.OffsetOf(place)); at == failed {
+		at = d.addJSONRow(at, block.OffsetOf(place))
+		if at == failed {
 			break
 		}
 		at = skipSpace(s.text, at)
@@ -147,7 +150,8 @@ func (d *Decoder) addDocument(block Block) (end int) {
 	if !punctuation[s.text[s.start]] {
 		s.text = s.text[:s.start+jsonEnd(s.text[s.start:], true)]
 	}
-	if end = d.addJSONRow(s.start, block.OffsetOf(s.start)); end == failed {
+	end = d.addJSONRow(s.start, block.OffsetOf(s.start))
+	if end == failed {
 		end = s.start + jsonEnd(s.text[s.start:], true)
 	}
 	return end
@@ -169,7 +173,8 @@ func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 			end = s.value(n, at)
 		}
 	}
-	switch end = s.endRecord(at, end); {
+	end = s.endRecord(at, end)
+	switch {
 	case end == failed, first == '{', s.fields == nil:
 	case first == 'n':
 		return s.pad(s.fields, row, end)

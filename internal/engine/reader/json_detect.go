@@ -20,7 +20,8 @@ import (
 func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 	var d jsonDetector
 	for _, text := range samples {
-		if text = bytes.TrimPrefix(text, []byte(BOM)); !documents {
+		text = bytes.TrimPrefix(text, []byte(BOM))
+		if !documents {
 			for line := range bytes.Lines(text) {
 				d.addRecord(TrimLineEnd(line))
 			}
@@ -57,7 +58,8 @@ type jsonDetector struct {
 func (d *jsonDetector) addRecord(record []byte) {
 	d.jsonParser = jsonParser{text: record}
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
-		if at = d.endRecord(at, d.skip(at)); at == failed {
+		at = d.endRecord(at, d.skip(at))
+		if at == failed {
 			d.firstErr = cmp.Or(d.firstErr, d.err)
 			return
 		}
@@ -87,7 +89,8 @@ func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 		s.addString(text)
 		return end
 	}
-	switch end = d.skip(at); d.text[at] {
+	end = d.skip(at)
+	switch d.text[at] {
 	case 'n':
 	case 't', 'f':
 		s.kinds |= isBoolean
@@ -106,13 +109,15 @@ func (d *jsonDetector) addObject(s *jsonShape, at int) int {
 	return d.members(at, func(key []byte, at int) int {
 		if next >= len(s.fields) || s.fields[next].key != string(key) || s.fields[next].backslash {
 			var ok bool
-			if d.scratch, ok = unescapeJSON(d.scratch[:0], key, false); !ok || !utf8.Valid(d.scratch) {
+			d.scratch, ok = unescapeJSON(d.scratch[:0], key, false)
+			if !ok || !utf8.Valid(d.scratch) {
 				return d.skip(at)
 			}
 			next = s.field(asString(d.scratch))
 		}
 		f := s.fields[next]
-		if next++; f.lastObject == s.objects {
+		next++
+		if f.lastObject == s.objects {
 			return d.skip(at)
 		}
 		f.lastObject = s.objects

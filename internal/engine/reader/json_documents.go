@@ -78,7 +78,8 @@ func endsWord(c byte) bool { return punctuation[c] || isJSONSpace(c) }
 func (f *framer) end(text []byte) int {
 	for at := 0; at < len(text); at++ {
 		if f.quoted && !f.escaped {
-			if at = plainEnd(text, at); at == len(text) {
+			at = plainEnd(text, at)
+			if at == len(text) {
 				break
 			}
 		}
@@ -147,7 +148,8 @@ func (u *unwrapper) Read(text []byte) (int, error) {
 	if at, err := u.blank(text[:n]); err != nil {
 		return at, err
 	}
-	if u.offset += int64(n); err == io.EOF && u.inArray {
+	u.offset += int64(n)
+	if err == io.EOF && u.inArray {
 		err = &BrokenJSON{u.offset, "its closing bracket"}
 	} else if err == io.EOF && u.inValue && u.value.depth > 0 && u.value.nested { // an unclosed value may have swallowed other records
 		err = &BrokenJSON{u.offset, "a closing brace"}
@@ -162,7 +164,8 @@ func (u *unwrapper) blank(text []byte) (at int, err error) {
 		switch c, offset := text[at], u.offset+int64(at); {
 		case u.inValue:
 			end := u.value.end(text[at:])
-			if u.inValue = end < 0; u.inValue {
+			u.inValue = end < 0
+			if u.inValue {
 				end = len(text) - at
 			}
 			u.wrapped = u.wrapped || bytes.Contains(text[at:at+end], newline)

@@ -54,7 +54,8 @@ func (l *jsonLayout) add(text []byte) *jsonPiece {
 	for {
 		l.pieces = append(l.pieces, jsonPiece{})
 		piece, size := &l.pieces[len(l.pieces)-1], min(len(text), 16)
-		if piece.setText(text[:size]); size == len(text) {
+		piece.setText(text[:size])
+		if size == len(text) {
 			return piece
 		}
 		text = text[size:]
@@ -81,7 +82,8 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 				return object(at)
 			}
 			piece := l.add(line[last:at])
-			switch piece.node, piece.depth = n, p.depth; {
+			piece.node, piece.depth = n, p.depth
+			switch {
 			case n == nil:
 				piece.value = unwantedValue
 			case step.inexact || n.twin != nil:
@@ -130,7 +132,8 @@ func (s *jsonState) addPieces(text []byte, at int) int {
 		if !p.isShortAt(text, at) && !hasAt(text, at, p.text) {
 			return failed
 		}
-		if at += len(p.text); p.value == noValue {
+		at += len(p.text)
+		if p.value == noValue {
 			continue
 		}
 		size := 0
@@ -147,14 +150,16 @@ func (s *jsonState) addPieces(text []byte, at int) int {
 		case p.value == numberValue:
 			size = p.node.appendTinyNumber((*window)(text[at:]))
 		}
-		if at += size; size > 0 {
+		at += size
+		if size > 0 {
 			continue
 		}
 		// Limit the parser to this line, because a value must not extend into the next line.
 		if s.text == nil {
 			s.text = text[:at+max(bytes.IndexByte(text[at:], '\n'), 0)]
 		}
-		if s.depth = p.depth; p.node == nil {
+		s.depth = p.depth
+		if p.node == nil {
 			at = s.skip(at)
 		} else {
 			at = s.value(p.node, at)
@@ -231,7 +236,8 @@ func (b *builder) appendTinyNumber(w *window) int {
 	if whole == 0 || whole > 1 && w[0] == '0' || !w.endsNumber(size) {
 		return 0
 	}
-	if x = joinDigits((x ^ ones*'0') << ((8 - digits) * 8 & 63)); b.kind == kindFloat {
+	x = joinDigits((x ^ ones*'0') << ((8 - digits) * 8 & 63))
+	if b.kind == kindFloat {
 		x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[(digits-whole)&7])))
 	}
 	b.data = binary.LittleEndian.AppendUint64(b.data, x)

@@ -57,7 +57,8 @@ type jsonStep struct {
 }
 
 func (s *jsonStep) setText(text []byte) {
-	if s.text = string(text); len(text) > 16 {
+	s.text = string(text)
+	if len(text) > 16 {
 		// The text is too long for isShortAt. With all masks 0, this value ensures that isShortAt never matches.
 		s.words[0] = 1
 		return
@@ -88,7 +89,8 @@ func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {
 
 // object appends the fields of the object at offset `at` to their builders, as the given row.
 func (s *jsonState) object(o *jsonObject, at, row int) int {
-	if s.depth++; s.depth > maxDepth {
+	s.depth++
+	if s.depth > maxDepth {
 		return s.fail(errDepth)
 	}
 	var inexact []jsonValue
@@ -98,8 +100,11 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 		} else if s.peek(at) == '}' {
 			at++
 			break
-		} else if step, at = s.nextStep(o, step, at); step == nil {
-			break
+		} else {
+			step, at = s.nextStep(o, step, at)
+			if step == nil {
+				break
+			}
 		}
 		switch {
 		case step.node == nil && step.unknown != nil:
@@ -172,11 +177,14 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 		return nil, at
 	}
 	text := s.text[from:at]
-	if step = o.steps[string(text)]; step == nil {
-		if step, s.err = o.match(key); s.err != nil {
+	step = o.steps[string(text)]
+	if step == nil {
+		step, s.err = o.match(key)
+		if s.err != nil {
 			return nil, failed
 		}
-		if o.cached += len(text) + 128; o.cached > maxCachedSteps+256*len(o.named) {
+		o.cached += len(text) + 128
+		if o.cached > maxCachedSteps+256*len(o.named) {
 			clear(o.steps)
 			o.cached, o.start.next = 0, nil
 		}

@@ -167,7 +167,8 @@ func (s *jsonShape) similarity(part *jsonShape) float64 {
 // column returns c with its type set to the type for this shape.
 func (s *jsonShape) column(c Column) Column {
 	var t typeNamer
-	if c.Type = t.name(s, 0); t.has != "" {
+	c.Type = t.name(s, 0)
+	if t.has != "" {
 		c.Ambiguity = Ambiguity{t.has, (&typeNamer{other: true}).name(s, 0)}
 	}
 	if c.Source == Record && s.kinds == 0 {
@@ -210,7 +211,8 @@ func (t *typeNamer) name(s *jsonShape, depth int) string {
 func (t *typeNamer) guessed(g *guess, text string) string {
 	typ, _ := g.result()
 	ambiguity := g.ambiguity()
-	switch t.has = cmp.Or(t.has, ambiguity.Has); {
+	t.has = cmp.Or(t.has, ambiguity.Has)
+	switch {
 	case t.other && ambiguity.Has != "":
 		return ambiguity.Other
 	case typ == "VARCHAR":

@@ -40,7 +40,8 @@ func (p *jsonParser) fail(err error) int {
 // expected records a syntax error which says that `what` was expected at offset `at`. It returns the constant
 // `failed`.
 func (p *jsonParser) expected(at int, what string) int {
-	if p.fault = at; at >= len(p.text) {
+	p.fault = at
+	if at >= len(p.text) {
 		return p.fail(fmt.Errorf("malformed JSON: expected %s, but the record ends", what))
 	}
 	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.start, p.text[at:at+1]))
@@ -104,7 +105,8 @@ func (p *jsonParser) skip(at int) int {
 // skipObject returns the end of the object at offset `at`. It is like the method members without a callback, and
 // has a fast path for keys without escapes.
 func (p *jsonParser) skipObject(at int) int {
-	if p.depth++; p.depth > maxDepth {
+	p.depth++
+	if p.depth > maxDepth {
 		return p.fail(errDepth)
 	}
 	for text, before := p.text, byte('{'); at != failed; before = ',' {
@@ -115,7 +117,8 @@ func (p *jsonParser) skipObject(at int) int {
 			}
 		}
 		var key []byte
-		if key, at = p.nextKey(at, before == '{'); key == nil {
+		key, at = p.nextKey(at, before == '{')
+		if key == nil {
 			break
 		}
 		at = p.skip(at)
@@ -205,7 +208,8 @@ func (p *jsonParser) skipNumber(at int) int {
 		at = p.skipDigits(at + 1)
 	}
 	if p.peek(at)|0x20 == 'e' {
-		if at++; p.peek(at) == '+' || p.peek(at) == '-' {
+		at++
+		if p.peek(at) == '+' || p.peek(at) == '-' {
 			at++
 		}
 		at = p.skipDigits(at)
@@ -241,18 +245,24 @@ func leadingDigits(x uint64) int {
 // elements calls visit with the offset of each element of an array. visit must return the offset at which that
 // element ends.
 func (p *jsonParser) elements(at int, visit func(at int) int) int {
-	if p.depth++; p.depth > maxDepth {
+	p.depth++
+	if p.depth > maxDepth {
 		return p.fail(errDepth)
 	}
 	at = skipSpace(p.text, at+1)
 	for more := p.peek(at) != ']'; more; {
-		if at = visit(at); at == failed {
+		at = visit(at)
+		if at == failed {
 			return failed
 		}
-		if at = skipSpace(p.text, at); p.peek(at) == ',' {
+		at = skipSpace(p.text, at)
+		if p.peek(at) == ',' {
 			at = skipSpace(p.text, at+1)
-		} else if more = false; p.peek(at) != ']' {
-			return p.expected(at, "a comma or ]")
+		} else {
+			more = false
+			if p.peek(at) != ']' {
+				return p.expected(at, "a comma or ]")
+			}
 		}
 	}
 	p.depth--
@@ -262,12 +272,14 @@ func (p *jsonParser) elements(at int, visit func(at int) int) int {
 // members calls visit for each member of an object. It passes the key, still escaped, and the offset of the value.
 // visit must return the offset at which that value ends.
 func (p *jsonParser) members(at int, visit func(key []byte, at int) int) int {
-	if p.depth++; p.depth > maxDepth {
+	p.depth++
+	if p.depth > maxDepth {
 		return p.fail(errDepth)
 	}
 	for first := true; at != failed; first = false {
 		var key []byte
-		if key, at = p.nextKey(at, first); key == nil {
+		key, at = p.nextKey(at, first)
+		if key == nil {
 			break
 		}
 		at = visit(key, at)
@@ -282,7 +294,8 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	if first {
 		at++
 	}
-	switch at = skipSpace(p.text, at); {
+	at = skipSpace(p.text, at)
+	switch {
 	case p.peek(at) == '}':
 		return nil, at + 1
 	case first:
@@ -298,7 +311,8 @@ func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
 	if end == failed {
 		return nil, failed
 	}
-	if next = skipSpace(p.text, end); p.peek(next) != ':' {
+	next = skipSpace(p.text, end)
+	if p.peek(next) != ':' {
 		return nil, p.expected(next, "a colon")
 	}
 	return p.text[at+1 : end-1], skipSpace(p.text, next+1)
@@ -318,7 +332,8 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 			r, size = escapedRune(text), 6
 		}
 		if utf16.IsSurrogate(r) {
-			if r, size = utf16.DecodeRune(r, escapedRune(text[size:])), 12; r == utf8.RuneError {
+			r, size = utf16.DecodeRune(r, escapedRune(text[size:])), 12
+			if r == utf8.RuneError {
 				return to, false
 			}
 		}
@@ -337,7 +352,8 @@ func compactJSON(to, value []byte) (_ []byte, ok bool) {
 	p := jsonParser{text: value}
 	for at := 0; at < len(value); {
 		if c := value[at]; c != '"' {
-			if at++; c > ' ' {
+			at++
+			if c > ' ' {
 				to = append(to, c)
 			}
 			continue

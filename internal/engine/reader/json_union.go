@@ -19,7 +19,8 @@ func Members(object []byte, visit func(key, value string)) error {
 		}
 		key, keyFits := unescapeJSON(text[:0], raw, false)
 		both, valueFits := compactJSON(key, p.text[at:end])
-		if text = both; !keyFits || !valueFits {
+		text = both
+		if !keyFits || !valueFits {
 			return p.fail(errSurrogate)
 		}
 		visit(string(key), string(both[len(key):]))

@@ -23,7 +23,8 @@ const (
 // skipUnknown skips the value of an unknown field. It reports the field when it first sees a value that shows the
 // field's type.
 func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int) {
-	if end = s.skip(at); end == failed {
+	end = s.skip(at)
+	if end == failed {
 		return failed
 	}
 	key := *step.unknown

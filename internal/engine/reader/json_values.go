@@ -59,13 +59,15 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	case first == '[' && n.kind == kindList:
 		return s.listValue(n, at)
 	}
-	if end = s.skip(at); end == failed {
+	end = s.skip(at)
+	if end == failed {
 		return failed
 	}
 	text := s.text[at:end]
 	if punctuation[first] {
 		var ok bool
-		if s.scratch, ok = compactJSON(s.scratch[:0], text); !ok {
+		s.scratch, ok = compactJSON(s.scratch[:0], text)
+		if !ok {
 			return s.fail(errSurrogate)
 		}
 		text = s.scratch
@@ -128,7 +130,8 @@ func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
 // null appends a NULL and returns the `end` argument. It fails if the record needs too many NULLs (see
 // maxPadding).
 func (s *jsonState) null(n *jsonNode, end int) int {
-	if s.padding += n.padding; s.padding > maxPadding {
+	s.padding += n.padding
+	if s.padding > maxPadding {
 		return s.fail(errTooLarge)
 	}
 	n.appendNull()
@@ -144,7 +147,8 @@ func (s *jsonState) stringValue(n *jsonNode, at int) int {
 	text := s.text[at+1 : end-1]
 	if escaped {
 		var ok bool
-		if s.scratch, ok = unescapeJSON(s.scratch[:0], text, false); !ok {
+		s.scratch, ok = unescapeJSON(s.scratch[:0], text, false)
+		if !ok {
 			return s.fail(errSurrogate)
 		}
 		text = s.scratch
@@ -190,10 +194,12 @@ func (s *jsonState) mapValue(n *jsonNode, at int) int {
 	keys, before := &jsonNode{builder: entries.children[0], root: n.root}, entries.rows
 	end := s.members(at, func(key []byte, at int) int {
 		var ok bool
-		if s.scratch, ok = unescapeJSON(s.scratch[:0], key, false); !ok {
+		s.scratch, ok = unescapeJSON(s.scratch[:0], key, false)
+		if !ok {
 			return s.fail(errSurrogate)
 		}
-		if entries.rows++; !keys.appendValue(s.scratch) && !keys.appendFallback(s.scratch, true) {
+		entries.rows++
+		if !keys.appendValue(s.scratch) && !keys.appendFallback(s.scratch, true) {
 			s.misfit(keys, s.scratch, "")
 			keys.appendNull()
 		}

@@ -24,8 +24,11 @@ func (d *Decoder) addLines(block Block) (used int) {
 			used, block.Messages = used+block.Messages[0].Bytes, block.Messages[1:]
 		} else if d.options.RecordStart != nil {
 			used += d.options.End(text[used:], true)
-		} else if used += bytes.IndexByte(text[used:], '\n') + 1; used == from {
-			used = len(text)
+		} else {
+			used += bytes.IndexByte(text[used:], '\n') + 1
+			if used == from {
+				used = len(text)
+			}
 		}
 		line := TrimLineEnd(text[from:used])
 		if block.Messages != nil {

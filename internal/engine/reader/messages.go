@@ -126,7 +126,8 @@ func (d *Decoder) prepareEnvelopes() {
 func (d *Decoder) addEnvelope(envelope string, row int) {
 	s := &d.envelopes
 	s.text = append(s.text[:0], envelope...)
-	if s.begin(0); s.peek(0) == '{' && s.object(s.fields, 0, row) != failed && s.misfits == nil {
+	s.begin(0)
+	if s.peek(0) == '{' && s.object(s.fields, 0, row) != failed && s.misfits == nil {
 		return
 	}
 	for _, b := range d.builders {

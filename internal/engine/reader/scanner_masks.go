@@ -43,7 +43,8 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	_, tailHigh := classify(tail[:], d.Delimiter[0], d.Newline(), d.Quote, m.words[whole:])
 	m.cut(len(text))
 	m.quoted, m.ascii = d.Quote != 0 && (quoted || m.words[whole].quotes != 0), !high && !tailHigh
-	if m.doubled = false; !m.quoted {
+	m.doubled = false
+	if !m.quoted {
 		return true
 	}
 	if int64(len(text)) > d.MaxRecord || d.escapes() && bytes.IndexByte(text, d.Escape) >= 0 {
@@ -130,7 +131,8 @@ var spareMasks = sync.Pool{New: func() any { return new(masks) }}
 // wholeByMasks is a fast version of Whole that uses bit masks. If masks.index can't handle the text, it reports no
 // records.
 func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
-	if m = spareMasks.Get().(*masks); !m.index(d, text) {
+	m = spareMasks.Get().(*masks)
+	if !m.index(d, text) {
 		spareMasks.Put(m)
 		return 0, 0, nil
 	}

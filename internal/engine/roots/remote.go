@@ -216,7 +216,8 @@ func (c confined) List(ctx context.Context, prefix, after string, oneLevel bool)
 		}
 		l := location.Of(c.root.url)
 		for o, err := range c.root.client.List(ctx, prefix, after, oneLevel) {
-			if l.Key = o.Key; err == nil && c.roots.inStore(l) {
+			l.Key = o.Key
+			if err == nil && c.roots.inStore(l) {
 				continue
 			}
 			if !yield(o, err) {

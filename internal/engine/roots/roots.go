@@ -138,7 +138,8 @@ func (r *Roots) CheckFixed(path string) error {
 			dir = next
 			continue
 		}
-		if links++; filepath.IsAbs(target) {
+		links++
+		if filepath.IsAbs(target) {
 			dir = "/"
 		}
 		rest = append(strings.Split(target, "/"), rest...)

@@ -233,7 +233,8 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 	case "null", "boolean", "int", "long", "float", "double", "string", "bytes", "fixed":
 		t.setPrimitive(n)
 	default:
-		if t = cmp.Or(c.named[namespace+"."+n.Type], c.named[n.Type]); t == nil {
+		t = cmp.Or(c.named[namespace+"."+n.Type], c.named[n.Type])
+		if t == nil {
 			t, c.err = &avroType{}, fmt.Errorf("it uses the type %.100q before its definition", n.Type)
 		}
 	}
@@ -256,7 +257,8 @@ func (t *avroType) addName(name string, opensObject bool) {
 func (t *avroType) nameBranches() {
 	uses, values := map[string]int{}, 0
 	for _, branch := range t.parts {
-		if uses[shortName(branch.name)]++; branch.kind != avroNull {
+		uses[shortName(branch.name)]++
+		if branch.kind != avroNull {
 			values++
 		}
 	}
@@ -287,7 +289,8 @@ func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 // sqlType returns the SQL type of t. The slice outer lists the enclosing types. A recursive reference gets the
 // type JSON.
 func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
-	if c.types++; c.tooLarge() {
+	c.types++
+	if c.tooLarge() {
 		c.err = errTooManyTypes
 	}
 	if t.sql != "" {
@@ -301,7 +304,8 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 		if t.kind == avroUnion && part.kind == avroNull {
 			continue
 		}
-		if types = append(types, c.sqlType(part, append(outer, t))); t.names != nil {
+		types = append(types, c.sqlType(part, append(outer, t)))
+		if t.names != nil {
 			names, c.nameBytes = append(names, t.names[i]), c.nameBytes+len(t.names[i])
 		}
 	}

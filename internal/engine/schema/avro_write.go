@@ -230,7 +230,8 @@ func (w *AvroWriter) times(column arrow.Array) (any, avroEncoder) {
 	case *array.Timestamp:
 		t, factor := c.DataType().(*arrow.TimestampType), int64(1)
 		name := [...]string{arrow.Second: "millis", arrow.Millisecond: "millis", arrow.Microsecond: "micros", arrow.Nanosecond: "nanos"}[t.Unit]
-		if name = "timestamp-" + name; t.TimeZone == "" {
+		name = "timestamp-" + name
+		if t.TimeZone == "" {
 			name = "local-" + name
 		}
 		if t.Unit == arrow.Second {

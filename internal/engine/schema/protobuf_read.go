@@ -42,7 +42,8 @@ func (d *protoDecoder) message(m protoreflect.Message) {
 	for i, fields := 0, m.Descriptor().Fields(); i < fields.Len(); i++ {
 		d.separate()
 		f := fields.Get(i)
-		switch d.to = append(format.AppendJSONString(d.to, string(f.Name())), ':'); {
+		d.to = append(format.AppendJSONString(d.to, string(f.Name())), ':')
+		switch {
 		case f.IsMap():
 			d.entries(f.MapValue(), m.Get(f).Map())
 		case f.IsList():
@@ -124,7 +125,8 @@ func (d *protoDecoder) wellKnown(kind wellKnown, m protoreflect.Message) {
 		if seconds < 0 || seconds == 0 && nanos < 0 {
 			d.to, seconds, nanos = append(d.to, '-'), -seconds, -nanos
 		}
-		if d.to = fmt.Appendf(d.to, "%d.%09d", seconds, nanos); nanos < 0 || nanos >= 1e9 {
+		d.to = fmt.Appendf(d.to, "%d.%09d", seconds, nanos)
+		if nanos < 0 || nanos >= 1e9 {
 			d.err = errors.New("a duration is malformed")
 		}
 	case wellKnownDecimal:

@@ -57,7 +57,8 @@ func appendPair[N int | int64](to []byte, n N) []byte {
 // three times as fast as Time.AppendFormat.
 func appendTime(to []byte, at time.Time, zoned bool) []byte {
 	year, month, day := at.UTC().Date()
-	if to = append(to, '"'); year < 0 || year > 9999 {
+	to = append(to, '"')
+	if year < 0 || year > 9999 {
 		to = strconv.AppendInt(to, int64(year), 10)
 	} else {
 		to = appendPair(appendPair(to, year/100), year%100)

@@ -96,7 +96,8 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 		return failed
 	}
 	// If the commit is no longer pending, another job has already decided its outcome.
-	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil {
+	pending, err = bookmark.Begin(ctx, b.Store, draft, result)
+	if pending == nil {
 		return err
 	}
 	return failed
@@ -116,7 +117,8 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 	job.Plan = plan
 	switch to := b.SinkOf(job).(type) {
 	case Target:
-		if job.Plan.SinkMarker, err = to.Mark(ctx); err != nil {
+		job.Plan.SinkMarker, err = to.Mark(ctx)
+		if err != nil {
 			return err
 		}
 		to = b.SinkOf(job).(Target)

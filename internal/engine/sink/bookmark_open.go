@@ -81,7 +81,8 @@ func (o *opening) readMarkers(ctx context.Context) (err error) {
 func (o *opening) load(ctx context.Context, id string) (err error) {
 	o.id = id
 	o.state, err = bookmark.Load(ctx, o.Store, id)
-	if o.foreign = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner; o.foreign {
+	o.foreign = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
+	if o.foreign {
 		o.state, err = nil, nil
 	}
 	return err

@@ -26,7 +26,8 @@ func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *
 	draft := job.GetPlan().GetBookmark()
 	unsent := &bookmarkpb.Unsent{Records: a.Reads[0].Records, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].Open == nil}
 	result := bookmark.Result{Unsent: unsent, Retriable: job.GetRetriable(), FailedValues: job.GetFailedValues()}
-	if result.Changes, err = bookmarkChanges(ctx, a); err != nil {
+	result.Changes, err = bookmarkChanges(ctx, a)
+	if err != nil {
 		return err
 	}
 	from, to := io.Pipe()
@@ -34,7 +35,8 @@ func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *
 	copying.Go(func() { to.CloseWithError(copyResult(ctx, to, in.Parts, unsent.Arrow)) })
 	unsent.Object, err = bookmark.Put(ctx, b.Store, draft, from)
 	from.Close()
-	if copying.Wait(); err != nil {
+	copying.Wait()
+	if err != nil {
 		return err
 	}
 	return b.commit(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })

@@ -46,7 +46,8 @@ func inBucket(r *roots.Roots, l layout) *bucketFolder {
 	f := &bucketFolder{layout: l}
 	f.epochs = &epochs{output: &f.layout, progress: bucketProgress{f}}
 	f.path = location.Clean(f.path)
-	if f.bucket, f.prefix, f.refused = r.WritableBucket(f.path); f.refused != nil {
+	f.bucket, f.prefix, f.refused = r.WritableBucket(f.path)
+	if f.refused != nil {
 		f.refused = processor.Unable("the output folder: %v", f.refused)
 	}
 	if f.prefix != "" {
@@ -284,7 +285,8 @@ func (f *bucketFolder) replaced(ctx context.Context, files []*workpb.OutputFile)
 		if err != nil {
 			return missingIsNil(err)
 		}
-		if old[i] = o; !f.mayReplace(file.GetName()) {
+		old[i] = o
+		if !f.mayReplace(file.GetName()) {
 			return f.taken(file.GetName())
 		}
 		return nil

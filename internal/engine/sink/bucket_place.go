@@ -51,7 +51,8 @@ func (c *bucketCommit) place(ctx context.Context) error {
 func (f *bucketFolder) verify(list *workpb.CommitList) error {
 	isNew := make(map[string]bool, len(list.GetFiles()))
 	for _, file := range list.GetFiles() {
-		if isNew[file.GetName()] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
+		isNew[file.GetName()] = true
+		if hasDots(file.GetName()) || hasDots(file.GetAside()) {
 			return f.forged(file.GetName())
 		}
 	}

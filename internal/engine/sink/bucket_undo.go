@@ -92,7 +92,8 @@ func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 		return nil
 	}
 	marked := *f
-	if marked.marker, err = f.read(ctx, markerName, maxWordBytes); err == nil {
+	marked.marker, err = f.read(ctx, markerName, maxWordBytes)
+	if err == nil {
 		err = marked.undo(ctx)
 	}
 	if missingIsNil(err) == nil || isUnmarked(err) { // nothing to undo, or another worker has undone it
@@ -122,13 +123,15 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 	needed := map[string]bool{f.staged(markerName): true, f.staged(f.undoListName()): true, f.staged(f.verdictName()): true}
 	needed[f.staged(source.RecordName)] = true
 	for _, file := range undo.GetFiles() {
-		if needed[f.staged(file.GetAside())] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
+		needed[f.staged(file.GetAside())] = true
+		if hasDots(file.GetName()) || hasDots(file.GetAside()) {
 			return f.forged(file.GetName())
 		}
 	}
 	var added []string
 	for _, name := range undo.GetRemove() {
-		if added = append(added, f.prefix+string(name)); len(name) == 0 || hasDots(string(name)) {
+		added = append(added, f.prefix+string(name))
+		if len(name) == 0 || hasDots(string(name)) {
 			return f.forged(string(name))
 		}
 	}

@@ -70,8 +70,11 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 	if e.log == nil {
 		staged := found.names()
 		last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
-	} else if last.files, err = e.unlogged(ctx, last.files); err != nil {
-		return nil, err
+	} else {
+		last.files, err = e.unlogged(ctx, last.files)
+		if err != nil {
+			return nil, err
+		}
 	}
 	return last.mark, e.commitManifest(ctx, last, false)
 }

@@ -70,7 +70,8 @@ func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.
 	}
 	var names []string
 	for _, file := range files {
-		if names = append(names, file.GetAside()); !isPlainName(file.GetAside()) {
+		names = append(names, file.GetAside())
+		if !isPlainName(file.GetAside()) {
 			return f.forged(file.GetAside())
 		}
 	}

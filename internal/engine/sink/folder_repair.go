@@ -201,7 +201,8 @@ func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.Com
 	if err != nil {
 		return err
 	}
-	if list.Remove, err = f.inNewPartitions(ctx, walk, own, list.GetRemove()); err != nil {
+	list.Remove, err = f.inNewPartitions(ctx, walk, own, list.GetRemove())
+	if err != nil {
 		return err
 	}
 	for _, name := range own.parts {
@@ -259,7 +260,8 @@ func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlier
 		if !liesIn(listed, name) || liesIn(overwritten, name) {
 			return
 		}
-		if old = append(old, []byte(name)); !modified.Before(own.since) {
+		old = append(old, []byte(name))
+		if !modified.Before(own.since) {
 			newer = f.stale(name + " is newer")
 		}
 	})

@@ -83,7 +83,8 @@ type siblings struct {
 func (m *matcher) below(ctx context.Context, parents []string, level int, name string) (found []string, err error) {
 	for _, parent := range parents {
 		if m.listed[parent] == nil {
-			if m.listed[parent], err = m.list(ctx, parent, m.partitionBy[level]); err != nil {
+			m.listed[parent], err = m.list(ctx, parent, m.partitionBy[level])
+			if err != nil {
 				return nil, err
 			}
 		}

@@ -175,7 +175,8 @@ const maxLineBytes = 128 << 20
 func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 	for line := []byte{}; len(line) <= maxLineBytes; {
 		piece, err := from.ReadSlice('\n')
-		switch line = append(line, piece...); {
+		line = append(line, piece...)
+		switch {
 		case err == bufio.ErrBufferFull:
 			continue
 		case err == io.EOF && len(line) == 0:
@@ -205,7 +206,8 @@ func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 	// These lines are used only for the digest, so notes about changed values aren't needed.
 	for line := range bytes.Lines(JSONLines(batch, nil)) {
 		isNew, err := s.count(line)
-		if to++; !isNew {
+		to++
+		if !isNew {
 			from = to
 		} else if s.isFull() || to == batch.NumRows() {
 			s.epoch.Records, from = append(s.epoch.Records, batch.NewSlice(from, to)), to

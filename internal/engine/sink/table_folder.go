@@ -324,7 +324,8 @@ func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, ke
 func (b bucketTable) Remove(ctx context.Context, names []string) error {
 	keys := make([]string, len(names))
 	for i, name := range names {
-		if keys[i] = b.prefix + name; !isBelow(name) {
+		keys[i] = b.prefix + name
+		if !isBelow(name) {
 			return b.forged(name)
 		}
 	}

@@ -117,7 +117,8 @@ func (w *fileWriter) close() error {
 		return nil
 	}
 	err := w.to.Close()
-	if w.to = nil; err == nil {
+	w.to = nil
+	if err == nil {
 		w.info.Bytes, err = w.staging.end()
 	}
 	return err
@@ -203,7 +204,8 @@ type diskStager struct {
 }
 
 func (d *diskStager) create(name string) (err error) {
-	if d.file, err = d.roots.Create(filepath.Join(d.folder, name)); err != nil {
+	d.file, err = d.roots.Create(filepath.Join(d.folder, name))
+	if err != nil {
 		return err
 	}
 	if d.Writer == nil {

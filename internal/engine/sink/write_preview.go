@@ -45,7 +45,8 @@ type preview struct {
 }
 
 func (p *preview) Claim(names placeholder.Names, values placeholder.Values) error {
-	if p.name = names.OutputName(p.files.GetName(), values); p.existing == nil {
+	p.name = names.OutputName(p.files.GetName(), values)
+	if p.existing == nil {
 		return nil
 	}
 	if err := checkName(p.name, values.Describe()); err != nil {

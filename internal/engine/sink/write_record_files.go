@@ -93,7 +93,8 @@ func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out pro
 		values := make([]string, len(names))
 		for _, column := range used {
 			text, null := texts(nil, row, column)
-			if values[column] = string(text); null || len(text) == 0 {
+			values[column] = string(text)
+			if null || len(text) == 0 {
 				return processor.Fatal("a file has no name, because its column %s is NULL or empty: filter such records out", names[column])
 			}
 		}

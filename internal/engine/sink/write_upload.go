@@ -95,7 +95,8 @@ func (u *uploader) create(name string) error {
 
 // Write implements stager.
 func (u *uploader) Write(p []byte) (int, error) {
-	if u.size += int64(len(p)); u.size < streamAfter {
+	u.size += int64(len(p))
+	if u.size < streamAfter {
 		u.start = append(u.start, p...)
 		return len(p), nil
 	}

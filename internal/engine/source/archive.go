@@ -145,7 +145,8 @@ type zipDirectory struct {
 var errLargeDirectory = fmt.Errorf("its table of contents has more than %d bytes", maxDirectoryBytes)
 
 func (d *zipDirectory) ReadAt(p []byte, at int64) (int, error) {
-	if d.latest, d.left = at, d.left-int64(len(p)); d.left < 0 {
+	d.latest, d.left = at, d.left-int64(len(p))
+	if d.left < 0 {
 		return 0, errLargeDirectory
 	}
 	return d.File.ReadAt(p, at)
@@ -216,7 +217,8 @@ func (o Options) eachInZip(ctx context.Context, archive *workpb.Fragment, visit 
 		}
 		a := zipMember(f)
 		a.place.Offset = directory.headerOffset(f)
-		if a.name, err = memberName(archive, name); err != nil {
+		a.name, err = memberName(archive, name)
+		if err != nil {
 			return err
 		}
 		if err := visit(a); err != nil {
@@ -287,7 +289,8 @@ func (o Options) openTar(ctx context.Context, archive *workpb.Fragment) (*tarFil
 	n, _ := file.ReadAt(start, 0) // ignore the error: the next read reports it
 	found := proto.CloneOf(archive)
 	// Check for a plain tar header too, because the first member's name may look like a compression's magic bytes.
-	if found.Compression = compressionOf(start[:n]); hasMark(start, tarMarkOffset, "ustar") {
+	found.Compression = compressionOf(start[:n])
+	if hasMark(start, tarMarkOffset, "ustar") {
 		found.Compression = pb.Compression_COMPRESSION_NONE
 	}
 	o.opened = borrowed{file}
@@ -322,7 +325,8 @@ func (t *tarFile) next() (a archived, err error) {
 		default:
 			a.refusal = "is neither a file nor a folder"
 		}
-		if t.end = t.content.offset + min(a.size, math.MaxInt64/2); t.end > unpackLimit(t.archive) {
+		t.end = t.content.offset + min(a.size, math.MaxInt64/2)
+		if t.end > unpackLimit(t.archive) {
 			return a, tooLarge(t.archive)
 		}
 		if h.Typeflag != tar.TypeDir && h.Typeflag != tar.TypeXGlobalHeader {

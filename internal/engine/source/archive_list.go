@@ -146,7 +146,8 @@ func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragme
 			}
 		}
 		// Keep other errors of a pattern, because the pattern may also match a folder that can't be listed.
-		if list = append(list, archives...); !isPattern || isNoMatch(failed) {
+		list = append(list, archives...)
+		if !isPattern || isNoMatch(failed) {
 			failed = nil
 		}
 	}
@@ -201,7 +202,8 @@ func Members(ctx context.Context, src *pb.Source, archives []*workpb.Fragment, n
 	var list []*workpb.Fragment
 	w := &walker{skipped: map[string]bool{}}
 	for _, l := range all {
-		if list = append(list, l.members...); o.Note != nil {
+		list = append(list, l.members...)
+		if o.Note != nil {
 			for _, name := range l.skipped {
 				w.skipped[l.archive.GetName()+"/"+name] = true
 			}
@@ -246,7 +248,8 @@ func (l *memberListing) matches(name string) bool {
 	skipped := ""
 	for _, p := range l.patterns {
 		matches, hidden := p.match(name)
-		if skipped = cmp.Or(skipped, hidden); matches {
+		skipped = cmp.Or(skipped, hidden)
+		if matches {
 			return true
 		}
 	}
@@ -275,7 +278,8 @@ func (l *memberListing) add(a archived) error {
 	if err := a.problem(l.archive); err != nil {
 		return err
 	}
-	if l.bytes += a.size; l.bytes > unpackLimit(l.archive) {
+	l.bytes += a.size
+	if l.bytes > unpackLimit(l.archive) {
 		return tooLarge(l.archive)
 	}
 	if l.total.Add(1) > jobspec.MaxFragments {

@@ -150,7 +150,8 @@ func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
 		at += place.GetOffset() - key.from
 	}
 	if m.copy == nil {
-		if m.copy, err = takeCopy(m.ctx, key, m.options, m.unpack); err != nil {
+		m.copy, err = takeCopy(m.ctx, key, m.options, m.unpack)
+		if err != nil {
 			return err
 		}
 	}

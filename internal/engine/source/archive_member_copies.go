@@ -114,7 +114,8 @@ func dropOldCopies() {
 	var bytes int64
 	for i, c := range slices.Backward(copies.idle) {
 		newer := len(copies.idle) - 1 - i
-		if bytes += c.key.size(); newer >= maxIdleCopies || bytes > maxIdleBytes && newer >= runtime.GOMAXPROCS(0) {
+		bytes += c.key.size()
+		if newer >= maxIdleCopies || bytes > maxIdleBytes && newer >= runtime.GOMAXPROCS(0) {
 			// Dropping c during the loop is safe, because it only shifts the copies that were already visited.
 			c.drop()
 		}
@@ -139,7 +140,8 @@ func (c *unpackedCopy) drop() {
 func (c *unpackedCopy) release() {
 	copies.lock.Lock()
 	defer copies.lock.Unlock()
-	if c.users--; c.users > 0 {
+	c.users--
+	if c.users > 0 {
 		return
 	}
 	var expiry *time.Timer

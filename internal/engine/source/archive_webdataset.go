@@ -119,7 +119,8 @@ func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole
 			return nil, err
 		}
 		if key != latest {
-			if samples, latest = samples+1, key; !whole && samples > leastSamples && a.place.GetOffset() > sampledShardBytes {
+			samples, latest = samples+1, key
+			if !whole && samples > leastSamples && a.place.GetOffset() > sampledShardBytes {
 				return extensions, nil
 			}
 		}
@@ -147,10 +148,12 @@ func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment,
 			return err
 		}
 		if s.key != "" && key != s.key {
-			if s.end(); err == io.EOF || s.rows >= rowsPerBatch || s.batchBytes >= sampleBatchBytes {
+			s.end()
+			if err == io.EOF || s.rows >= rowsPerBatch || s.batchBytes >= sampleBatchBytes {
 				batch := s.builder.NewRecordBatch()
 				continues := yield(at, batch)
-				if batch.Release(); !continues {
+				batch.Release()
+				if !continues {
 					return nil
 				}
 				at, s.rows, s.batchBytes = at+int64(s.rows), 0, 0
@@ -194,13 +197,15 @@ func (s *samples) add(a archived, key, extension string) error {
 		if s.seen[key] {
 			return fail("is apart from the other files of its sample: pack the shard again, as with tar --sort=name")
 		}
-		if s.key, s.bytes = key, 0; len(s.seen) < jobspec.MaxFragments {
+		s.key, s.bytes = key, 0
+		if len(s.seen) < jobspec.MaxFragments {
 			s.seen[key] = true
 		}
 		s.builder.Field(columnAt(s.columns, format.SampleKey)).(*array.StringBuilder).Append(key)
 	}
 	column := columnAt(s.columns, extension)
-	switch s.bytes += a.size; {
+	s.bytes += a.size
+	switch {
 	case column < 0:
 		return fail("has an extension that the sampled shards lack: add --union-by-name, with which planning reads all names")
 	case s.builder.Field(column).Len() > s.rows:

@@ -22,7 +22,8 @@ func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.Bad
 	var firsts []place               // the first record of each split except the first split
 	from, to := int64(-1), int64(-1) // the positions of the bad record and of the next record
 	err = r.places(ctx, splits, func(p place) error {
-		if n++; n == 1 {
+		n++
+		if n == 1 {
 			first = p.at
 		} else if p.first {
 			firsts = append(firsts, p)
@@ -34,7 +35,8 @@ func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.Bad
 		}
 		return nil
 	})
-	if cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first }); err != nil || len(cuts) > 0 || n < 2 {
+	cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first })
+	if err != nil || len(cuts) > 0 || n < 2 {
 		return cuts, err
 	}
 	// Prefer a cut between two splits, because the halves are then cheaper to read. Don't use it if the halves
@@ -89,7 +91,8 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 			index++
 			return cmp.Or(ctx.Err(), f(place{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
 		})
-		if start += s.GetTo() - s.GetFrom(); err != nil {
+		start += s.GetTo() - s.GetFrom()
+		if err != nil {
 			return err
 		}
 	}

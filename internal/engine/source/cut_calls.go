@@ -89,7 +89,8 @@ func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (rec
 	file := in.(format.Text).Closer.(*decompressor).raw
 	for text := newRecordReader(r.dialect, cancellable{ctx, in}); bytes <= most; bytes, _ = file.Seek(0, io.SeekCurrent) {
 		_, n, err := text.take(math.MaxInt64)
-		if records += n; err == io.EOF {
+		records += n
+		if err == io.EOF {
 			return records, f.GetSizeBytes(), nil
 		} else if err != nil {
 			return 0, 0, err
@@ -174,7 +175,8 @@ func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) 
 		if numbered || index == s.GetFrom() {
 			at = index
 		}
-		switch index++; {
+		index++
+		switch {
 		case at >= s.GetTo():
 			return ErrNoPosition
 		case from >= 0:

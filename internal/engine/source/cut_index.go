@@ -34,7 +34,8 @@ func (r *Reader) indexText(ctx context.Context, f *workpb.Fragment, n int64) err
 	f.Cuts, at = nil, at-skipped(f)
 	for records := newRecordReader(r.dialect, in); ; {
 		size, err := records.skip(n)
-		if at += size; err == io.EOF {
+		at += size
+		if err == io.EOF {
 			f.Whole = len(f.Cuts) == 0
 			return nil
 		} else if err != nil {

@@ -158,11 +158,15 @@ func (l *Lake) Chosen(ctx context.Context, zone string) (*lake.Snapshot, error) 
 		text, err := url.PathUnescape(c.Value)
 		if c.Name == location.Version {
 			version, notNumber := strconv.ParseInt(text, 10, 64)
-			if at.Version = &version; notNumber != nil || version < 0 {
+			at.Version = &version
+			if notNumber != nil || version < 0 {
 				return nil, Problemf("%s: the version is %q: write Delta's version or Iceberg's snapshot ID, as in ?version=3", l.Name, c.Value)
 			}
-		} else if at.Time = parseTime(text, zone); err != nil || at.Time.IsZero() {
-			return nil, Problemf("%s: the timestamp is %q: write it as in 2026-12-01, 2026-12-01T07:00:00 or 2026-12-01T07:00:00+01:00", l.Name, c.Value)
+		} else {
+			at.Time = parseTime(text, zone)
+			if err != nil || at.Time.IsZero() {
+				return nil, Problemf("%s: the timestamp is %q: write it as in 2026-12-01, 2026-12-01T07:00:00 or 2026-12-01T07:00:00+01:00", l.Name, c.Value)
+			}
 		}
 	}
 	return l.Snapshot(ctx, at)

@@ -28,7 +28,8 @@ func newMapping(columns []*workpb.LakeField, stored []arrow.Field, values map[st
 		if _, inLog := values[c.GetName()]; !inLog {
 			at = findField(c, stored)
 		}
-		if m.Columns[i], err = match(c, stored, at); err != nil {
+		m.Columns[i], err = match(c, stored, at)
+		if err != nil {
 			return nil, fmt.Errorf("in the column %q, %w", c.GetName(), err)
 		}
 	}

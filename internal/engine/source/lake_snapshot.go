@@ -89,7 +89,8 @@ func lakeFragment(columns []lake.Field, file *lake.File) *workpb.Fragment {
 			Kind: int32(d.Kind), Path: d.Path, Offset: d.Offset, Length: d.Length, Inline: d.Inline, Of: d.Of, Count: d.Count,
 		})
 		mayRepeatRows := i > 0 || d.Kind == lake.IcebergPositions
-		if records -= d.Count; d.Count < 0 || mayRepeatRows {
+		records -= d.Count
+		if d.Count < 0 || mayRepeatRows {
 			records = -1
 		}
 	}

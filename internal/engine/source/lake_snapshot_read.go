@@ -41,7 +41,8 @@ func CountRows(ctx context.Context, fragments []*workpb.Fragment, o Options) err
 			return nil
 		}
 		if f.GetLake().GetRows() < 0 {
-			if _, f.Lake.Rows, err = o.lakeFooter(ctx, f, ""); err != nil {
+			_, f.Lake.Rows, err = o.lakeFooter(ctx, f, "")
+			if err != nil {
 				return err
 			}
 		}
@@ -210,7 +211,8 @@ func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.L
 			return nil, 0, damaged(f, "it has %d rows, and not %d", rows, f.GetLake().GetRows())
 		}
 		file := &processor.LakeFile{Values: map[string]*string{}}
-		if file.Deleted, err = r.options.deletedRows(ctx, f); err != nil {
+		file.Deleted, err = r.options.deletedRows(ctx, f)
+		if err != nil {
 			return nil, 0, err
 		} else if n := int64(file.Deleted.GetCardinality()); n != rows-f.GetRecords() {
 			return nil, 0, damaged(f, "it has %d deleted rows, and not %d", n, rows-f.GetRecords())
@@ -245,10 +247,12 @@ func storedRows(deleted *roaring64.Bitmap, from, to int64) (int64, int64) {
 
 // resolve implements Part.Resolve.
 func (r *Reader) resolve(ctx context.Context, p processor.Part, f *workpb.Fragment) (_ processor.Part, err error) {
-	if p.Lake, err = r.lakeFile(ctx, f); err != nil {
+	p.Lake, err = r.lakeFile(ctx, f)
+	if err != nil {
 		return p, err
 	}
-	if p.Resolve, p.Slice = nil, nil; p.Whole {
+	p.Resolve, p.Slice = nil, nil
+	if p.Whole {
 		p.ToRow = f.GetLake().GetRows()
 	} else {
 		p.FromRow, p.ToRow = storedRows(p.Lake.Deleted, p.FromRow, p.ToRow)
@@ -266,7 +270,8 @@ func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield f
 	position := s.GetFrom()
 	var invalid error
 	err = parquetRows(ctx, in, &workpb.Split{Source: s.GetSource(), From: from, To: to}, func(at int64, b arrow.RecordBatch) bool {
-		if b, invalid = remaining(b, at, max(from, at), min(to, at+b.NumRows()), file.Deleted); b == nil {
+		b, invalid = remaining(b, at, max(from, at), min(to, at+b.NumRows()), file.Deleted)
+		if b == nil {
 			return invalid == nil
 		}
 		if b, invalid = tableRecords(ctx, file, b); invalid != nil {
@@ -297,7 +302,8 @@ func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bi
 	}
 	columns := make([]arrow.Array, b.NumCols())
 	for i := range columns {
-		if columns[i], err = array.Concatenate(runs[i], memory.DefaultAllocator); err != nil {
+		columns[i], err = array.Concatenate(runs[i], memory.DefaultAllocator)
+		if err != nil {
 			return nil, err
 		}
 	}

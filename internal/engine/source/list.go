@@ -223,7 +223,8 @@ func noteRepeated(list []*workpb.Fragment, tell func(*pb.Note)) {
 	times := make(map[string]int, len(list))
 	var repeated []string
 	for _, f := range list {
-		if times[f.GetPath()]++; times[f.GetPath()] == 2 {
+		times[f.GetPath()]++
+		if times[f.GetPath()] == 2 {
 			repeated = append(repeated, cmp.Or(f.GetName(), f.GetPath()))
 		}
 	}

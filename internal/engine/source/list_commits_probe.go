@@ -171,7 +171,8 @@ func (m *outputs) probeBucket(ctx context.Context, folder string) (mark int64, c
 		name := strings.TrimSuffix(strings.TrimPrefix(o.Key, prefix), "/")
 		if job, ok := StagedJob(name); ok && o.Folder {
 			var open bool
-			if open, err = hasRecord(ctx, b, o.Key); open {
+			open, err = hasRecord(ctx, b, o.Key)
+			if open {
 				return 0, false, unfinished(folder, job)
 			}
 			changed = true // the staging folder's commit may have ended just now

@@ -20,7 +20,8 @@ type keyPattern struct {
 
 // folderPattern returns the pattern of all files below a key.
 func folderPattern(key string) keyPattern {
-	if key = strings.TrimRight(key, "/"); key != "" {
+	key = strings.TrimRight(key, "/")
+	if key != "" {
 		key += "/"
 	}
 	return keyPattern{folder: key}

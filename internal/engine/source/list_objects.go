@@ -64,7 +64,8 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*
 		}
 		l := &listing{entry: location.Of(entries[i]), met: met, count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
 		l.withHidden, l.growing = src.GetHidden(), o.Growing
-		if l.bucket, _, err = o.Roots.Bucket(entries[i]); err == nil {
+		l.bucket, _, err = o.Roots.Bucket(entries[i])
+		if err == nil {
 			listings[i], err = l, l.find(ctx)
 		} else if !isOutside(err) {
 			err = Problemf("%w", err)
@@ -199,12 +200,14 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 			return false, err
 		}
 		if name, _, ok := strings.Cut(strings.TrimPrefix(o.Key, prefix), "/"); ok {
-			if inFolders++; name != previous && l.matches(p, prefix+name+"/") {
+			inFolders++
+			if name != previous && l.matches(p, prefix+name+"/") {
 				folders++
 			}
 			previous = name
 		}
-		if keys++; keys < pageKeys {
+		keys++
+		if keys < pageKeys {
 			continue
 		}
 		if inFolders > pageKeys/2 && folders <= fewFolders {

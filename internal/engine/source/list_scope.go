@@ -94,11 +94,13 @@ func (s *Scope) AddLake(ctx context.Context, o Options) error {
 }
 
 func (s *Scope) addURL(l location.Location) {
-	if s.paths[l.String()] = true; l.IsWeb() {
+	s.paths[l.String()] = true
+	if l.IsWeb() {
 		return
 	}
 	bucket := l.WithKey("")
-	if s.keys[bucket] = append(s.keys[bucket], folderPattern(l.Key)); hasMeta(l.Key) {
+	s.keys[bucket] = append(s.keys[bucket], folderPattern(l.Key))
+	if hasMeta(l.Key) {
 		s.keys[bucket] = append(s.keys[bucket], keyPatterns(l.Key)...)
 	}
 }

@@ -129,10 +129,12 @@ func (r remote) fetch(ctx context.Context, wanted byteRange) *block {
 	go func() {
 		defer close(b.done)
 		r.name.byteRange = wanted
-		if b.bytes = r.spool.get(r.name); b.bytes != nil {
+		b.bytes = r.spool.get(r.name)
+		if b.bytes != nil {
 			return
 		}
-		if b.bytes, b.err = r.read(linkwait.With(ctx, &b.link), wanted); b.err == nil && ctx.Err() == nil {
+		b.bytes, b.err = r.read(linkwait.With(ctx, &b.link), wanted)
+		if b.err == nil && ctx.Err() == nil {
 			r.spool.put(r.name, b.bytes)
 		}
 		b.cancelled = b.err != nil && ctx.Err() != nil
@@ -179,7 +181,8 @@ func openObject(ctx context.Context, f *workpb.Fragment, o Options) (File, error
 	file := &objectFile{remote: r, fragment: f}
 	file.ctx, file.cancel = context.WithCancel(ctx)
 	var first *block
-	if file.expected, first = o.ahead.reach(ctx, f); first != nil {
+	file.expected, first = o.ahead.reach(ctx, f)
+	if first != nil {
 		file.hold(first)
 	}
 	return file, nil
@@ -230,7 +233,8 @@ func (f *objectFile) blockAt(at, size int64) *block {
 			size = max(size, 4*b.size())
 		}
 	}
-	if size = max(size, leastBlock); isCrowded() {
+	size = max(size, leastBlock)
+	if isCrowded() {
 		size = min(size, crowdedBlock)
 	} else if f.expected.has(at) {
 		size = byteRange{at, f.expected.to}.firstBlock().size()

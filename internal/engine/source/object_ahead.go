@@ -94,7 +94,8 @@ func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, 
 	room := int64(aheadBytes)
 	for i := at; i < min(at+aheadFiles, len(a.objects)) && room > 0 && !isCrowded(); i++ {
 		next := &a.objects[i]
-		if room -= next.expected.firstBlock().size(); next.first != nil {
+		room -= next.expected.firstBlock().size()
+		if next.first != nil {
 			continue
 		}
 		// Ignore an error here. It is reported when the object is opened.

@@ -77,7 +77,8 @@ func (s *Spool) put(key spooled, bytes []byte) {
 
 func (s *Spool) write(bytes []byte) (err error) {
 	if s.file == nil {
-		if s.file, err = os.CreateTemp(s.Temp.Path(), "spool-"); err != nil {
+		s.file, err = os.CreateTemp(s.Temp.Path(), "spool-")
+		if err != nil {
 			return err
 		}
 		_ = os.Remove(s.file.Name()) // ignore the error: the whole folder is removed later anyway

@@ -203,7 +203,8 @@ type members struct {
 // next starts reading the next gzip member.
 func (m members) next() error {
 	err := m.z.Reset(m.raw)
-	if m.z.Multistream(false); err == io.EOF {
+	m.z.Multistream(false)
+	if err == io.EOF {
 		return io.ErrUnexpectedEOF
 	}
 	return err

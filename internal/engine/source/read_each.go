@@ -96,7 +96,8 @@ func (r *Reader) eachText(ctx context.Context, s *workpb.Split, most int, f func
 			text = r.trimLineEnd(text)
 		}
 		record.Start = append(record.Start, text[:min(len(text), most-len(record.Start))]...)
-		if record.Size += int64(len(text)); ended == 0 {
+		record.Size += int64(len(text))
+		if ended == 0 {
 			continue
 		}
 		if err := f(record); err != nil {

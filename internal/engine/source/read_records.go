@@ -139,7 +139,8 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 	var groups []int // the row groups that overlap the split
 	skip, end := s.GetFrom(), min(s.GetTo(), pf.NumRows())
 	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
-		if at += pf.MetaData().RowGroup(i).NumRows(); at > s.GetFrom() {
+		at += pf.MetaData().RowGroup(i).NumRows()
+		if at > s.GetFrom() {
 			groups = append(groups, i)
 		} else {
 			skip = s.GetFrom() - at
@@ -217,7 +218,8 @@ func blockRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.R
 	}
 	at := int64(0)
 	for i, n := range blocks.Rows {
-		if at += n; n == 0 || at <= s.GetFrom() {
+		at += n
+		if n == 0 || at <= s.GetFrom() {
 			continue
 		}
 		b, err := blocks.Read(i)

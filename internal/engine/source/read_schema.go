@@ -42,9 +42,12 @@ func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.
 		field := s.schema.Field(i)
 		if from < 0 {
 			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, int(b.NumRows()))
-		} else if columns[i], err = format.Cast(ctx, b.Column(from), field.Type); err != nil {
-			return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s: %w",
-				field.Name, format.TypeName(b.Column(from).DataType()), format.TypeName(field.Type), err)
+		} else {
+			columns[i], err = format.Cast(ctx, b.Column(from), field.Type)
+			if err != nil {
+				return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s: %w",
+					field.Name, format.TypeName(b.Column(from).DataType()), format.TypeName(field.Type), err)
+			}
 		}
 		defer columns[i].Release()
 	}

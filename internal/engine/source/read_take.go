@@ -49,10 +49,14 @@ func (r *recordReader) measure(n int64) (size, records int) {
 	d := r.dialect
 	if r.long {
 		d = &reader.Dialect{Format: d.Format, CarriageReturn: d.CarriageReturn}
-	} else if size, records = d.Whole(r.text[:min(n, int64(len(r.text)))], false); records > 0 {
-		return size, records // only n bytes were scanned, so there are at most n records
+	} else {
+		size, records = d.Whole(r.text[:min(n, int64(len(r.text)))], false)
+		if records > 0 {
+			return size, records // only n bytes were scanned, so there are at most n records
+		}
 	}
-	if size = d.End(r.text, r.err == io.EOF); size < 0 {
+	size = d.End(r.text, r.err == io.EOF)
+	if size < 0 {
 		return 0, 0
 	}
 	return size, 1

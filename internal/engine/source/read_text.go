@@ -68,7 +68,8 @@ func (r *Reader) readHead(f *workpb.Fragment, in io.Reader, buffer []byte) (text
 		if isUTF16(text) {
 			return nil, 0, utf16Error(f.GetPath())
 		}
-		if head, _ = r.dialect.Head(text, last); head >= 0 {
+		head, _ = r.dialect.Head(text, last)
+		if head >= 0 {
 			if confirms {
 				if err := r.confirmHeader(f, text[:head]); err != nil || r.raw {
 					return text, 0, err
@@ -120,7 +121,8 @@ func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, 
 // seek moves to the first record that starts at or after the offset from.
 func (t *textReader) seek(from int64) (err error) {
 	r, size := t.reader, t.fragment.GetSizeBytes()
-	if t.known = r.options.Starts.before(r.options.Job, t.fragment, from); t.known < 0 || from == 0 {
+	t.known = r.options.Starts.before(r.options.Job, t.fragment, from)
+	if t.known < 0 || from == 0 {
 		t.buffer = heads.Get().(*[headSize]byte)
 		text, head, err := r.readHead(t.fragment, io.NewSectionReader(t, 0, size), t.buffer[:])
 		if err != nil {
@@ -195,7 +197,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 	} else if t.at >= t.to {
 		return 0, cmp.Or(verify(t.file, t.fragment), io.EOF)
 	}
-	if p = p[:min(int64(len(p)), t.to-t.at)]; t.at < int64(len(t.head)) {
+	p = p[:min(int64(len(p)), t.to-t.at)]
+	if t.at < int64(len(t.head)) {
 		n = copy(p, t.head[t.at:])
 	} else if n, err = t.ReadAt(p, t.at); err != nil {
 		return 0, err

@@ -67,7 +67,8 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 		return sniffShards(ctx, src, fragments, o)
 	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
-	if s.Format = src.GetFormat(); src.GetRecordStart() != "" {
+	s.Format = src.GetFormat()
+	if src.GetRecordStart() != "" {
 		s.Format = pb.Format_FORMAT_LINES
 	}
 	if err := s.peekAll(); err != nil {
@@ -178,14 +179,16 @@ func (s *sniffer) peek(i int) error {
 	}
 	table := formats.Of(t.format).Types == formats.Guessed
 	if isUTF16(head) && !formats.Of(s.Format).Binary() || table && isBareUTF16(head) {
-		if f.Whole, t.packed = true, utf16Error(f.GetPath()); !s.options.AnyText {
+		f.Whole, t.packed = true, utf16Error(f.GetPath())
+		if !s.options.AnyText {
 			return t.packed
 		}
 	}
 	if t.format == pb.Format_FORMAT_JSON {
 		head, err = s.longJSONStart(f, head)
 	}
-	if t.look(head); t.document {
+	t.look(head)
+	if t.document {
 		s.anyDocument.Store(true)
 	}
 	return err
@@ -333,7 +336,8 @@ func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool)
 	if named, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
 		found = cmp.Or(named, found) // trust the name over the content; reading will then report the mismatch
 	}
-	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
+	f.Compression = cmp.Or(s.source.GetCompression(), found)
+	if f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
 		return head, nil
 	}
 	content, err := openCompressed(s.ctx, f, s.options)

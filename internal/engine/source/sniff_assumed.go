@@ -120,7 +120,8 @@ func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file Fil
 // confirmHeader checks that a CSV object that planning didn't open has the same header as the sampled objects.
 func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
-	if names = Renamed(names, r.source); names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
+	names = Renamed(names, r.source)
+	if names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
 		return nil
 	}
 	return processor.Fatal("%s: has the columns %.300s, but the sampled objects have %.300s (--union-by-name unites them)",

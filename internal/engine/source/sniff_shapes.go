@@ -163,7 +163,8 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
 			own = recorded.Field(i)
 		}
-		if c.Form = format.FormOf(own, false); s.Format == pb.Format_FORMAT_PARQUET {
+		c.Form = format.FormOf(own, false)
+		if s.Format == pb.Format_FORMAT_PARQUET {
 			c.WideDecimals = format.AnyField(stored, format.IsWideDecimal)
 			if marked := format.WithMarksOf(stored, own); format.HasMarks(marked) {
 				c.Type = format.FieldType(marked)
@@ -265,7 +266,8 @@ func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, meta
 	}
 	shape := s.shapeOf(arrowSchemaOf(schema), format.RecordedSchema(metadata), metadata.Keys())
 	shape.Plain = isPlain(schema)
-	if shape.Empty, err = empty(); err != nil {
+	shape.Empty, err = empty()
+	if err != nil {
 		return nil, err
 	}
 	shape = s.shared(stored, shape)
@@ -347,7 +349,8 @@ func setRows(f *workpb.Fragment, n int64) {
 // blocks stays whole.
 func (s *sniffer) decodedShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
-	if f.Whole = !s.traits[i].blocks || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {
+	f.Whole = !s.traits[i].blocks || f.GetCompression() != pb.Compression_COMPRESSION_NONE
+	if f.Whole {
 		r, in, err := openRecords(s.ctx, s.Format, f, s.options)
 		if err != nil {
 			return nil, err

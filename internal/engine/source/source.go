@@ -270,7 +270,8 @@ func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
 	for range min(n, cmp.Or(o.Threads, runtime.GOMAXPROCS(0))) {
 		threads.Go(func() {
 			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
-				if errs[i] = f(i); errs[i] != nil {
+				errs[i] = f(i)
+				if errs[i] != nil {
 					next.Store(int64(n))
 				}
 			}

@@ -101,7 +101,8 @@ type surveyWalk struct {
 // list, so that the sample includes both old and new files.
 func (w *surveyWalk) visit(below string) error {
 	files, folders, err := w.list(below)
-	if w.folders++; len(files) > 0 {
+	w.folders++
+	if len(files) > 0 {
 		w.files, w.leaves = append(w.files, files...), w.leaves+1
 	}
 	for i := 0; i < len(folders) && err == nil && !w.hasEnough(below); i++ {

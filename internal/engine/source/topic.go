@@ -140,7 +140,8 @@ func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kaf
 	got.Messages = make([]processor.Message, 0, len(messages))
 	for _, m := range messages {
 		if encoding != nil && len(m.Value) > 0 {
-			if m.Value, err = encoding.NewDecoder().Bytes(m.Value); err != nil {
+			m.Value, err = encoding.NewDecoder().Bytes(m.Value)
+			if err != nil {
 				return got, err
 			}
 		}

@@ -76,7 +76,8 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 			return nil
 		}
 		next := ends[0]
-		if missing = l.uncut(next.Positions); len(missing) > 0 {
+		missing = l.uncut(next.Positions)
+		if len(missing) > 0 {
 			if most, _ := l.nextSlice(true); !l.cut(l.buffer.Take(most, time.Now(), next.Positions), now) {
 				return missing
 			}
@@ -129,7 +130,8 @@ func (l *lease) replayEpoch() error {
 	if err := l.admit(e.made.Records); err != nil {
 		return err
 	}
-	if l.count(e); last == nil || !last.Close {
+	l.count(e)
+	if last == nil || !last.Close {
 		return l.failure(last)
 	}
 	recorded := last.Value.recorded

@@ -162,7 +162,8 @@ func (l *lease) postponeReports() {
 
 func (l *lease) reportPostponed() error {
 	p := l.postponed
-	if l.postponed = nil; p == nil {
+	l.postponed = nil
+	if p == nil {
 		return nil
 	}
 	l.a.Read(p.records, p.bytes)

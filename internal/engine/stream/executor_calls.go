@@ -153,7 +153,8 @@ func (k *keeper) checkFirstRecords(got *answer) error {
 	if k.Passed || failed == 0 || k.allMayFail() {
 		return nil
 	}
-	if k.Failed += failed; k.Failed <= allAlike {
+	k.Failed += failed
+	if k.Failed <= allAlike {
 		return nil
 	}
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "all of the first %d records failed (--max-bad allows that): %s", k.Failed, got.bad[0].Reason)

@@ -94,7 +94,8 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 		peer.Int(c, &end.Position)
 		peer.Bytes(c, &end.Envelope)
 		peer.Bytes(c, &end.Fault)
-		if left -= end.Bytes; end.Bytes < 1 || left < 0 {
+		left -= end.Bytes
+		if end.Bytes < 1 || left < 0 {
 			c.Check(peer.ErrMalformed)
 		}
 	})
@@ -144,7 +145,8 @@ func (r *reply) fields(c *peer.Codec) {
 		failedRecordFields(c, peer.Made(&r.failed))
 	}
 	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late, &r.timeless} {
-		if peer.Int(c, count); *count < 0 {
+		peer.Int(c, count)
+		if *count < 0 {
 			c.Check(peer.ErrMalformed)
 		}
 	}
@@ -152,7 +154,8 @@ func (r *reply) fields(c *peer.Codec) {
 		f := peer.Made(&r.failure)
 		peer.Int(c, &f.Class)
 		peer.Bool(c, &f.InTable)
-		if protoField(c, peer.Made(&f.Detail)); !failsAnywhere(f) {
+		protoField(c, peer.Made(&f.Detail))
+		if !failsAnywhere(f) {
 			c.Check(peer.ErrMalformed)
 		}
 	}
@@ -192,7 +195,8 @@ func columnField(c *peer.Codec, column **workpb.Column) { protoField(c, peer.Mad
 
 func protoField(c *peer.Codec, m proto.Message) {
 	data, err := proto.Marshal(m)
-	if peer.Bytes(c, &data); c.Reads {
+	peer.Bytes(c, &data)
+	if c.Reads {
 		err = proto.Unmarshal(data, m)
 	}
 	c.Check(err)
@@ -207,11 +211,13 @@ func batchField(c *peer.Codec, batch *arrow.RecordBatch) {
 		c.Check(errors.Join(w.Write(*batch), w.Close()))
 	}
 	data := stream.Bytes()
-	if peer.Bytes(c, &data); !c.Reads {
+	peer.Bytes(c, &data)
+	if !c.Reads {
 		return
 	}
 	for read, err := range format.ArrowRecords(bytes.NewReader(data)) {
-		if c.Check(err); err == nil {
+		c.Check(err)
+		if err == nil {
 			read.Retain()
 			*batch = read
 		}

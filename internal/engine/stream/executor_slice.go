@@ -86,14 +86,17 @@ type stateless struct {
 func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (err error) {
 	st.text = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).Input(nil)
 	st.text.Follows = true
-	if st.dialect, err = format.DialectOf(st.text); err != nil {
+	st.dialect, err = format.DialectOf(st.text)
+	if err != nil {
 		return err
 	}
-	if st.rows, err = chain.New(st.plan.GetRows(), makeStep); err != nil {
+	st.rows, err = chain.New(st.plan.GetRows(), makeStep)
+	if err != nil {
 		return err
 	}
 	if probe := st.plan.GetProbe(); probe != nil {
-		if st.probe, err = chain.New([]*workpb.Step{probe.GetStep()}, makeStep); err != nil {
+		st.probe, err = chain.New([]*workpb.Step{probe.GetStep()}, makeStep)
+		if err != nil {
 			return err
 		}
 	}

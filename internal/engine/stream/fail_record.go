@@ -94,7 +94,8 @@ func (w *watch) beforeSkip(c *callingStep, at processor.Mark, failure *processor
 func (w *watch) ran(c *callingStep, succeeded bool, loading time.Duration) {
 	w.lock.Lock()
 	defer w.lock.Unlock()
-	if w.loading += loading; succeeded {
+	w.loading += loading
+	if succeeded {
 		w.succeeded |= 1 << c.number()
 	}
 }

@@ -401,7 +401,8 @@ func (l *lease) commit() (err error) {
 	count, size := l.results.Count(), l.results.Size()
 	switch {
 	case l.gathers():
-		if l.waiting.Take(&l.results); l.waiting.Size() >= fileBytes {
+		l.waiting.Take(&l.results)
+		if l.waiting.Size() >= fileBytes {
 			err = l.flush(l.ctx)
 		}
 		size = 0 // don't count bytes here, because this sink counts the bytes of its files

@@ -129,7 +129,8 @@ func (e *execution) process(pieces []sources.Piece) error {
 	}
 	record := first[0]
 	if isCall {
-		if e.failed = call.record(e.finished, sizeOf(first)); !e.last {
+		e.failed = call.record(e.finished, sizeOf(first))
+		if !e.last {
 			return nil
 		}
 	}

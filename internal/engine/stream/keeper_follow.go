@@ -247,7 +247,8 @@ func (l *lease) count(e *epoch) {
 	}
 	if e.late > 0 {
 		l.a.Count("late", e.late)
-		if l.dropped += e.late; !l.job.GetSpec().GetFollow().GetKeepLate() {
+		l.dropped += e.late
+		if !l.job.GetSpec().GetFollow().GetKeepLate() {
 			l.losses.dropLate(e.late, time.Now())
 		}
 	}
@@ -276,7 +277,8 @@ func (l *lease) nextEpoch() error {
 			return err
 		}
 	}
-	if l.tick(); l.plan.GetWindow() != nil {
+	l.tick()
+	if l.plan.GetWindow() != nil {
 		if err := l.end(); err != nil {
 			return err
 		}

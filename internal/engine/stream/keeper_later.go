@@ -83,7 +83,8 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 			}
 		}
 		now, o := time.Now(), c.queue.Outage()
-		if c.tellWait(o, c.reason, now); c.queue.Len() == 0 {
+		c.tellWait(o, c.reason, now)
+		if c.queue.Len() == 0 {
 			return nil
 		}
 		if c.notice.status != "" {
@@ -162,13 +163,15 @@ func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
 		err = retryRun(c.ctx, err, run)
 	}
 	call, isCall := errors.AsType[*callFailure](err)
-	switch r.succeeded |= w.succeeded; {
+	r.succeeded |= w.succeeded
+	switch {
 	case err == nil:
 		r.failed = w.failed
 	case !isCall, c.ctx.Err() != nil:
 		return err
 	case to-from == 1:
-		if r.failed = call.record(0, 1); mode.last {
+		r.failed = call.record(0, 1)
+		if mode.last {
 			r.bad = append(r.bad, format.NewBadRecord("", -1, format.RowText(rows.Records[0], 0), r.failed.reason))
 		}
 	default:

@@ -46,7 +46,8 @@ func (k *keeper) behind(waiting int64, oldest, now time.Time) bool {
 // rescale takes a sample if one is due, and reports whether the wanted number of slots has changed.
 func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	c := &k.scaler
-	if c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began)); c.work.Elapsed < sampleEvery {
+	c.work.Elapsed = now.Sub(cmp.Or(c.sampled, k.began))
+	if c.work.Elapsed < sampleEvery {
 		return false
 	}
 	slots := k.crew.queue.Slots()

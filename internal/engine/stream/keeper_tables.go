@@ -125,7 +125,8 @@ func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 			continue
 		}
 		if err := ts.read(ctx, a, key, version); err != nil && ctx.Err() == nil {
-			if old.Version = version; a.Log != nil {
+			old.Version = version
+			if a.Log != nil {
 				a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", r.table.GetName(), err))
 			}
 		}
@@ -169,7 +170,8 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	}
 	switch {
 	case content.full:
-		if ts.snapshots[key] = (&snapshot{Version: version, TooLarge: true}); a.Log != nil {
+		ts.snapshots[key] = &snapshot{Version: version, TooLarge: true}
+		if a.Log != nil {
 			a.Log(fmt.Appendf(nil, "the table %s is too large for checkpoints: if it changes before a replay, records may count twice\n", r.table.GetName()))
 		}
 	case err != nil:
@@ -201,7 +203,8 @@ type packed struct {
 
 // Write appends bytes.
 func (p *packed) Write(data []byte) (int, error) {
-	if p.full = p.full || len(p.bytes)+len(data) > mostTableBytes; p.full {
+	p.full = p.full || len(p.bytes)+len(data) > mostTableBytes
+	if p.full {
 		return 0, errLargeTable
 	}
 	p.bytes = append(p.bytes, data...)
@@ -273,7 +276,8 @@ func (l *lease) tablesReady(now time.Time) bool {
 	if !l.waiting.Empty() {
 		return true
 	}
-	if ts.refresh(l.ctx, l.a); ts.unsaved {
+	ts.refresh(l.ctx, l.a)
+	if ts.unsaved {
 		l.Epoch++
 		l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true}), sources.Positions{}
 	}

@@ -27,7 +27,8 @@ func (l *lease) finalizePending() error {
 // takePending streams the state rows of the groups that have changed since their last result. These groups then no
 // longer count as pending.
 func (k *kept) takePending(ctx context.Context) processor.Records {
-	if k.pending = false; k.groups != nil {
+	k.pending = false
+	if k.groups != nil {
 		return k.groups.Pending(keyed.Forever)
 	}
 	return k.query(ctx, k.from(ofPending))
@@ -59,7 +60,8 @@ func (k *kept) keys() []*workpb.Column {
 // still pending groups.
 func (k *kept) beginPending(ctx context.Context) error {
 	begun := k.pending
-	if k.pending = true; begun || len(k.keys()) == 0 {
+	k.pending = true
+	if begun || len(k.keys()) == 0 {
 		return nil
 	}
 	if k.groups != nil {

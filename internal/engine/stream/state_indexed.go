@@ -63,7 +63,8 @@ func (k *kept) place(ctx context.Context, added int64) error {
 		k.bulk = 0
 		return k.index(ctx)
 	}
-	if k.bulk += added; k.groups == nil || k.bulk < 2*k.rows {
+	k.bulk += added
+	if k.groups == nil || k.bulk < 2*k.rows {
 		return nil
 	}
 	k.mayIndex = true
@@ -88,7 +89,8 @@ func (k *kept) index(ctx context.Context) error {
 			}
 			k.groups = keyed.NewGroups(arrow.NewSchema(fields, nil), len(k.keys()))
 		}
-		if k.groups.Add(batch, false); !k.fits() {
+		k.groups.Add(batch, false)
+		if !k.fits() {
 			k.dropGroups()
 			return nil
 		}
@@ -157,7 +159,8 @@ func (k *kept) addGroups(ctx context.Context, batches []arrow.RecordBatch, pendi
 		k.groups.Add(batch, pending)
 		k.credit += combinesPerRow * batch.NumRows()
 	}
-	if k.rows = k.groups.Size().Rows; !k.fits() {
+	k.rows = k.groups.Size().Rows
+	if !k.fits() {
 		return k.unindex(ctx)
 	}
 	return nil

@@ -47,7 +47,8 @@ func (l *lease) noteStall() {
 		return
 	}
 	quiet := l.quiet()[fragment]
-	if l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle; l.stallNoted {
+	l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle
+	if l.stallNoted {
 		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
 			"If the records are live, check their time zone\n", l.buffer.Name(fragment)))
 	}
@@ -59,7 +60,8 @@ func (l *lease) noteLostState() {
 	if l.stateNoted {
 		return
 	}
-	if l.stateNoted = true; l.Epoch > 0 {
+	l.stateNoted = true
+	if l.Epoch > 0 {
 		for _, n := range advice.ForContinued(l.job.GetSpec()) {
 			l.a.Note(n)
 			l.show(n)

@@ -98,7 +98,8 @@ func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool)
 		cause = advice
 	}
 	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
-	if atOnce = s.aside.add(1, cause, text, now); atOnce {
+	atOnce = s.aside.add(1, cause, text, now)
+	if atOnce {
 		s.add(note.StreamSetAside, now, "detail", text)
 	}
 	return atOnce

@@ -128,8 +128,11 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	}
 	if ended {
 		a.Last()
-	} else if waits = !k.prepares() && !k.outgrown; waits {
-		s.put(k)
+	} else {
+		waits = !k.prepares() && !k.outgrown
+		if waits {
+			s.put(k)
+		}
 	}
 	return nil
 }
@@ -233,16 +236,19 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err = k.open(makeStep); err != nil {
 		return nil, err
 	}
-	if k.distinct, err = chain.New(s.plan.GetDistinct().GetRows(), makeStep); err != nil {
+	k.distinct, err = chain.New(s.plan.GetDistinct().GetRows(), makeStep)
+	if err != nil {
 		return nil, err
 	}
-	if k.merge, err = chain.New(s.plan.GetMerge(), makeStep); err != nil {
+	k.merge, err = chain.New(s.plan.GetMerge(), makeStep)
+	if err != nil {
 		return nil, err
 	}
 	if len(s.plan.GetKept()) > 0 {
 		o := duckdb.Options{TempDir: s.deps.TempDir}
 		o.Settings = duckdb.Settings{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: s.deps.TempBytes, TimeZone: a.TimeZone}
-		if k.kept, err = newKept(ctx, s.plan, o); err != nil {
+		k.kept, err = newKept(ctx, s.plan, o)
+		if err != nil {
 			return nil, err
 		}
 		k.kept.mayIndex = k.looksUp()
@@ -273,10 +279,12 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 
 // openSink gives a keeper its sink, and lets it continue from the sink's last mark.
 func (s *step) openSink(ctx context.Context, k *keeper) (err error) {
-	if k.sink, err = s.deps.Sink(); err != nil {
+	k.sink, err = s.deps.Sink()
+	if err != nil {
 		return err
 	}
-	if k.webhook, _ = k.sink.(*webhook.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+	k.webhook, _ = k.sink.(*webhook.Webhook)
+	if k.webhook != nil && len(k.Sink) > 0 {
 		if err = k.webhook.Recall(k.Sink); err != nil {
 			return err
 		}

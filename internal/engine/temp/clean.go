@@ -26,7 +26,8 @@ func (l lock) release() error { return errors.Join(l.file.Close(), l.folder.Clos
 
 // takeLock locks a folder. On file systems that can't lock folders, the lock file is enough.
 func takeLock(dir string) (l lock, err error) {
-	if l.file, err = os.OpenFile(filepath.Join(dir, lockName), os.O_CREATE|os.O_RDWR, 0o600); err != nil {
+	l.file, err = os.OpenFile(filepath.Join(dir, lockName), os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
 		return l, err
 	}
 	if err = tryLock(l.file); err == nil {

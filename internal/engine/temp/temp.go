@@ -111,7 +111,8 @@ func (f *Folder) Bytes() (sum int64) {
 		if info, err := entry.Info(); err == nil {
 			sum += info.Size()
 		}
-		if counted++; counted == maxCounted {
+		counted++
+		if counted == maxCounted {
 			return fs.SkipAll
 		}
 		return nil

@@ -54,7 +54,8 @@ func (f *File) read(p []byte, at int64) (int, error) {
 	}
 	if f.stream == nil {
 		var err error
-		if f.stream, err = f.open(at, f.upload.GetSizeBytes()); err != nil {
+		f.stream, err = f.open(at, f.upload.GetSizeBytes())
+		if err != nil {
 			return 0, err
 		}
 	}

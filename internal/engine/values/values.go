@@ -112,7 +112,8 @@ func Decode(all *bookmarkpb.NewValues, from, to int64) ([]processor.Value, error
 		for _, value := range m.GetColumns() {
 			v.Columns = append(v.Columns, string(value))
 		}
-		if v.Whole = v.Columns; m.Whole != nil {
+		v.Whole = v.Columns
+		if m.Whole != nil {
 			v.Whole = []string{string(m.GetWhole())}
 		}
 		list = append(list, v)

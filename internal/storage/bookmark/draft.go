@@ -47,13 +47,15 @@ type edit struct {
 func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
 	head := state.GetDone()
 	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
-	if d.BaseTag = head.GetMarker().GetTag(); d.GetStartsOver() {
+	d.BaseTag = head.GetMarker().GetTag()
+	if d.GetStartsOver() {
 		head = nil
 	}
 	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionOf(d.Marker))
 	d.Generation, d.Receipt, d.Definition = cmp.Or(head.GetGeneration(), d.Marker.Tag), head.GetReceipt(), map[string]string{}
 	maps.Copy(d.Definition, head.GetDefinition())
-	if d.ReplacedTags = slices.Clone(state.GetVoidTags()); head.GetResultTag() != "" {
+	d.ReplacedTags = slices.Clone(state.GetVoidTags())
+	if head.GetResultTag() != "" {
 		d.ReplacedTags = append(d.ReplacedTags, head.GetResultTag())
 	}
 	return &Draft{BookmarkDraft: d, Head: head, store: s, keeps: map[string]proto.Message{}}
@@ -160,12 +162,14 @@ func (d *Draft) Save(ctx context.Context) (err error) {
 		}
 		d.Changes = append(d.Changes, change)
 	}
-	if d.edits = nil; d.repeats {
+	d.edits = nil
+	if d.repeats {
 		return nil
 	}
 	d.BookmarkDraft.Kept = map[string]*workpb.BookmarkObject{}
 	for key, m := range d.keeps {
-		if d.BookmarkDraft.Kept[key], err = d.put(ctx, m); err != nil {
+		d.BookmarkDraft.Kept[key], err = d.put(ctx, m)
+		if err != nil {
 			return err
 		}
 	}

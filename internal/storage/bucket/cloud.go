@@ -160,7 +160,8 @@ func (b *cloud) List(ctx context.Context, prefix, after string, oneLevel bool) i
 				}
 				last = o.Key
 			}
-			if q.token = next; next == "" {
+			q.token = next
+			if next == "" {
 				return
 			}
 		}

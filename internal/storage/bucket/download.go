@@ -131,7 +131,8 @@ func (c *downloadCache) tooLarge() error {
 }
 
 func (d *download) fill(body io.Reader) (err error) {
-	if d.file, err = os.CreateTemp(d.cache.folder, "millrace-download-"); err != nil {
+	d.file, err = os.CreateTemp(d.cache.folder, "millrace-download-")
+	if err != nil {
 		return err
 	}
 	if err := os.Remove(d.file.Name()); err != nil {

@@ -71,7 +71,8 @@ type guarded struct {
 // Read fails with ENOSPC if writing the bytes just read would use the disk space reserved for the log.
 func (g *guarded) Read(p []byte) (int, error) {
 	n, err := g.Reader.Read(p)
-	if g.read += int64(n); g.read < g.checkAt {
+	g.read += int64(n)
+	if g.read < g.checkAt {
 		return n, err
 	}
 	floor := int64(reserveBytes)

@@ -115,7 +115,8 @@ func (o *oracle) table(job *Job) (table, error) {
 // look sets t.columns and t.unique by inspecting the DuckDB table `input`.
 func (o *oracle) look(t table) (table, error) {
 	var err error
-	if t.columns, err = o.describe("FROM input"); err != nil {
+	t.columns, err = o.describe("FROM input")
+	if err != nil {
 		return t, err
 	}
 	t.unique = ""

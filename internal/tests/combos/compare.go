@@ -126,7 +126,8 @@ func without(a, b []string) []string {
 	}
 	var left []string
 	for _, s := range a {
-		if count[s]--; count[s] < 0 {
+		count[s]--
+		if count[s] < 0 {
 			left = append(left, s)
 		}
 	}

@@ -250,7 +250,8 @@ func (o *oracle) reads(job *Job) error {
 	var list, read, types []string
 	for _, c := range columns {
 		name := duckdb.QuoteName(c.name)
-		if list = append(list, name); d.Format == "json" && c.typ == "TIMESTAMP WITH TIME ZONE" {
+		list = append(list, name)
+		if d.Format == "json" && c.typ == "TIMESTAMP WITH TIME ZONE" {
 			name += " AT TIME ZONE 'UTC'" // DuckDB converts these times to UTC, and drops the zone
 		}
 		read = append(read, name)

@@ -15,7 +15,8 @@ func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (
 	for tries, again := 0, true; again; {
 		again = false
 		for smaller := range job.smaller() {
-			if tries++; tries > shrinkTries || ctx.Err() != nil {
+			tries++
+			if tries > shrinkTries || ctx.Err() != nil {
 				break
 			}
 			if err := c.again(ctx, smaller, dir); c.same(err, why) {

@@ -85,7 +85,8 @@ func options(format string) map[string]any {
 func (t table) throughCSV() string {
 	all := make([]string, len(t.columns))
 	for i, c := range t.columns {
-		if all[i] = duckdb.QuoteName(c.name); c.typ == "VARCHAR" {
+		all[i] = duckdb.QuoteName(c.name)
+		if c.typ == "VARCHAR" {
 			all[i] = fmt.Sprintf("nullif(%s, '') AS %[1]s", all[i])
 		}
 	}

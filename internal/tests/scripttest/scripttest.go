@@ -36,7 +36,8 @@ func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
 				}
 			}()
 			for line := range strings.Lines(string(script)) {
-				if line = strings.TrimSpace(line); strings.HasPrefix(line, ">") {
+				line = strings.TrimSpace(line)
+				if strings.HasPrefix(line, ">") {
 					continue
 				}
 				fmt.Fprintln(got, line)

@@ -370,7 +370,8 @@ func (b *checker) checkOutage(r plan.Range) {
 			aside = max(aside, x.began)
 			continue
 		}
-		if last = max(last, cmp.Or(x.ended, b.w.now)); x.class == plan.ClassRetryable {
+		last = max(last, cmp.Or(x.ended, b.w.now))
+		if x.class == plan.ClassRetryable {
 			first = min(first, x.ended)
 		} else {
 			first = min(first, x.began)
@@ -455,7 +456,8 @@ func (b *checker) checkEnd(id plan.JobID) {
 	}
 	j.over, j.done, j.took = true, job.Phase == state.PhaseDone, job.Ended.Sub(job.Submitted)
 	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
-	if j.ended = job.Ended; !j.done && b.endsWithPartner(job) {
+	j.ended = job.Ended
+	if !j.done && b.endsWithPartner(job) {
 		return
 	}
 	switch job.Phase {

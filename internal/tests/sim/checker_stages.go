@@ -40,7 +40,8 @@ func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 			from, to := boundsOf(p, n+i+1)
 			t.width = to - from
 		}
-		if j.stages = append(j.stages, t); s.PrefixLimit != nil {
+		j.stages = append(j.stages, t)
+		if s.PrefixLimit != nil {
 			j.cutOff(n+i+1, *s.PrefixLimit)
 		}
 	}
@@ -274,11 +275,13 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		var in, out, skipped int
 		for _, x := range t.done {
 			from, to := b.records(j, i+1, x.from, x.to)
-			if in += to - from; x.aside {
+			in += to - from
+			if x.aside {
 				skipped += to - from
 				continue
 			}
-			if out += j.def.passed[to] - j.def.passed[from]; scans(j.plan, i+1) {
+			out += j.def.passed[to] - j.def.passed[from]
+			if scans(j.plan, i+1) {
 				skipped += j.def.skipped[to] - j.def.skipped[from]
 			}
 		}

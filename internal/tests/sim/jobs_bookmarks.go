@@ -59,7 +59,8 @@ func (b *checker) reopenedToAdd(j *jobModel) {
 		case continues || i+1 == first:
 			j.stages[i] = stageModel{width: t.width, input: t.input}
 			for _, x := range t.done {
-				if x.pieces = nil; !x.aside {
+				x.pieces = nil
+				if !x.aside {
 					j.stages[i].done = append(j.stages[i].done, x)
 				}
 			}

@@ -72,7 +72,8 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 		return
 	}
 	out.Holder, k.w.held[out.Object] = &workpb.Holder{Address: k.address()}, data
-	if k.files[out.Object] = true; len(k.files) == 1 {
+	k.files[out.Object] = true
+	if len(k.files) == 1 {
 		k.step(session.Holding{Outputs: true})
 	}
 }

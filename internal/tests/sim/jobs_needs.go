@@ -117,7 +117,8 @@ func (b *checker) checkGPUs(l *leader, g ledger.Grant) {
 				if x.Worker != g.Worker || b.gpus[x.Fence]>>gpu&1 == 0 {
 					continue
 				}
-				if used += min(need(x.Kind, x.Range), 1000); j.StagePlan(1).GetCalls().GetShared() {
+				used += min(need(x.Kind, x.Range), 1000)
+				if j.StagePlan(1).GetCalls().GetShared() {
 					break
 				}
 			}

@@ -169,7 +169,8 @@ func (p *keeper) read() {
 			}
 			p.queue.Cut(pending{slice: slice{i, from, p.cut[i]}}, 1, sliceTime)
 		}
-		if quiet[name] = (time.Time{}); !waits() {
+		quiet[name] = time.Time{}
+		if !waits() {
 			quiet[name] = wall(recordTime(i, p.cut[i]-1))
 		}
 	}

@@ -112,7 +112,8 @@ func (c *client) submitted(a ledger.Answer) {
 	if c.id != 0 && c.id != a.Job {
 		c.w.checker.fail("key %s: got job %d, want job %d", c.def.key, a.Job, c.id)
 	}
-	if c.id = a.Job; c.resubmitted {
+	c.id = a.Job
+	if c.resubmitted {
 		c.over = true
 		return
 	}

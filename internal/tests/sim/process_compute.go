@@ -252,7 +252,8 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 		if !exists {
 			return 0, false
 		}
-		if inputs = append(inputs, list); r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
+		inputs = append(inputs, list)
+		if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 			h = dice(h, sumOf(list))
 		}
 	}

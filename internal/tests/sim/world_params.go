@@ -45,10 +45,12 @@ func (w *world) drawParams() params {
 		l.padding, l.large = 60<<10, 0
 	}
 	l.ledger = w.drawConfig(l.recordWidth)
-	if l.faultless = w.chance(0.15); l.faultless {
+	l.faultless = w.chance(0.15)
+	if l.faultless {
 		return l
 	}
-	if l.steady = w.chance(0.28); l.steady {
+	l.steady = w.chance(0.28)
+	if l.steady {
 		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.SpeculationFactor = time.Minute, time.Minute, 100*time.Millisecond, 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
@@ -137,7 +139,8 @@ func newWorld(seed uint64) *world {
 		coordinators = 1
 	}
 	workers, jobs := w.pick(1, 6), w.pick(1, 6)
-	if w.params.crowded = seed%crowdedEvery == 0 && w.params.recordWidth == 1; w.params.crowded {
+	w.params.crowded = seed%crowdedEvery == 0 && w.params.recordWidth == 1
+	if w.params.crowded {
 		workers, jobs = 1, 4
 	}
 	w.populate(coordinators, workers, jobs)

@@ -71,7 +71,8 @@ func (w *world) startLocalWorkers() {
 // endLocalWorkers ends all workers when the process of `run` ends.
 func (w *world) endLocalWorkers() {
 	for _, k := range w.workers {
-		if k.supervisor = 0; k.alive {
+		k.supervisor = 0
+		if k.alive {
 			k.end()
 		}
 	}

@@ -144,7 +144,8 @@ func (f *Faults) List(ctx context.Context, prefix, after string) iter.Seq2[store
 			if fault.fails && n == fault.after {
 				break
 			}
-			if n++; !yield(o, err) {
+			n++
+			if !yield(o, err) {
 				return
 			}
 		}

@@ -28,7 +28,8 @@ func FreePorts(n int) (ports []string, err error) {
 			continue
 		}
 		defer free.Close()
-		if ports = append(ports, port); len(ports) == n {
+		ports = append(ports, port)
+		if len(ports) == n {
 			return ports, nil
 		}
 	}

@@ -95,7 +95,8 @@ var errNotInstalled = errors.New("run scripts/servers")
 // StartServer starts an emulator outside a test.
 func StartServer(scheme string) (s *Server, err error) {
 	s = &Server{emulator: emulators[scheme], scheme: scheme}
-	if s.path, err = find(s.program); err != nil {
+	s.path, err = find(s.program)
+	if err != nil {
 		return nil, fmt.Errorf("there is no %s: %w", s.program, errNotInstalled)
 	}
 	if err := s.begin(); err != nil {
@@ -131,7 +132,8 @@ func (s *Server) begin() error {
 		return err
 	}
 	s.address = "127.0.0.1:" + ports[0]
-	if s.dir, err = os.MkdirTemp("", "millrace-servers-"); err != nil {
+	s.dir, err = os.MkdirTemp("", "millrace-servers-")
+	if err != nil {
 		return err
 	}
 	if err := s.Start(); err != nil {

@@ -208,7 +208,8 @@ func (t tester) concurrentCreates(n, size int) {
 		for i := range n {
 			contents[i] = random(size)
 			group.Go(func() {
-				if errs[i] = t.Create(t.Context(), name, bytes.NewReader(contents[i])); errors.Is(errs[i], store.ErrExists) {
+				errs[i] = t.Create(t.Context(), name, bytes.NewReader(contents[i]))
+				if errors.Is(errs[i], store.ErrExists) {
 					t.read(name, 0, 1)
 				}
 			})

@@ -70,7 +70,8 @@ func SecuredKafka() (*Secured, error) {
 	}
 	s := &Secured{Certificates: "127.0.0.1:" + ports[0], Logins: "127.0.0.1:" + ports[1]}
 	s.Server, err = startKafka(func(folder string) (listeners, settings string, err error) {
-		if s.Authority, err = NewAuthority(folder); err == nil {
+		s.Authority, err = NewAuthority(folder)
+		if err == nil {
 			_, err = s.Issue("broker")
 		}
 		return ",SSL://" + s.Certificates + ",SASL_SSL://" + s.Logins, securedSettings, err
@@ -79,7 +80,8 @@ func SecuredKafka() (*Secured, error) {
 		return nil, err
 	}
 	s.endpoint = httptest.NewUnstartedServer(http.HandlerFunc(s.giveToken))
-	if s.endpoint.TLS, err = s.ServerTLS(); err != nil {
+	s.endpoint.TLS, err = s.ServerTLS()
+	if err != nil {
 		return nil, errors.Join(err, s.Server.Close())
 	}
 	s.endpoint.StartTLS()

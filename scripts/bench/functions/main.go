@@ -89,7 +89,8 @@ func sleep(line string, emit func(string)) error {
 	pending.Lock()
 	defer pending.Unlock()
 	pending.begun++
-	if pending.owed += each * slowness; pending.owed < time.Millisecond {
+	pending.owed += each * slowness
+	if pending.owed < time.Millisecond {
 		return nil
 	}
 	err = appendToLog(fmt.Sprintln(pending.begun))

@@ -84,7 +84,8 @@ func (all Findings) add(kind string, f finding) Findings {
 	if i < 0 {
 		return append(all, summary{kind, f, f.cost})
 	}
-	if all[i].cost += f.cost; f.cost > all[i].worst.cost {
+	all[i].cost += f.cost
+	if f.cost > all[i].worst.cost {
 		all[i].worst = f
 	}
 	return all

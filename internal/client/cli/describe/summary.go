@@ -155,7 +155,8 @@ func (in *Input) AddSummary(result []byte) error {
 				continue
 			}
 			s := got.Summary
-			if s.Nulls = row.Records - got.Values; !in.DistinctIsExact {
+			s.Nulls = row.Records - got.Values
+			if !in.DistinctIsExact {
 				s.Distinct = min(in.sketch().estimate(s.Distinct), got.Values)
 			}
 			if got.Numbers < got.Values {

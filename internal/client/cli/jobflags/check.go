@@ -53,7 +53,8 @@ func localFaults(spec *pb.JobSpec) jobspec.Faults {
 // checkQueries returns the faults in a job's queries. If the last query is wrapped in a COPY statement, it checks
 // that statement too.
 func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
-	if faults = sqlsecret.Check(spec); len(faults) > 0 {
+	faults = sqlsecret.Check(spec)
+	if len(faults) > 0 {
 		return faults
 	}
 	job := &Job{Spec: proto.CloneOf(spec)}

@@ -82,7 +82,8 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	switch v.Name {
 	case "format":
 		n, known := jobspec.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
-		if c.format = pb.Format(n); !known || !copies(formats.Of(c.format)) {
+		c.format = pb.Format(n)
+		if !known || !copies(formats.Of(c.format)) {
 			return fmt.Errorf("is %q: write %s", v.Text, formats.Names(copies).Or())
 		}
 	case "header":
@@ -97,7 +98,8 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	case "compression", "codec":
 		c.compression = strings.NewReplacer("uncompressed", "none", "auto", "").Replace(strings.ToLower(v.Text))
 	case "row_group_size":
-		if c.groupRows, err = strconv.ParseUint(strings.ReplaceAll(v.Text, "_", ""), 10, 31); err != nil || c.groupRows == 0 {
+		c.groupRows, err = strconv.ParseUint(strings.ReplaceAll(v.Text, "_", ""), 10, 31)
+		if err != nil || c.groupRows == 0 {
 			return fmt.Errorf("is %q: write a number of rows", v.Text)
 		}
 	case "partition_by":
@@ -205,7 +207,8 @@ func (c *copyTarget) compress(sink *pb.Sink) error {
 		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + jobspec.ShortName(sink.GetFormat()))
 	case c.isFolder() && c.compression != "":
 		n, known := jobspec.ParseEnum(named.Descriptor(), c.compression)
-		if c.ofParts = pb.Compression(n); !known {
+		c.ofParts = pb.Compression(n)
+		if !known {
 			return fmt.Errorf("COMPRESSION is %q: write gzip, zstd or none", c.compression)
 		}
 	case !slices.Contains([]string{"", cmp.Or(jobspec.ShortName(named), "none")}, c.compression):

@@ -147,7 +147,8 @@ func setField(m protoreflect.Message, path string, v any) {
 func fieldAt(path string) (field protoreflect.FieldDescriptor) {
 	message := (&pb.JobSpec{}).ProtoReflect().Descriptor()
 	for name := range strings.SplitSeq(strings.ReplaceAll(path, "[]", ""), ".") {
-		if field = message.Fields().ByName(protoreflect.Name(name)); field == nil {
+		field = message.Fields().ByName(protoreflect.Name(name))
+		if field == nil {
 			panic("jobflags: a job has no field " + path)
 		}
 		message = field.Message()

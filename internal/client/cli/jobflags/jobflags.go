@@ -128,7 +128,8 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, err
 	}
 	job.Warning = cmp.Or(job.Warning, timeZoneWarning(spec))
-	if job.LocalTimeZone = spec.GetTimeZone() == ""; job.LocalTimeZone {
+	job.LocalTimeZone = spec.GetTimeZone() == ""
+	if job.LocalTimeZone {
 		spec.TimeZone = LocalTimeZone()
 	}
 	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), jobspec.CheckOperators("stages", spec.GetStages()))

@@ -56,7 +56,8 @@ func resolveTopic(sink *pb.Sink) (err error) {
 func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	k, rest := &pb.Kafka{}, strings.TrimPrefix(address, kafkaScheme)
 	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
-		if k.User, rest = rest[:at], rest[at+1:]; strings.ContainsAny(k.User, ":/?") {
+		k.User, rest = rest[:at], rest[at+1:]
+		if strings.ContainsAny(k.User, ":/?") {
 			return nil, errors.New("a Kafka URL has only the user before @: put the password in MILLRACE_KAFKA_PASSWORD, and write any other @ as %40")
 		}
 	}

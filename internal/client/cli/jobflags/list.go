@@ -136,7 +136,8 @@ func (f *Flags) dateFormats() {
 
 func (f *Flags) stream() {
 	f.boolean("follow", "follow", "keep running and process new input as it arrives").apply = func(s *pb.JobSpec, on any) {
-		if s.Follow = cmp.Or(s.Follow, &pb.Follow{}); !on.(bool) {
+		s.Follow = cmp.Or(s.Follow, &pb.Follow{})
+		if !on.(bool) {
 			s.Follow = nil
 		}
 	}

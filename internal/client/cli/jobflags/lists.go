@@ -64,8 +64,10 @@ func areFlagsWithValue(cmd *cobra.Command, args []string) (hasValue bool) {
 			return false
 		}
 		needsValue := flag.NoOptDefVal == ""
-		if hasValue = hasValue || needsValue; needsValue && flagNamed(cmd, args[i]) != nil {
-			if i++; i == len(args) || flagIn(cmd, args[i]) != nil {
+		hasValue = hasValue || needsValue
+		if needsValue && flagNamed(cmd, args[i]) != nil {
+			i++
+			if i == len(args) || flagIn(cmd, args[i]) != nil {
 				return false
 			}
 		}

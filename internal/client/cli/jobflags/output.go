@@ -128,7 +128,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 	default:
 		job.OutputFile, job.Overwrite = path, overwrites
 		spec.StartOver = spec.GetStartOver() || overwrites && spec.GetIncremental()
-		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
+		spec.Sink = &pb.Sink{Parquet: spec.GetSink().GetParquet()}
+		if spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
 			spec.Sink = nil
 		}
 	}

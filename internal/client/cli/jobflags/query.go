@@ -58,7 +58,8 @@ func readQuery(arg string) (Query, error) {
 		return Query{}, fmt.Errorf("query file: %w", err)
 	}
 	const byteOrderMark = "\uFEFF"
-	if text = strings.TrimPrefix(text, byteOrderMark); strings.TrimSpace(text) == "" {
+	text = strings.TrimPrefix(text, byteOrderMark)
+	if strings.TrimSpace(text) == "" {
 		return Query{}, fmt.Errorf("the query file %s is empty", arg)
 	}
 	return Query{Text: text, File: arg}, nil
@@ -86,7 +87,8 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 		if s.flag != "sql" {
 			continue
 		}
-		if all[i], err = readQuery(s.text); err != nil {
+		all[i], err = readQuery(s.text)
+		if err != nil {
 			return nil, nil, err
 		}
 		f.steps[i].text, all[i].Explain = script.CutExplain(all[i].Text)
@@ -126,7 +128,8 @@ func (q Query) place(message string) (line, column int) {
 	}
 	label, excerpt, indent := match[1], match[3], match[4]
 	lines := strings.Split(q.Text, "\n")
-	if line, _ = strconv.Atoi(match[2]); line < 1 || line > len(lines) {
+	line, _ = strconv.Atoi(match[2])
+	if line < 1 || line > len(lines) {
 		return 0, 0
 	}
 	before, _, found := strings.Cut(lines[line-1], excerpt)
@@ -158,7 +161,8 @@ func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
 		}
 		for i := range faults {
 			if f := &faults[i]; q.Text != "" && f.Path == fmt.Sprintf("stages[%d].sql", n) {
-				if f.Path, f.File = name, q.File; q.File != "" {
+				f.Path, f.File = name, q.File
+				if q.File != "" {
 					f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
 				}
 			}

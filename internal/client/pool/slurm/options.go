@@ -73,7 +73,8 @@ func excluding(options, nodes []string) []string {
 		if parts == nil || parts[2] != "x" && parts[1] != "--exclude" && parts[1] != "--exclud" {
 			continue
 		}
-		if own = parts[3]; own == "" && i+1 < len(options) {
+		own = parts[3]
+		if own == "" && i+1 < len(options) {
 			own = options[i+1]
 		}
 	}

@@ -65,10 +65,12 @@ func newClient(config Config) (*client, error) {
 		logins: rate.NewLimiter(rate.Every(loginEvery), loginBurst), copies: semaphore.NewWeighted(maxCopies),
 	}
 	var err error
-	if c.ssh, err = exec.LookPath("ssh"); err != nil {
+	c.ssh, err = exec.LookPath("ssh")
+	if err != nil {
 		return nil, fmt.Errorf("%w: install OpenSSH's client", err)
 	}
-	if c.program, err = thisProgram(); err != nil {
+	c.program, err = thisProgram()
+	if err != nil {
 		return nil, fmt.Errorf("read this program, to copy it to the hosts: %w", err)
 	}
 	return c, nil
@@ -159,7 +161,8 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 				p.loggedIn = true
 				return word, nil
 			}
-			if read += len(lines.Bytes()) + 1; read > maxNoise {
+			read += len(lines.Bytes()) + 1
+			if read > maxNoise {
 				return "", errNoise
 			}
 		}
@@ -202,7 +205,8 @@ func (w timedWriter) Write(b []byte) (n int, _ error) {
 	for piece := range slices.Chunk(b, maxWrite) {
 		_ = w.to.SetDeadline(time.Now().Add(stepWithin))
 		written, err := w.to.Write(piece)
-		if n += written; err != nil {
+		n += written
+		if err != nil {
 			return n, err
 		}
 	}

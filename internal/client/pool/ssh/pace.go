@@ -71,7 +71,8 @@ func (p *paced) awaitRoom() int {
 func (p *paced) count(written int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.written += int64(written); p.written-p.pinged >= p.window/pingsPerWindow {
+	p.written += int64(written)
+	if p.written-p.pinged >= p.window/pingsPerWindow {
 		p.sendPing()
 	}
 }

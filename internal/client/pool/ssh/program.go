@@ -93,7 +93,8 @@ func (p *program) identify() error {
 		p.sum = sum
 		return nil
 	}
-	if p.sum, err = p.hash(p.bytes); err == nil {
+	p.sum, err = p.hash(p.bytes)
+	if err == nil {
 		// Ignore the error: without the cached checksum, the next start is only slower.
 		_ = os.WriteFile(path, []byte(stamp+p.sum), 0o600)
 	}

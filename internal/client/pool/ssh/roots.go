@@ -165,7 +165,8 @@ func (r *roots) answered(host Host, seen map[*root]sight) {
 			root.sights[i] = s
 		}
 	}
-	if r.awaited = slices.DeleteFunc(r.awaited, func(h Host) bool { return h == host }); len(r.awaited) == 0 {
+	r.awaited = slices.DeleteFunc(r.awaited, func(h Host) bool { return h == host })
+	if len(r.awaited) == 0 {
 		r.finish()
 	}
 }

@@ -63,13 +63,16 @@ func OpenTunnel() (*Tunnel, error) {
 	}
 	silent := time.AfterFunc(stepWithin, func() { streams.Close() })
 	defer silent.Stop()
-	if t.Token, err = readToken(streams); err != nil {
+	t.Token, err = readToken(streams)
+	if err != nil {
 		return nil, err
 	}
-	if t.requests, t.Socket, err = socketPair(); err != nil {
+	t.requests, t.Socket, err = socketPair()
+	if err != nil {
 		return nil, err
 	}
-	if t.session, err = yamux.Client(watched{streams}, sessionConfig()); err != nil {
+	t.session, err = yamux.Client(watched{streams}, sessionConfig())
+	if err != nil {
 		return nil, err
 	}
 	go t.relay()

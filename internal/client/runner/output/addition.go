@@ -70,7 +70,8 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 	if err := a.findKept(); err != nil {
 		return err
 	}
-	switch a.written.Format = w.Format; {
+	a.written.Format = w.Format
+	switch {
 	case b.GetReplacesResult():
 		a.kept = receipt{}
 	case a.kept.Bytes == 0 && a.committed.Bytes > 0:
@@ -107,7 +108,8 @@ func (w *Writer) Confirm(commit func(receipt []byte) error) error {
 // findKept determines which part of the existing output file was committed by earlier runs, and must be kept. It
 // sets a.found and a.kept.
 func (a *addition) findKept() (err error) {
-	switch a.found, err = a.currentSum(); {
+	a.found, err = a.currentSum()
+	switch {
 	case err != nil, a.found == "":
 		return err
 	case a.found == a.committed.Sum:
@@ -179,7 +181,8 @@ func (a *addition) skipHeader(p []byte) ([]byte, error) {
 	for a.header != nil && len(p) > 0 {
 		end := cmp.Or(bytes.IndexByte(p, '\n')+1, len(p))
 		header := append(a.header, p[:end]...)
-		if a.header, p = header, p[end:]; header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
+		a.header, p = header, p[end:]
+		if header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
 			continue
 		}
 		a.header, a.written.Header = nil, fmt.Sprintf("%.8x", sha256.Sum256(header))

@@ -169,13 +169,15 @@ func (f *file) formatFor(produced pb.Format) string {
 
 // Write appends to the draft, with the compression that the file's name implies.
 func (f *file) Write(p []byte) (n int, err error) {
-	if n = len(p); f.addition != nil {
+	n = len(p)
+	if f.addition != nil {
 		if p, err = f.addition.skipHeader(p); err != nil {
 			return 0, err
 		}
 	}
 	if f.compressor == nil {
-		if f.compressor, err = sink.Compressed(f.draft, f.path, p); err != nil {
+		f.compressor, err = sink.Compressed(f.draft, f.path, p)
+		if err != nil {
 			return 0, err
 		}
 	}

@@ -80,7 +80,8 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
 	}
 	w.Format = cmp.Or(w.Format, jobspec.ShortName(spec.GetSink().GetFormat()))
-	if w.parquet = spec.GetSink().GetParquet(); w.parquet != nil && w.Format != Parquet {
+	w.parquet = spec.GetSink().GetParquet()
+	if w.parquet != nil && w.Format != Parquet {
 		return rpc.Errorf(api.Invalid, "%s", jobspec.NotParquet)
 	}
 	if spec.GetFollow() != nil {

@@ -60,7 +60,8 @@ func (f *localFile) createTemp(old fs.FileInfo) (err error) {
 	if old != nil {
 		mode = old.Mode().Perm()
 	}
-	if f.temp, f.unnamed = createUnnamed(folder+".", mode); !f.unnamed {
+	f.temp, f.unnamed = createUnnamed(folder+".", mode)
+	if !f.unnamed {
 		f.temp, err = os.OpenFile(f.tempPath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	}
 	return err
@@ -72,7 +73,8 @@ const writebackBytes = 8 << 20
 
 // Write appends to the temporary file.
 func (f *localFile) Write(p []byte) (n int, err error) {
-	if f.unsent += len(p); f.unsent >= writebackBytes {
+	f.unsent += len(p)
+	if f.unsent >= writebackBytes {
 		f.unsent = 0
 		startWriteback(f.temp)
 	}

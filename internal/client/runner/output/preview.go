@@ -107,7 +107,8 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 	p.change(func() {
 		textOf := format.ValueTexts(batch)
 		for row := range int(batch.NumRows()) {
-			if p.full = len(p.records.Values) == previewRows || p.size > previewBytes; p.full {
+			p.full = len(p.records.Values) == previewRows || p.size > previewBytes
+			if p.full {
 				return
 			}
 			values := make([]string, batch.NumCols())
@@ -138,7 +139,8 @@ func (p *Preview) Rows() Rows {
 		rows.Values = firstLines(text)
 	}
 	// Drop the last row, which is either beyond the limit or truncated.
-	if rows.More = p.full || len(rows.Values) > previewRows; rows.More && len(rows.Values) > 1 {
+	rows.More = p.full || len(rows.Values) > previewRows
+	if rows.More && len(rows.Values) > 1 {
 		rows.Values = rows.Values[:len(rows.Values)-1]
 	}
 	return rows
@@ -155,7 +157,8 @@ func firstOfCSV(text string) (header []string, rows [][]string) {
 			row, _ = reader.Read() // can't fail, because any text is valid with LazyQuotes
 			size = int(reader.InputOffset())
 		}
-		if text = text[size:]; header == nil {
+		text = text[size:]
+		if header == nil {
 			header = row
 		} else {
 			rows = append(rows, row)
@@ -167,7 +170,8 @@ func firstOfCSV(text string) (header []string, rows [][]string) {
 // firstLines returns at most previewRows+1 rows.
 func firstLines(text string) (rows [][]string) {
 	for line := range strings.Lines(text) {
-		if rows = append(rows, []string{strings.TrimRight(line, "\r\n")}); len(rows) > previewRows {
+		rows = append(rows, []string{strings.TrimRight(line, "\r\n")})
+		if len(rows) > previewRows {
 			break
 		}
 	}

@@ -66,7 +66,8 @@ func (r room) plan(all []*pb.StageStats) graph {
 	for _, layer := range layers {
 		columns = max(columns, len(layer))
 	}
-	if g.Chain = columns == 1; g.Chain {
+	g.Chain = columns == 1
+	if g.Chain {
 		g.NodeWidth = wideNode
 	}
 	g.Width, g.Right = columns*(g.NodeWidth+columnGap)+columnGap, g.NodeWidth-nodePadding
@@ -78,7 +79,8 @@ func (r room) plan(all []*pb.StageStats) graph {
 		n := nodes[s.GetIndex()]
 		n.describe(s, (g.NodeWidth-100)/letterWidth)
 		n.Bar = scale(slotSeconds(s), total, g.NodeWidth-2*nodePadding)
-		if n.Slowest = longest < total && slotSeconds(s) == longest; n.Slowest {
+		n.Slowest = longest < total && slotSeconds(s) == longest
+		if n.Slowest {
 			n.Mark = fmt.Sprintf("slowest, %d%%", scale(longest, total, 100))
 		}
 		g.Nodes = append(g.Nodes, n)

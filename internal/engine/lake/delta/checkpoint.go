@@ -30,7 +30,8 @@ const (
 func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []string, apply func(action)) error {
 	sidecars, count := map[string]bool{}, 0
 	visit := func(a action) error {
-		if count++; count > maxActions {
+		count++
+		if count > maxActions {
 			return fmt.Errorf("the checkpoint has more than %d actions", maxActions)
 		}
 		if a.Sidecar != nil && slices.Contains(columns, "sidecar") {

@@ -224,7 +224,8 @@ func arrowType(t reflect.Type) arrow.DataType {
 // encode appends a value to a column builder. The builder's type must be the result of arrowType for the value's
 // Go type.
 func encode(column array.Builder, v reflect.Value) {
-	if v = reflect.Indirect(v); !v.IsValid() {
+	v = reflect.Indirect(v)
+	if !v.IsValid() {
 		column.AppendNull()
 		return
 	}

@@ -70,8 +70,11 @@ func (t *Table) Commit(ctx context.Context, c *lake.Change) error {
 			}
 		} else if s.version != d.checked {
 			stalls = 0
-		} else if stalls++; stalls > maxStalls {
-			return fmt.Errorf("%s is taken, but can't be read", t.inLog(commitName(s.version+1)))
+		} else {
+			stalls++
+			if stalls > maxStalls {
+				return fmt.Errorf("%s is taken, but can't be read", t.inLog(commitName(s.version+1)))
+			}
 		}
 		if err := t.rebase(ctx, d, s); err != nil {
 			return err
@@ -124,10 +127,12 @@ func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *dr
 	d := &draft{Change: c, partitions: map[string]bool{}, files: map[string]bool{}, checked: -1}
 	base := emptyState()
 	if c.Base == nil {
-		if d.protocol, d.metadata, err = describe(c.Columns, c.PartitionBy); err != nil {
+		d.protocol, d.metadata, err = describe(c.Columns, c.PartitionBy)
+		if err != nil {
 			return nil, err
 		}
-		if d.schema, err = parseSchema(d.protocol, d.metadata); err != nil {
+		d.schema, err = parseSchema(d.protocol, d.metadata)
+		if err != nil {
 			return nil, processor.Fatal("the Delta table %s can't be created: it %v", t.folder, err)
 		}
 	} else {

@@ -93,13 +93,15 @@ func (t *Table) files(ctx context.Context, snapshot *lake.Snapshot, list func(*s
 // file converts an add action to a lake.File.
 func (t *Table) file(s *schema, a *add) (_ *lake.File, err error) {
 	file := &lake.File{Size: a.Size}
-	if file.Path, err = resolve(t.folder, a.Path); err != nil {
+	file.Path, err = resolve(t.folder, a.Path)
+	if err != nil {
 		return nil, err
 	}
 	if a.Size <= 0 {
 		return nil, t.damaged("the file %.200q has the size %d", a.Path, a.Size)
 	}
-	if file.Values, err = s.values(a.PartitionValues); err != nil {
+	file.Values, err = s.values(a.PartitionValues)
+	if err != nil {
 		return nil, t.damaged("the file %.200q %v", a.Path, err)
 	}
 	file.Rows, file.Bounds = s.readStats(a)

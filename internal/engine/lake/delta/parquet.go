@@ -131,7 +131,8 @@ func visitRows(batch arrow.RecordBatch, visit func(action) error) error {
 	decode, err := decoderOf(rows, reflect.TypeFor[action]())
 	for i := 0; err == nil && i < rows.Len(); i++ {
 		var a action
-		if decode(i, reflect.ValueOf(&a).Elem()); a.count() > 1 {
+		decode(i, reflect.ValueOf(&a).Elem())
+		if a.count() > 1 {
 			return errors.New("a row has several actions")
 		} else if a.count() == 1 {
 			err = visit(a)

@@ -78,7 +78,8 @@ func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 	case len(m.Schema) > maxSchemaBytes || json.Unmarshal([]byte(m.Schema), &root) != nil:
 		return nil, errors.New("has a damaged log: its schema is not valid")
 	}
-	if s.fields, err = s.parseMembers(root, "", 0); err != nil {
+	s.fields, err = s.parseMembers(root, "", 0)
+	if err != nil {
 		return nil, err
 	}
 	byName := map[string]*column{}
@@ -247,7 +248,8 @@ func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata,
 func formatType(f lake.Field, p *protocol) (_ any, err error) {
 	children := make([]any, len(f.Children))
 	for i, child := range f.Children {
-		if children[i], err = formatType(child, p); err != nil {
+		children[i], err = formatType(child, p)
+		if err != nil {
 			return nil, err
 		}
 	}

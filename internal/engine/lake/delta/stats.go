@@ -144,7 +144,8 @@ func (c *column) timeBound(text string, isUpper bool) *string {
 func above(prefix string) (string, bool) {
 	for prefix != "" {
 		last, size := utf8.DecodeLastRuneInString(prefix)
-		if prefix = prefix[:len(prefix)-size]; last != utf8.RuneError && utf8.ValidRune(last+1) {
+		prefix = prefix[:len(prefix)-size]
+		if last != utf8.RuneError && utf8.ValidRune(last+1) {
 			return prefix + string(last+1), true
 		}
 	}
@@ -235,7 +236,8 @@ func (c *column) statistic(bound *string, isUpper bool) any {
 		return text
 	case "string":
 		if characters := []rune(text); len(characters) > prefixLength {
-			if text = string(characters[:prefixLength]); isUpper {
+			text = string(characters[:prefixLength])
+			if isUpper {
 				text, ok = above(text)
 			}
 		}

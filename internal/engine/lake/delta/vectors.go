@@ -60,7 +60,8 @@ func (t *Table) deletes(a *add, rows int64) (d lake.Deletes, err error) {
 	switch v.Storage {
 	case "i":
 		decoded := decodeZ85(v.Where)
-		if isValid = isValid && len(decoded) >= int(v.Bytes); isValid {
+		isValid = isValid && len(decoded) >= int(v.Bytes)
+		if isValid {
 			d.Inline, d.Offset, d.Length = decoded[:v.Bytes], 0, 0
 		}
 	case "p":
@@ -88,7 +89,8 @@ func decodeZ85(text string) (decoded []byte) {
 		var n uint64
 		for _, b := range []byte(text[:5]) {
 			digit := strings.IndexByte(z85Digits, b)
-			if n = n*85 + uint64(digit); digit < 0 || n > math.MaxUint32 {
+			n = n*85 + uint64(digit)
+			if digit < 0 || n > math.MaxUint32 {
 				return nil
 			}
 		}

@@ -41,7 +41,8 @@ type appending struct {
 // prepare writes the manifest files for a new snapshot on top of the table's current snapshot. It returns the
 // catalog request that commits the new snapshot.
 func (a *appending) prepare(ctx context.Context, r reader) (request object, err error) {
-	if a.schema, err = r.writable(); err != nil {
+	a.schema, err = r.writable()
+	if err != nil {
 		return nil, err
 	}
 	if err := r.checkUnchanged(a.change); err != nil {
@@ -183,7 +184,8 @@ func (a *appending) widen(d *dataFile) (err error) {
 	for i, f := range a.specs[a.SpecID] {
 		c, _ := a.schema.column(f.Source)
 		if text, _ := c.t.text(d.values[i]); d.values[i] != nil {
-			if d.values[i], err = c.t.parse(text); err != nil {
+			d.values[i], err = c.t.parse(text)
+			if err != nil {
 				return damaged(d.Path, err)
 			}
 		}
@@ -201,7 +203,8 @@ func (a *appending) writeAdded(ctx context.Context) (err error) {
 	var entries []*entry
 	for _, f := range a.change.Add {
 		e := &entry{Status: added, Snapshot: &a.id}
-		if e.File, err = a.dataFile(f); err != nil {
+		e.File, err = a.dataFile(f)
+		if err != nil {
 			return processor.Fatal("add %s to %s: %v", f.Path, a.name, err)
 		}
 		entries = append(entries, e)
@@ -221,7 +224,8 @@ func (a *appending) dataFile(f *lake.File) (d dataFile, err error) {
 		if text, has := f.Values[c.name]; !has {
 			return d, fmt.Errorf("it has no value for the partition column %q", c.name)
 		} else if text != nil {
-			if d.values[i], err = c.t.parse(*text); err != nil {
+			d.values[i], err = c.t.parse(*text)
+			if err != nil {
 				return d, fmt.Errorf("the partition column %q: %w", c.name, err)
 			}
 		}
@@ -235,14 +239,16 @@ func (a *appending) dataFile(f *lake.File) (d dataFile, err error) {
 }
 
 func (d *dataFile) addStatistics(id int32, t primitive, b lake.Bounds) {
-	if d.Values = append(d.Values, statistic[int64]{id, *d.Rows}); b.Nulls >= 0 {
+	d.Values = append(d.Values, statistic[int64]{id, *d.Rows})
+	if b.Nulls >= 0 {
 		d.Nulls = append(d.Nulls, statistic[int64]{id, b.Nulls})
 	}
 	if lower := t.encodeBound(b.Min); len(lower) > 0 {
 		d.Lower = append(d.Lower, statistic[[]byte]{id, lower})
 	}
 	if upper := t.encodeBound(b.Max); len(upper) > 0 {
-		if d.Upper = append(d.Upper, statistic[[]byte]{id, upper}); t.isFloat() {
+		d.Upper = append(d.Upper, statistic[[]byte]{id, upper})
+		if t.isFloat() {
 			// Record that the column has no NaN. If it had one, there would be no upper bound, because NaN is the
 			// greatest value.
 			d.NaNs = append(d.NaNs, statistic[int64]{id, 0})

@@ -66,7 +66,8 @@ func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lak
 	if err := cmp.Or(c.parseNames(to), c.parseParameters(to)); err != nil {
 		return nil, err
 	}
-	if c.access, err = rules.Access(network.Iceberg, network.AddressOf(&c.api)); err != nil {
+	c.access, err = rules.Access(network.Iceberg, network.AddressOf(&c.api))
+	if err != nil {
 		return nil, err
 	}
 	return c, nil
@@ -133,7 +134,8 @@ func (c *inCatalog) configure(ctx context.Context) (*routes, error) {
 	}
 	r := &routes{}
 	for part := range strings.SplitSeq(cmp.Or(config.Overrides.Prefix, config.Defaults.Prefix), "/") {
-		if part = unescape(part); !isNoName(part) {
+		part = unescape(part)
+		if !isNoName(part) {
 			r.namespaces += "/" + escape(part)
 		}
 	}

@@ -118,7 +118,8 @@ func (c *inCatalog) Undone(ctx context.Context, writer string) (bool, error) {
 		case s == nil || s.Parent == nil || s.Sequence < own.Sequence:
 			return true, nil
 		}
-		if s = m.byID[*s.Parent]; s == nil { // the parent snapshot has expired
+		s = m.byID[*s.Parent]
+		if s == nil { // the parent snapshot has expired
 			break
 		}
 	}
@@ -256,7 +257,8 @@ func (c *inCatalog) Commit(ctx context.Context, change *lake.Change) error {
 		if err != nil {
 			return err
 		}
-		if previous, failure = m, c.call(ctx, c.routes.Load().table, request, nil); failure == nil {
+		previous, failure = m, c.call(ctx, c.routes.Load().table, request, nil)
+		if failure == nil {
 			return nil
 		}
 		select {

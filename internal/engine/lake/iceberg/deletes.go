@@ -67,7 +67,8 @@ func (r reader) deleteFile(e *entry) (f deleteFile, err error) {
 	if err := r.checkFormat(d, "delete", "PARQUET", "PUFFIN"); err != nil {
 		return f, err
 	}
-	if f.Path, err = r.resolve(d.Path); err != nil {
+	f.Path, err = r.resolve(d.Path)
+	if err != nil {
 		return f, err
 	}
 	f.lower, f.upper = cmp.Or(d.Of, pathBound(d.Lower)), cmp.Or(d.Of, pathBound(d.Upper))

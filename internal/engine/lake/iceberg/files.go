@@ -68,7 +68,8 @@ func (l *listing) once(yield func(*lake.File) bool) func(*lake.File) error {
 		if seen[f.Path] {
 			return processor.Fatal("the Iceberg table %s lists the file %s twice: rewrite the table without the duplicate", l.name, f.Path)
 		}
-		if seen[f.Path] = true; !yield(f) {
+		seen[f.Path] = true
+		if !yield(f) {
 			return errStopped
 		}
 		return nil
@@ -167,7 +168,8 @@ func setValue(f *lake.File, c column, value any) (ok bool) {
 	if f.Values == nil {
 		f.Values = map[string]*string{}
 	}
-	if f.Values[c.name] = nil; value == nil {
+	f.Values[c.name] = nil
+	if value == nil {
 		return true
 	}
 	text, ok := c.t.text(value)

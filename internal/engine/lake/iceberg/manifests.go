@@ -89,7 +89,8 @@ func (r reader) entries(ctx context.Context, m *manifest, each func(*entry) erro
 			names, err = partitionNames(schema, spec)
 			return err
 		}, func(e *entry) bool {
-			if missing--; !e.complete(m, names) {
+			missing--
+			if !e.complete(m, names) {
 				refusal = damaged(path, errors.New("an entry lacks a part, or has an invalid one"))
 			} else {
 				refusal = each(e)
@@ -108,7 +109,8 @@ func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 // complete fills in the fields that an entry inherits from its manifest, and reports whether the entry is valid
 // afterwards.
 func (e *entry) complete(m *manifest, partitionNames []string) bool {
-	if e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot); e.Status == added || m.Sequence == 0 {
+	e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot)
+	if e.Status == added || m.Sequence == 0 {
 		e.Sequence, e.FileSequence = cmp.Or(e.Sequence, &m.Sequence), cmp.Or(e.FileSequence, &m.Sequence)
 	}
 	f := &e.File
@@ -143,7 +145,8 @@ func inOrder[Item, Result any](ctx context.Context, items []Item, read func(cont
 			pending = append(pending, done)
 		}
 		next := <-pending[0]
-		if pending = pending[1:]; ctx.Err() != nil {
+		pending = pending[1:]
+		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		} else if next.err != nil {
 			return next.err

@@ -113,7 +113,8 @@ func gunzip(content []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if content, err = io.ReadAll(io.LimitReader(r, maxFileBytes+1)); len(content) > maxFileBytes {
+	content, err = io.ReadAll(io.LimitReader(r, maxFileBytes+1))
+	if len(content) > maxFileBytes {
 		return nil, fmt.Errorf("it expands to more than %d MiB", maxFileBytes>>20)
 	}
 	return content, err
@@ -121,7 +122,8 @@ func gunzip(content []byte) ([]byte, error) {
 
 // index validates the invariants that all users of the metadata rely on, and fills in the unexported fields.
 func (m *metadata) index() error {
-	if m.folder = lake.Canonical(m.Location); m.Format < 1 || !location.IsAbs(m.folder) {
+	m.folder = lake.Canonical(m.Location)
+	if m.Format < 1 || !location.IsAbs(m.folder) {
 		return errors.New("it lacks format-version or an absolute location")
 	}
 	if len(m.Specs) == 0 {
@@ -178,7 +180,8 @@ func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
 	}
 	schemaID, timeMs := m.SchemaID, m.UpdatedMs
 	if s := m.byID[id]; s != nil {
-		if timeMs = s.TimeMs; s.SchemaID != nil && (at.Version != nil || !at.Time.IsZero()) {
+		timeMs = s.TimeMs
+		if s.SchemaID != nil && (at.Version != nil || !at.Time.IsZero()) {
 			schemaID = *s.SchemaID
 		}
 	}

@@ -155,7 +155,8 @@ func (s *schema) children(t object, parent string, depth int, taken map[int32]bo
 			return nil, s.of.unsupported(fmt.Sprintf("a default value for the column %q", parent+name), "read it with Spark")
 		}
 		f := lake.Field{Name: name, Required: given["required"] == true, ID: int32(id), Stored: s.stored[int32(id)]}
-		if taken[f.ID] = true; s.stored != nil && len(f.Stored) == 0 {
+		taken[f.ID] = true
+		if s.stored != nil && len(f.Stored) == 0 {
 			// The name mapping doesn't list this field, so make it match no name. If an imported file has a column
 			// with the same name, that column is a different field.
 			f.Stored = []string{""}

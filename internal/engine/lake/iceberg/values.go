@@ -256,7 +256,8 @@ func isNaN(value any) bool {
 // span returns the range of a partition field's values. Other engines use it to skip manifests.
 func (t primitive) span(values []any) partitionSpan {
 	s := partitionSpan{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
-	if values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN); len(values) > 0 {
+	values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN)
+	if len(values) > 0 {
 		s.Lower, s.Upper = new(t.encode(slices.MinFunc(values, t.compare))), new(t.encode(slices.MaxFunc(values, t.compare)))
 	}
 	return s

@@ -112,7 +112,8 @@ func (p *Plan) Needed(choice Choice) (tables []int) {
 func (c *checker) shares(o *operator) (shares []share, err error) {
 	children := make([][]share, len(o.children))
 	for i, child := range o.children {
-		if children[i], err = c.shares(child); err != nil {
+		children[i], err = c.shares(child)
+		if err != nil {
 			return nil, err
 		}
 	}

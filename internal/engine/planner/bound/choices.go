@@ -89,7 +89,8 @@ func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 	add := func(ids []columnID) {
 		var key []columnID
 		for _, id := range ids {
-			if id = p.origin(id); stored[related.find(id)] && !slices.Contains(key, id) {
+			id = p.origin(id)
+			if stored[related.find(id)] && !slices.Contains(key, id) {
 				key = append(key, id)
 			}
 		}

@@ -192,7 +192,8 @@ func (p *Plan) operator(n object) *operator {
 // describe fills in an operator's output columns. It also records which of the operator's input rows must be in
 // the same batch.
 func (p *Plan) describe(o *operator, n object, in []columnID) {
-	switch o.out = in; o.name {
+	o.out = in
+	switch o.name {
 	case "GET":
 		p.scan(o, n, in)
 	case "DUMMY_SCAN":
@@ -278,7 +279,8 @@ func (p *Plan) scan(o *operator, n object, in []columnID) {
 	// Treat all of the child's columns as used, because the plan doesn't say which of them the function reads.
 	for _, child := range o.children {
 		child.each(func(below *operator) {
-			if p.use(below.out...); below.table >= 0 {
+			p.use(below.out...)
+			if below.table >= 0 {
 				p.fail("an argument of a table function reads a table")
 			}
 		})

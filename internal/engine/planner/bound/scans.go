@@ -141,7 +141,8 @@ func (c *filtered) comparison(operator string, constant object) *workpb.Conditio
 }
 
 func (c *filtered) test(operator, value string) *workpb.Condition {
-	if c.tests++; operator == "" {
+	c.tests++
+	if operator == "" {
 		return &workpb.Condition{}
 	}
 	return &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: c.column.GetName(), Type: c.column.GetType()}, Value: value}

@@ -100,13 +100,15 @@ func (s *Select) Modifiers() (m Modifiers, err error) {
 	for _, o := range s.modifiers {
 		switch o.name {
 		case distinct:
-			if m.Distinct = true; text(o.node, "distinct_type") != "DISTINCT" {
+			m.Distinct = true
+			if text(o.node, "distinct_type") != "DISTINCT" {
 				err = errors.New("DISTINCT ON depends on the order of all records")
 			}
 		case order:
 			m.Orders, err = s.orders(o)
 		case limit:
-			if m.Limit, err = rowCount(field(o.node, "limit_val")); err == nil {
+			m.Limit, err = rowCount(field(o.node, "limit_val"))
+			if err == nil {
 				m.Offset, err = rowCount(field(o.node, "offset_val"))
 			}
 		}

@@ -14,7 +14,8 @@ func (p *Plan) Splittable(choice Choice) []int {
 		return nil
 	}
 	c := p.newChecker(choice)
-	if c.plainJoins = true; c.check() != nil {
+	c.plainJoins = true
+	if c.check() != nil {
 		return nil
 	}
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(choice.Tables)), func(table int) bool { return p.CheckSplit(table) != nil })

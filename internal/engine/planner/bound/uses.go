@@ -180,7 +180,8 @@ func (u *Uses) value(v any, in []columnID, path fieldPath) {
 // expressions.
 func extractedField(e object) (of object, name string) {
 	if arguments := objects(e, "children"); text(e, "name") == "struct_extract" && len(arguments) == 2 {
-		if name = text(field(arguments[1], "value"), "value"); name != "" {
+		name = text(field(arguments[1], "value"), "value")
+		if name != "" {
 			return arguments[0], name
 		}
 	}

@@ -111,7 +111,8 @@ func queriesOf(stages []*pb.Stage, list, prefix string) (all []query) {
 
 // parse parses a script and caches the result.
 func (c *Catalog) parse(ctx context.Context, sql string) (q *script.Query, err error) {
-	if q = c.parsed[sql]; q == nil {
+	q = c.parsed[sql]
+	if q == nil {
 		q, err = script.Read(ctx, c.db, sql)
 		c.parsed[sql] = q
 	}
@@ -183,7 +184,8 @@ func (c *Catalog) add(name string, given *pb.Source) {
 	if given.GetTypes() != "" && set.GetTypes() != "" {
 		own.Types = given.GetTypes() + ", " + set.GetTypes()
 	}
-	if own.Files = nil; c.Spec.TableOptions == nil {
+	own.Files = nil
+	if c.Spec.TableOptions == nil {
 		c.Spec.TableOptions = map[string]*pb.Source{}
 	}
 	c.Spec.TableOptions[name] = own

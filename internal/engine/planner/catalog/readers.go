@@ -76,7 +76,8 @@ func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err err
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
 	if faults := jobspec.Check(job); len(faults) > 0 {
 		f := faults[0]
-		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
+		f.Path = fieldPrefix.Replace(f.Path)
+		if strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
 		}
 		// Leave out ref.Name, which may hold secrets. The fault already shows the URL without them.
@@ -349,7 +350,8 @@ func setFilename(r *reader, v script.Value) error {
 func setCompression(r *reader, v script.Value) error {
 	name := sqlname.Fold(v.Text)
 	n, known := jobspec.ParseEnum(r.source.GetCompression().Descriptor(), strings.Replace(name, "uncompressed", "none", 1))
-	if r.source.Compression = pb.Compression(n); !known && !slices.Contains([]string{"auto", "auto_detect", "infer"}, name) {
+	r.source.Compression = pb.Compression(n)
+	if !known && !slices.Contains([]string{"auto", "auto_detect", "infer"}, name) {
 		return fmt.Errorf("is %q: write auto, %s", v.Text, strings.Join(jobspec.ShortNames(r.source.GetCompression().Descriptor()), ", "))
 	}
 	return nil
@@ -381,7 +383,8 @@ func setColumns(r *reader, v script.Value) error {
 		if column.Name == "" {
 			return errors.New("needs a struct, as in {'id': 'BIGINT'}")
 		}
-		if r.columns = append(r.columns, duckdb.QuoteName(column.Name)); r.source.GetFormat() == pb.Format_FORMAT_CSV {
+		r.columns = append(r.columns, duckdb.QuoteName(column.Name))
+		if r.source.GetFormat() == pb.Format_FORMAT_CSV {
 			r.csv().Names = append(r.csv().Names, column.Name)
 		}
 	}

@@ -37,7 +37,8 @@ func (a *aggregate) call(function, args string) string {
 // where returns a copy of the aggregate whose filter also requires the given condition.
 func (a *aggregate) where(condition string) *aggregate {
 	narrower := *a
-	if narrower.filter = condition; a.filter != "" {
+	narrower.filter = condition
+	if a.filter != "" {
 		narrower.filter = fmt.Sprintf("(%s) AND (%s)", a.filter, condition)
 	}
 	return &narrower

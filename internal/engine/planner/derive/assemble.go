@@ -52,7 +52,8 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 		return nil, err
 	}
 	s.forget(root)
-	if parts.Merge, err = d.mergeQuery(ctx, root, parts.PartialColumns, result); err == nil && parts.Combine != "" {
+	parts.Merge, err = d.mergeQuery(ctx, root, parts.PartialColumns, result)
+	if err == nil && parts.Combine != "" {
 		err = d.verify(ctx, parts.Combine, parts.PartialColumns, parts.PartialColumns)
 	}
 	parts.Kind = PartialMerge

@@ -83,7 +83,8 @@ func (d *deriver) takeModifier(ctx context.Context, root node, ofKind string) no
 	if len(modifiers) != 1 || kind(modifiers[0]) != ofKind {
 		return nil
 	}
-	if root["modifiers"] = []any{}; !d.isIndependent(ctx, root) {
+	root["modifiers"] = []any{}
+	if !d.isIndependent(ctx, root) {
 		return nil
 	}
 	return modifiers[0]
@@ -133,7 +134,8 @@ func newDistinct(rows string, columns, result []*workpb.Column, keys []int) (c *
 		column.Name = rowName(i, len(result))
 	}
 	c = &Carried{}
-	if c.Columns, err = wired(columns); err != nil {
+	c.Columns, err = wired(columns)
+	if err != nil {
 		return nil, err
 	}
 	for i, at := range keys {

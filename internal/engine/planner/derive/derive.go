@@ -325,7 +325,8 @@ func (d *deriver) unprinted(ctx context.Context, query string, m misprint) (*Der
 	d.setVirtual(nil)
 	written, err := d.bind(ctx, query)
 	if err != nil {
-		if d.setVirtual(d.mentionedVirtual(root)); len(d.virtual) > 0 {
+		d.setVirtual(d.mentionedVirtual(root))
+		if len(d.virtual) > 0 {
 			if _, err = d.bind(ctx, query); err == nil {
 				err = needs("the column " + d.virtual[0].GetName())
 			}

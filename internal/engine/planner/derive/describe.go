@@ -64,7 +64,8 @@ func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, 
 	root = copyOf(root)
 	var tables []node
 	for n := range objects(root) {
-		if delete(n, "query_location"); isTable(n) {
+		delete(n, "query_location")
+		if isTable(n) {
 			tables = append(tables, n)
 		}
 	}

@@ -251,7 +251,8 @@ func (out *Distinct) write(rows string, result []*workpb.Column, added int, key 
 		strings.Join(names[:n], ", "), names[len(names)-2], key, names[len(names)-1], rows, strings.Join(names, ", "))
 	columns := distinctNames(append(slices.Clone(result),
 		&workpb.Column{Name: "__key_time", Type: "BIGINT"}, &workpb.Column{Name: "__key", Type: "BLOB"}, &workpb.Column{Name: "__key_window", Type: "BIGINT"}))
-	if out.Columns, err = wired(columns); err != nil {
+	out.Columns, err = wired(columns)
+	if err != nil {
 		return refuse("DISTINCT in a stream: %v", err)
 	}
 	var own []string

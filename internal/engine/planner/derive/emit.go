@@ -47,7 +47,8 @@ func (s *spreader) mark(query node, w way) {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
 			d.Mode, d.key = hashed, append(d.key, &workpb.Column{Name: d.Columns[index].GetName(), Type: typ})
 		}
-		if d.Key = computedKeys.ReplaceAllString(strings.Join(format.NamesOf(d.key), ", "), "an expression"); d.partial {
+		d.Key = computedKeys.ReplaceAllString(strings.Join(format.NamesOf(d.key), ", "), "an expression")
+		if d.partial {
 			d.Key = "the group key"
 		}
 		t["alias"], t["table_name"] = alias(t), s.standFor(d)
@@ -80,7 +81,8 @@ func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*St
 // (see mark). If a table needs an exchange, emit first adds the stage that writes the exchange.
 func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *Stage, err error) {
 	stage = &Stage{Reason: reason}
-	if stage.Result, err = s.describe(ctx, query, nil); err != nil {
+	stage.Result, err = s.describe(ctx, query, nil)
+	if err != nil {
 		return nil, err
 	}
 	if err := s.exchange(ctx, query); err != nil {
@@ -99,7 +101,8 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 		}
 		name := microBatch
 		if tableName(t) != input {
-			if name = read.Name; !slices.Contains(stage.Tables, read) {
+			name = read.Name
+			if !slices.Contains(stage.Tables, read) {
 				stage.Tables = append(stage.Tables, read)
 			}
 			if read.Mode == all {

@@ -132,7 +132,8 @@ func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, a
 func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name string) error {
 	items := make([]string, len(table.Columns))
 	for i, c := range table.Columns {
-		if items[i] = quote(c.GetName()); !hasColumn(s.relations[name].Columns, c.GetName()) {
+		items[i] = quote(c.GetName())
+		if !hasColumn(s.relations[name].Columns, c.GetName()) {
 			items[i] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), items[i])
 		}
 	}

@@ -37,7 +37,8 @@ func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []w
 	}
 	names := make([]string, len(ways))
 	for i, w := range ways {
-		if names[i] = fmt.Sprint(text, w.top, w.choice); !f.ran[names[i]] {
+		names[i] = fmt.Sprint(text, w.top, w.choice)
+		if !f.ran[names[i]] {
 			f.ran[names[i]] = false
 		}
 	}

@@ -55,7 +55,8 @@ func (s *spreader) readJoins(ctx context.Context, query node) *joined {
 func whereOf(query node) []node { return conjuncts(child(query, "where_clause")) }
 
 func setWhere(query node, conditions []node) {
-	if query["where_clause"] = nil; len(conditions) > 0 {
+	query["where_clause"] = nil
+	if len(conditions) > 0 {
 		query["where_clause"] = conjunction(conditions)
 	}
 }

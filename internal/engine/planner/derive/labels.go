@@ -108,7 +108,8 @@ func (d *deriver) invert(ctx context.Context, e node, of samples) func(value str
 	overwrite(levels[len(levels)-1], column(sampleName))
 	constants := make([]node, len(levels))
 	for i, level := range levels {
-		if _, constants[i] = unwrap(level); constants[i] == nil {
+		_, constants[i] = unwrap(level)
+		if constants[i] == nil {
 			constants[i] = integer(0)
 		}
 	}
@@ -128,7 +129,8 @@ func (d *deriver) invert(ctx context.Context, e node, of samples) func(value str
 		for i, level := range levels[:len(levels)-1] {
 			typ := types[i+1].GetType()
 			if undo, isCall := inverses[functionName(level)]; isCall {
-				if value = fmt.Sprintf(undo.sql, value, "("+texts[len(levels)+i]+")"); undo.micros {
+				value = fmt.Sprintf(undo.sql, value, "("+texts[len(levels)+i]+")")
+				if undo.micros {
 					value = fmt.Sprintf(instants[typ].value, "CAST("+value+" AS BIGINT)")
 				}
 			}

@@ -116,7 +116,8 @@ func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, r
 	}
 	l := &layer{scope: newScope(query, base), known: map[string]string{}}
 	calls := windowCalls(query)
-	if l.key = l.firstKey(calls); l.key == "" {
+	l.key = l.firstKey(calls)
+	if l.key == "" {
 		return nil, errOneLayer
 	}
 	var items []node
@@ -157,7 +158,8 @@ func (l *layer) firstKey(calls []node) (first string) {
 			return ""
 		}
 		for _, key := range keys {
-			if counts[key]++; counts[key] > counts[first] {
+			counts[key]++
+			if counts[key] > counts[first] {
 				first = key
 			}
 		}
@@ -233,7 +235,8 @@ func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	l.inner = append(l.inner, item)
 	for _, c := range columns {
 		name := l.addName(c.GetName())
-		if refs = append(refs, column(layerName, name)); plainStar(item) && !l.shared[fold(c.GetName())] {
+		refs = append(refs, column(layerName, name))
+		if plainStar(item) && !l.shared[fold(c.GetName())] {
 			l.known[canonical(column(c.GetName()))] = name
 		}
 	}

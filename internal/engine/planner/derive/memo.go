@@ -44,7 +44,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	size := 2*len(key) + len(d.Partial) + len(d.Combine) + len(d.Merge) + len(d.Whole)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.bytes += size; m.known == nil || m.bytes > maxRemembered {
+	m.bytes += size
+	if m.known == nil || m.bytes > maxRemembered {
 		m.known, m.bytes = map[string]*Derivation{}, size
 	}
 	m.known[string(key)] = d

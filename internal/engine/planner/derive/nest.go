@@ -62,7 +62,8 @@ func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner nod
 		}
 	}
 	setWhere(inner, moved)
-	if holder[clause] = nil; len(rest) > 0 {
+	holder[clause] = nil
+	if len(rest) > 0 {
 		holder[clause] = conjunction(rest)
 	}
 	if !part.optional {

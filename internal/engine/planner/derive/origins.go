@@ -84,7 +84,8 @@ func (d *deriver) traceSelects(root node) (selects []tracedSelect) {
 		s := traceSelect(at.node, origins{alias(from.node), withNames(columns, from.node, "column_name_alias")})
 		selects, columns = append(selects, s), s.answer.values
 		var with string
-		if from, with = readerOf(root, at); with != "" {
+		from, with = readerOf(root, at)
+		if with != "" {
 			columns = withNames(columns, at.parent.parent.node, "aliases")
 		}
 	}

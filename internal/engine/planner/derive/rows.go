@@ -59,7 +59,8 @@ func (d *deriver) addSortKeys(ctx context.Context, s *spot, rows node, m bound.M
 	for _, key := range m.Orders {
 		at := key.Column
 		if at < 0 {
-			if at = n + s.bound.Find(key, plan); at < n {
+			at = n + s.bound.Find(key, plan)
+			if at < n {
 				return nil, errOrder
 			}
 		}

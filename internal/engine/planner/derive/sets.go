@@ -77,7 +77,8 @@ func groupingValue(keys []int, sets [][]int, number string) string {
 	for i, set := range sets {
 		var bits int64
 		for _, key := range keys {
-			if bits <<= 1; !slices.Contains(set, key) {
+			bits <<= 1
+			if !slices.Contains(set, key) {
 				bits++
 			}
 		}

@@ -18,7 +18,8 @@ type sortTerm struct {
 func printTerms(prefix string, terms []sortTerm) string {
 	texts := make([]string, len(terms))
 	for i, t := range terms {
-		if texts[i] = prefix + quote(t.column); t.collation != "" {
+		texts[i] = prefix + quote(t.column)
+		if t.collation != "" {
 			texts[i] += " COLLATE " + t.collation
 		}
 		if t.descending {

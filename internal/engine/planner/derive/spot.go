@@ -64,10 +64,12 @@ func (d *deriver) findSpot(ctx context.Context, root node, plan *bound.Plan) (*s
 			return s, err
 		}
 		var name string
-		if from, name = readerOf(root, at); from == nil {
+		from, name = readerOf(root, at)
+		if from == nil {
 			return s, err
 		}
-		if with = nil; name != "" {
+		with = nil
+		if name != "" {
 			absorbed = append(slices.Clip(absorbed), name)
 			if err == nil {
 				with = s
@@ -98,7 +100,8 @@ func checkPlace(root node, input *place) error {
 func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (rowwise bool, err error) {
 	alone, plan := s.alone(), whole
 	if !s.root || whole == nil {
-		if plan, err = d.boundPlan(ctx, alone); plan == nil && !s.root {
+		plan, err = d.boundPlan(ctx, alone)
+		if plan == nil && !s.root {
 			return false, cmp.Or(ctx.Err(), error(unsplittable("its SELECT over input can't stand alone")))
 		} else if err != nil {
 			return false, err

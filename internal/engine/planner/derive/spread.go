@@ -272,7 +272,8 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 		rename(query, partials.Name, s.standFor(division{Read: Read{Relation: partials, Mode: ranged, Key: parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")
 	case parts.copiesSets:
-		if partials.partial = false; s.fleet.Measures {
+		partials.partial = false
+		if s.fleet.Measures {
 			partials.Bytes = s.measure(partials)
 		}
 		return s.plan(ctx, query)
@@ -304,7 +305,8 @@ func (stage *Stage) give(columns []*workpb.Column) {
 // add appends stages to the plan, and returns a new table that consists of their outputs. The stages must already
 // output types that Arrow can store without loss.
 func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
-	if s.stages = append(s.stages, stages...); len(s.stages) >= maxStages {
+	s.stages = append(s.stages, stages...)
+	if len(s.stages) >= maxStages {
 		return nil, unsplittable(fmt.Sprintf("it would need more than %d stages", maxStages))
 	}
 	r := &Relation{Name: s.newName(), Columns: columns, Whole: true, Stages: stages, unkeyed: *stages[0]}

@@ -106,7 +106,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	}
 	for i, p := range g.parts.list {
 		at := len(made) - len(g.parts.list) + i
-		if p.typ = made[at].GetType(); p.wire != "" && p.typ == "HUGEINT" {
+		p.typ = made[at].GetType()
+		if p.wire != "" && p.typ == "HUGEINT" {
 			wire[at].Type = p.wire
 		}
 	}

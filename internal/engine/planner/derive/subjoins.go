@@ -158,7 +158,8 @@ func (r *rewriting) pushFilters(ctx context.Context, j *joined) {
 				rest = append(rest, c)
 			}
 		}
-		if setWhere(j.query, rest); !r.replace(ctx, sub, filtered) {
+		setWhere(j.query, rest)
+		if !r.replace(ctx, sub, filtered) {
 			setWhere(j.query, conditions)
 		}
 	}

@@ -119,10 +119,12 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 	if err != nil {
 		return nil, err
 	}
-	if s.plan, err = d.boundPlan(ctx, s.alone()); err != nil {
+	s.plan, err = d.boundPlan(ctx, s.alone())
+	if err != nil {
 		return nil, refuse("the query can't have hopping windows or sessions: %v", err)
 	}
-	if s.bound = s.plan.Select(); s.bound.Records == nil || s.bound.HasSets() {
+	s.bound = s.plan.Select()
+	if s.bound.Records == nil || s.bound.HasSets() {
 		return nil, misplaced
 	}
 	if contains([]any{s.target["select_list"], s.target["having"]}, isClass("STAR")) || s.target["sample"] != nil {
@@ -272,7 +274,8 @@ func (g *grouping) overRecords(timeKey node) (items []node) {
 		})
 		walkHere(v, func(n node) bool {
 			if parts := names(n); len(parts) > 1 && g.tables[fold(parts[0])] {
-				if n["column_names"] = listOf(parts[1:]); g.shared[fold(parts[1])] {
+				n["column_names"] = listOf(parts[1:])
+				if g.shared[fold(parts[1])] {
 					list(n, "column_names")[0] = read(parts[:2]...)
 				}
 			}

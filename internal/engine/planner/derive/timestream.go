@@ -60,7 +60,8 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 	}
 	// No result column identifies a session's window, because sessions with the same start can close at different
 	// times.
-	if w.Keyed = keyed; t.name == sessionKey {
+	w.Keyed = keyed
+	if t.name == sessionKey {
 		w.Columns = nil
 	}
 	out.ResultColumns, out.Groups = result, &Groups{Keys: len(keys), Window: w}
@@ -108,7 +109,8 @@ func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*workpb.C
 		return nil, nil, refuse("%v", err)
 	}
 	out = &Derivation{Kind: PartialMerge, Reason: string(why), PartialColumns: wire, Partial: "SELECT " + castList(d.columns, wire) + " FROM batch"}
-	if out.Merge, err = d.mergeQuery(ctx, root, d.columns, result); err == nil {
+	out.Merge, err = d.mergeQuery(ctx, root, d.columns, result)
+	if err == nil {
 		out.Merge, err = d.nest(ctx, out.Merge, "SELECT "+castList(wire, d.columns)+" FROM batch")
 	}
 	return out, keys, err
@@ -128,7 +130,8 @@ func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Deriva
 	} else {
 		value, records = secondOf(keys[1]+" - 1"), t.assign(records, t.keys)
 		combine := cmp.Or(out.Combine, "SELECT * EXCLUDE ("+name+") FROM batch")
-		if out.Combine, err = d.nest(ctx, combine, t.assign("FROM batch", keys)); err != nil {
+		out.Combine, err = d.nest(ctx, combine, t.assign("FROM batch", keys))
+		if err != nil {
 			return err
 		}
 	}

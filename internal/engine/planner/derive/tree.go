@@ -97,7 +97,8 @@ func serialize(ctx context.Context, q Querier, texts ...string) ([]node, error) 
 	}
 	documents := make([]node, len(texts))
 	for i, document := range encoded {
-		if documents[i], err = decode(document); text(documents[i], "error_type") == "serialization" {
+		documents[i], err = decode(document)
+		if text(documents[i], "error_type") == "serialization" {
 			documents[i], err = serializeNewer(ctx, q, texts[i])
 		}
 		if err != nil {

@@ -50,7 +50,8 @@ func wired(columns []*workpb.Column) (out []*workpb.Column, err error) {
 // query sees. `wire` has the types that are used in Arrow.
 func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire []*workpb.Column, err error) {
 	seen = distinctNames(columns)
-	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
+	wire, err = wired(seen)
+	if !sameTypes(columns, wire) || !sameNames(columns, wire) {
 		query = cast(query, columns, wire)
 	}
 	return query, seen, wire, err

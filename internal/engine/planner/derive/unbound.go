@@ -28,7 +28,8 @@ func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 	for _, layer := range layers {
 		table, items = child(layer, "from_table"), append(items, list(layer, "select_list")...)
 		plain := selectNode(list(layer, "select_list"), table)
-		if plain["where_clause"] = layer["where_clause"]; encode(layer) != encode(plain) {
+		plain["where_clause"] = layer["where_clause"]
+		if encode(layer) != encode(plain) {
 			return "", nil
 		}
 	}

@@ -38,7 +38,8 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 		own := passingStars(layer)
 		u.ReadsAmbiguous = u.ReadsAmbiguous || readsAlias(layer)
 		tables, stars = append(tables, lower(child(layer, "from_table"), "alias")), stars+len(own)
-		if u.Passes = u.Passes && len(own) > 0; len(own) == 1 {
+		u.Passes = u.Passes && len(own) > 0
+		if len(own) == 1 {
 			u.Dropped = append(u.Dropped, folded(elements[string](own[0], "exclude_list"))...)
 		}
 	}
@@ -115,7 +116,8 @@ func isMember(n node) bool {
 func selectsOf(query node) (layers []node) {
 	for kind(query) == "SELECT_NODE" && len(withQueries(query)) == 0 {
 		table := child(query, "from_table")
-		if layers = append(layers, query); len(list(table, "column_name_alias")) > 0 {
+		layers = append(layers, query)
+		if len(list(table, "column_name_alias")) > 0 {
 			break
 		} else if isData(table) {
 			return layers

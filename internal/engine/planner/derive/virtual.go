@@ -21,7 +21,8 @@ func (d *deriver) reach(ctx context.Context, queries []any) error {
 	d.setVirtual(named)
 	for _, c := range named {
 		with := d.virtual
-		if d.setVirtual(without(with, c)); !d.binds(ctx, copyValue(queries).([]any)) {
+		d.setVirtual(without(with, c))
+		if !d.binds(ctx, copyValue(queries).([]any)) {
 			d.setVirtual(with)
 			d.keepAliases(ctx, queries, c)
 		}
@@ -51,7 +52,8 @@ func (d *deriver) keepAliases(ctx context.Context, queries []any, c *workpb.Colu
 	for _, at := range find(queries, func(n node) bool { return slices.ContainsFunc(nodes(n, "select_list"), isAlias) }) {
 		for _, table := range tablesOf(at.node) {
 			before := copyOf(table)
-			if enclose(table, without(d.virtual, c)); !d.binds(ctx, copyValue(queries).([]any)) {
+			enclose(table, without(d.virtual, c))
+			if !d.binds(ctx, copyValue(queries).([]any)) {
 				overwrite(table, before)
 			}
 		}

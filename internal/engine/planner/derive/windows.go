@@ -175,7 +175,8 @@ func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) s
 	if before == nil || err != nil {
 		return nil, nil
 	}
-	if e = before.through(ctx, query, e); e == nil {
+	e = before.through(ctx, query, e)
+	if e == nil {
 		return nil, nil
 	}
 	w, start := before.labelled(ctx, e)

@@ -129,7 +129,8 @@ func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) 
 	case k.kind == view:
 		m.columns = s.oneLine(span{in.from, as}, nil)
 	case s.is(body.from, "table"):
-		if k.kind, body.from = tableMacro, body.from+1; s.is(body.from, "(") && s.is(s.next(body.from), ",") {
+		k.kind, body.from = tableMacro, body.from+1
+		if s.is(body.from, "(") && s.is(s.next(body.from), ",") {
 			body.to = s.next(body.from)
 		}
 	default:
@@ -138,7 +139,8 @@ func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) 
 	if k.kind != view {
 		m.parameters = s.parameters(s.inside(in.from))
 	}
-	if m.tree, err = parse(ctx, d.db, s.linesBefore(body.from)+head+"("+s.written(body)+")"); err != nil {
+	m.tree, err = parse(ctx, d.db, s.linesBefore(body.from)+head+"("+s.written(body)+")")
+	if err != nil {
 		return nil, 0, err
 	}
 	m.body = span{len(strings.Fields(head)), len(m.tokens)}
@@ -177,7 +179,8 @@ func (m *macro) bind(arguments []argument) ([]argument, bool) {
 		bound[i] = a
 	}
 	for i, p := range m.parameters {
-		if bound[i].sql = cmp.Or(bound[i].sql, p.fallback); bound[i].sql == "" {
+		bound[i].sql = cmp.Or(bound[i].sql, p.fallback)
+		if bound[i].sql == "" {
 			return nil, false
 		} else if p.typ != "" {
 			bound[i].sql = "CAST(" + bound[i].sql + " AS " + p.typ + ")"

@@ -60,7 +60,8 @@ func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error
 		} else if e.isEmpty() {
 			continue
 		}
-		if size += len(e.text); size > jobspec.MaxQueryBytes {
+		size += len(e.text)
+		if size > jobspec.MaxQueryBytes {
 			return nil, nil, errTooLarge
 		}
 		edits, items, last = append(edits, e), append(items, p.item), e.span
@@ -292,7 +293,8 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 			continue
 		}
 		changed[at] = "(" + arguments[i].sql + ")"
-		if size += len(changed[at]); size > jobspec.MaxQueryBytes {
+		size += len(changed[at])
+		if size > jobspec.MaxQueryBytes {
 			return "", errTooLarge
 		}
 		// If the parameter is used in a subquery, evaluate the argument outside and pass it in under a new name.

@@ -85,8 +85,11 @@ func (t *tree) refAt(p *place) *Ref {
 		r := &Ref{Name: strings.Join(parts, "."), At: child(p.node, "at_clause") != nil, tokens: span{first, t.afterName(first)}, place: p}
 		if len(parts) > 1 {
 			r.Path = bareFile.MatchString(r.Name)
-		} else if r.Path = t.token(first).quote == '\'' || strings.ContainsAny(r.Name, "./"); p.with.has(r.Name) {
-			return nil
+		} else {
+			r.Path = t.token(first).quote == '\'' || strings.ContainsAny(r.Name, "./")
+			if p.with.has(r.Name) {
+				return nil
+			}
 		}
 		return r
 	}
@@ -167,7 +170,8 @@ func (t *tree) atClause(r *Ref) span {
 func (q *Query) At(r *Ref) (Value, error) {
 	clause := child(r.place.node, "at_clause")
 	v, ok := constant(child(clause, "expr"))
-	if v.Name = sqlname.Fold(text(clause, "unit")); !ok || v.Items != nil {
+	v.Name = sqlname.Fold(text(clause, "unit"))
+	if !ok || v.Items != nil {
 		return v, q.Refuse(r, "the %s in AT must be a constant, as in AT (VERSION => 3) or AT (TIMESTAMP => '2026-12-01 07:00')", v.Name)
 	}
 	return v, nil

@@ -88,7 +88,8 @@ func firstToken(text string) (t token, size int) {
 	case isSpace(c):
 		return t, width
 	case strings.HasPrefix(text, "--"):
-		if size = strings.IndexAny(text, "\r\n"); size < 0 {
+		size = strings.IndexAny(text, "\r\n")
+		if size < 0 {
 			size = len(text)
 		}
 		return t, size
@@ -104,7 +105,8 @@ func firstToken(text string) (t token, size int) {
 		inner, after, _ := strings.Cut(text[len(tag):], tag)
 		return token{text: inner, quote: '\''}, len(text) - len(after)
 	}
-	if size = 1; isWordByte(text[0]) {
+	size = 1
+	if isWordByte(text[0]) {
 		size = wordSize(text, "$")
 	}
 	return token{text: text[:size], word: sqlname.Fold(text[:size])}, size
@@ -140,7 +142,8 @@ func comment(text string) (token, int) {
 		case "/*":
 			depth, i = depth+1, i+1
 		case "*/":
-			if depth, i = depth-1, i+1; depth == 0 {
+			depth, i = depth-1, i+1
+			if depth == 0 {
 				return token{}, i + 1
 			}
 		}
@@ -288,7 +291,8 @@ func (s *source) edited(edits []edit) string {
 			out.WriteByte(' ')
 		}
 		out.WriteString(e.text + lineBreaks(old))
-		if done = from + len(old); e.to < len(s.tokens) && s.token(e.to).from == done && !s.is(e.to, ")", ",") {
+		done = from + len(old)
+		if e.to < len(s.tokens) && s.token(e.to).from == done && !s.is(e.to, ")", ",") {
 			out.WriteByte(' ')
 		}
 	}

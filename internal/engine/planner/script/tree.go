@@ -146,7 +146,8 @@ func (t *tree) places(root node) (all []*place) {
 		for _, item := range items {
 			visit(item, at)
 		}
-		if at.node, _ = v.(node); at.node == nil {
+		at.node, _ = v.(node)
+		if at.node == nil {
 			return
 		}
 		all = append(all, &at)

@@ -98,7 +98,8 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		if len(in.Parts) == 1 && len(rest.Parts) == 1 {
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
-		if rest.MadeOf = in.MadeOf; len(in.Parts) == 1 { // an empty input has no part
+		rest.MadeOf = in.MadeOf
+		if len(in.Parts) == 1 { // an empty input has no part
 			rest.MadeOf = cmp.Or(in.MadeOf, in.Parts[0].Given)
 		}
 		later := *a
@@ -116,7 +117,8 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		pipe.quit = processor.ErrEnough
 	}
 	close(pipe.stopped)
-	if <-pipe.ended; pipe.err != nil && !errors.Is(pipe.err, processor.ErrEnough) && !follows(pipe.err, err) {
+	<-pipe.ended
+	if pipe.err != nil && !errors.Is(pipe.err, processor.ErrEnough) && !follows(pipe.err, err) {
 		return pipe.err
 	}
 	return err
@@ -249,7 +251,8 @@ func (p *pipe) Read(into []byte) (int, error) {
 		return 0, cmp.Or(p.err, io.EOF)
 	}
 	n := copy(into, p.current.bytes)
-	if p.current.bytes = p.current.bytes[n:]; len(p.current.bytes) == 0 {
+	p.current.bytes = p.current.bytes[n:]
+	if len(p.current.bytes) == 0 {
 		p.taken <- struct{}{}
 	}
 	return n, nil

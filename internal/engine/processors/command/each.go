@@ -209,7 +209,8 @@ func (r *runs) valuesOf(it item) (placeholder.Values, error) {
 func (r *runs) printItem(_ context.Context, it item) error {
 	r.attempt.Calls.Begin()
 	values, err := r.valuesOf(it)
-	if values.Slot = 1; r.step.GetOut() == workpb.OutUse_OUT_USE_RESULT {
+	values.Slot = 1
+	if r.step.GetOut() == workpb.OutUse_OUT_USE_RESULT {
 		values.Out = r.attempt.Output.Path()
 	} else if out := r.command.Out; out != nil {
 		values.Out = filepath.Join("TEMP", outName("", out, values))

@@ -92,7 +92,8 @@ func (o *outFile) list() (others []string, _ error) {
 		made = made || name != o.name || !o.premade
 		return nil
 	})
-	switch others = slices.Compact(others); {
+	others = slices.Compact(others)
+	switch {
 	case err != nil, made:
 		return others, err
 	case len(others) > 0:
@@ -140,13 +141,15 @@ func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (e
 	}
 	if out := f.command.Out; out != nil {
 		f.made.remove()
-		if f.made, err = newOutFile(f.attempt, outName(f.finalName(v), out, v), out.IsFolder); err != nil {
+		f.made, err = newOutFile(f.attempt, outName(f.finalName(v), out, v), out.IsFolder)
+		if err != nil {
 			return err
 		}
 		v.Out = f.made.path()
 		l.outFolder = f.made.folder.Path(".")
 	}
-	if l.argv, err = f.command.Argv(v); err != nil {
+	l.argv, err = f.command.Argv(v)
+	if err != nil {
 		return f.cantRun(err)
 	}
 	if err := run(l); err != nil || f.made == nil {
@@ -221,7 +224,8 @@ func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor
 // runWithStdin implements Run for a program that reads standard input and also uses the placeholder {out} or {%}.
 func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
 	f, values := &filler{program: p, attempt: a}, placeholder.Values{Paths: true}
-	if f.command, err = placeholder.Parse(p.argv, jobspec.HasShell(p.step.GetOptions()), nil); err != nil {
+	f.command, err = placeholder.Parse(p.argv, jobspec.HasShell(p.step.GetOptions()), nil)
+	if err != nil {
 		return processor.Fatal("%s %v", p.name, err)
 	}
 	if len(in.Parts) == 1 {

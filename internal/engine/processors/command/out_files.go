@@ -72,7 +72,8 @@ func (r *runs) runMade(ctx context.Context) error {
 	}
 	r.inFolder = !slices.Equal(input.files, []string{input.name})
 	if r.inFolder && r.staysFile() {
-		if r.gathered, err = newOutFile(r.attempt, input.name, true); err != nil {
+		r.gathered, err = newOutFile(r.attempt, input.name, true)
+		if err != nil {
 			return err
 		}
 	}

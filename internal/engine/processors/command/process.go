@@ -91,7 +91,8 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, l launch,
 	p := &process{report: r, cell: cell, outFolder: l.outFolder, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
-	if theirs[0] = l.stdin; l.stdin == nil {
+	theirs[0] = l.stdin
+	if l.stdin == nil {
 		theirs[0], p.stdin, errs[0] = os.Pipe()
 	}
 	p.stdout.File, theirs[1], errs[1] = os.Pipe()

@@ -43,7 +43,8 @@ var guard struct {
 func holdGuard() (release func()) {
 	guard.mu.Lock()
 	defer guard.mu.Unlock()
-	if guard.holders++; guard.holders == 1 {
+	guard.holders++
+	if guard.holders == 1 {
 		startGuard()
 	}
 	return sync.OnceFunc(releaseGuard)
@@ -89,7 +90,8 @@ func startGuard() {
 func releaseGuard() {
 	guard.mu.Lock()
 	defer guard.mu.Unlock()
-	if guard.holders--; guard.holders > 0 || guard.pipe == nil {
+	guard.holders--
+	if guard.holders > 0 || guard.pipe == nil {
 		return
 	}
 	_, _ = guard.pipe.WriteString("end\n") // tell the guard to exit without killing anything

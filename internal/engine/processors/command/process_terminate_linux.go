@@ -22,7 +22,8 @@ func (p *process) terminate() (running func() bool) {
 		}
 	}
 	return func() bool {
-		if left = slices.DeleteFunc(left, func(pid int) bool { return groupOf(pid) == 0 }); len(left) == 0 {
+		left = slices.DeleteFunc(left, func(pid int) bool { return groupOf(pid) == 0 })
+		if len(left) == 0 {
 			left = p.family() // search again, because the exited processes may have started others
 		}
 		return len(left) > 0

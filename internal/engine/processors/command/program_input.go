@@ -33,7 +33,8 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 	ctx, cancel := context.WithCancel(ctx)
 	i, want := &input{cancel: cancel}, p.step.GetOptions().GetInputFormat()
 	if want == pb.Format_FORMAT_UNSPECIFIED {
-		if want = in.Format; formats.Of(want).Binary() {
+		want = in.Format
+		if formats.Of(want).Binary() {
 			want = pb.Format_FORMAT_CSV
 		}
 	}
@@ -65,7 +66,8 @@ func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processo
 	if err != nil {
 		return err
 	}
-	if i.text = text; !part.Plain || part.File == nil {
+	i.text = text
+	if !part.Plain || part.File == nil {
 		return nil
 	}
 	file, err := part.File()

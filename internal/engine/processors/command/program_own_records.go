@@ -56,7 +56,8 @@ func csvStart(ctx context.Context, in processor.Input) (d *reader.Dialect, names
 		return d, format.NamesOf(in.Columns), startOf(part.Open(ctx))
 	case in.Files && isLocal && (ext == ".csv" || ext == ".tsv"):
 		sample := reader.Sample{Text: startOf(part.File())}
-		if sample.Whole = len(sample.Text) < searchedBytes; len(sample.Text) == 0 {
+		sample.Whole = len(sample.Text) < searchedBytes
+		if len(sample.Text) == 0 {
 			break
 		}
 		table := reader.DetectCSV([]reader.Sample{sample}, reader.Given{Dialect: reader.Dialect{MaxRecord: searchedBytes}})

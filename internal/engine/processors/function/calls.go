@@ -81,7 +81,8 @@ func (c *caller[R]) call(record R) error {
 		c.stopLate, c.isRetry = c.Calls.WhenLate(c.returnRecords), c.Calls.Rules().FirstRetry > 0
 	}
 	c.sincePulse++
-	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() && c.Calls.HandBack(c.mark()) {
+	c.careful = c.sincePulse <= carefulCalls
+	if c.careful && c.index > 0 && c.Calls.Overdue() && c.Calls.HandBack(c.mark()) {
 		return processor.ErrStopped
 	}
 	err := c.try(record)
@@ -100,7 +101,8 @@ func (c *caller[R]) mark() processor.Mark {
 func (c *caller[R]) try(record R) (err error) {
 	must(c.permit(c.ctx))
 	var began time.Time
-	if c.each, c.took = true, 0; c.careful {
+	c.each, c.took = true, 0
+	if c.careful {
 		began = time.Now()
 		c.watch(true)
 	}
@@ -181,7 +183,8 @@ func (c *caller[R]) settle(record R, err error) error {
 func (c *caller[R]) watch(on bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.watching = on; on {
+	c.watching = on
+	if on {
 		c.slow.Reset(processor.SlowCall)
 	} else {
 		c.Calls.Slow("")

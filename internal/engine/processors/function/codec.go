@@ -51,7 +51,8 @@ func valuesOf[V any]() (v values[V], err error) {
 		}
 		v.codec.Values = func(from []arrow.Array) ([]V, error) { return sorted.FixedValues[V](from[0]), nil }
 	}
-	if v.result = v.codec.Columns; marshals && unmarshals && reflect.PointerTo(t).Implements(marshaler) {
+	v.result = v.codec.Columns
+	if marshals && unmarshals && reflect.PointerTo(t).Implements(marshaler) {
 		columns = []column{{name: valueName, kind: textKind(t)}}
 		v.result = toColumns[V](columns)
 	}

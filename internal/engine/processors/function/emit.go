@@ -75,7 +75,8 @@ func lineEmitter[O any](add func(to []byte, o O) []byte) emitter[O] {
 	return func(ctx context.Context, e *env) (func(O), results) {
 		l := &lineResults{ctx: ctx, env: e}
 		return func(o O) {
-			if l.text = append(add(l.text, o), '\n'); len(l.text) >= emitBytes*e.room() {
+			l.text = append(add(l.text, o), '\n')
+			if len(l.text) >= emitBytes*e.room() {
 				must(l.finish())
 			}
 		}, l
@@ -131,7 +132,8 @@ func rowEmitter[O any](columns []column) emitter[O] {
 				}
 			}
 			r.rows++
-			if r.full = r.fills(1); r.full && r.fills(e.room()) {
+			r.full = r.fills(1)
+			if r.full && r.fills(e.room()) {
 				must(r.finish())
 			}
 		}, r

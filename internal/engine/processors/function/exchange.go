@@ -25,7 +25,8 @@ func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
 		for from := int64(0); from < rows; from += frameRows {
 			frame := withKey.NewSlice(from, min(from+frameRows, rows))
 			err := e.out.WriteRecords(frame)
-			if frame.Release(); err != nil {
+			frame.Release()
+			if err != nil {
 				return err
 			}
 		}

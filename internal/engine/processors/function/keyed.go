@@ -64,7 +64,8 @@ func (k *keyed[R, K, V]) mapTo(ctx context.Context, e *env, write func(arrow.Rec
 	r := &keyedResults[K, V]{ctx: ctx, write: write, gather: g, add: emitTo[K](g)}
 	hold := r.hold
 	err := callEach(ctx, e, k.read, r, func(record R) error {
-		if r.before = g.Added(); e.careful {
+		r.before = g.Added()
+		if e.careful {
 			return k.f(record, hold)
 		}
 		return k.f(record, r.add)
@@ -96,7 +97,8 @@ func (r *keyedResults[K, V]) hold(key K, value V) {
 		text := (*string)(unsafe.Pointer(&key))
 		*text = strings.Clone(*text)
 	}
-	if r.keys, r.values = append(r.keys, key), append(r.values, value); len(r.keys) == heldValues {
+	r.keys, r.values = append(r.keys, key), append(r.values, value)
+	if len(r.keys) == heldValues {
 		must(r.keep())
 	}
 }

@@ -84,7 +84,8 @@ func (p *progress) done(err error) error {
 		return cmp.Or(p.report(), err)
 	}
 	p.env.index++
-	if p.records++; err == nil && !p.due.Load() && !p.env.isLast {
+	p.records++
+	if err == nil && !p.due.Load() && !p.env.isLast {
 		return nil
 	}
 	if bad, ok := errors.AsType[*BadRecord](err); ok {

@@ -108,7 +108,8 @@ func (e *env) bad(reason string) *processor.BadRecord {
 func (e *env) fault(how string, v any, stack []byte) *processor.Failure {
 	reason := mask.Own().Whole(fmt.Sprint(v))
 	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %s", e.name, how, format.Where(e.place()), reason)
-	if f.Detail.Detail = string(stack); e.each {
+	f.Detail.Detail = string(stack)
+	if e.each {
 		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(reason))}
 	}
 	return f

@@ -34,7 +34,8 @@ func structReader[R any](t reflect.Type) (reader[R], []*workpb.Column, error) {
 func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
 	shape := timed(reflect.TypeFor[R]())
 	return e.readText(ctx, false, func(line []byte) error {
-		switch line = bytes.TrimSpace(line); {
+		line = bytes.TrimSpace(line)
+		switch {
 		case len(line) == 0:
 			return nil
 		case string(line) == "null":

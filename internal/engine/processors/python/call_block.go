@@ -198,7 +198,8 @@ func (p *pickled) release() {
 	if !p.isLines() {
 		p.rows.Release()
 	}
-	if p.rows = (format.Rows{}); cap(p.data) <= 2*blockBytes {
+	p.rows = format.Rows{}
+	if cap(p.data) <= 2*blockBytes {
 		sparePickled.Put(p)
 	}
 }

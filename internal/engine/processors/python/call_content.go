@@ -148,7 +148,8 @@ func (t *talk) offerContent(a *answer, files []*processor.Unread) (end func() er
 	}))
 	return func() error {
 		asked := a.content.Swap(nil) == nil
-		if t.askedLast.Store(asked); asked {
+		t.askedLast.Store(asked)
+		if asked {
 			return <-outcome
 		}
 		return nil

@@ -61,7 +61,8 @@ func (t *talk) join() error {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.process, p.users[t] = p, true; shares {
+	t.process, p.users[t] = p, true
+	if shares {
 		t.common = p
 	}
 	return nil

@@ -126,7 +126,8 @@ func (m *merger) WriteRecords(results arrow.RecordBatch) error {
 		done += records.NumRows()
 		err := m.write(records, results.Schema().Field(0), values)
 		values.Release()
-		if records.Release(); err != nil {
+		records.Release()
+		if err != nil {
 			return err
 		}
 	}
@@ -195,7 +196,8 @@ func filtered(records arrow.RecordBatch, verdicts arrow.Array) (_ arrow.RecordBa
 	}
 	columns := make([]arrow.Array, records.NumCols())
 	for i := range columns {
-		if columns[i], err = exchange.Take(records.Column(i), rows); err != nil {
+		columns[i], err = exchange.Take(records.Column(i), rows)
+		if err != nil {
 			return nil, processor.Fatal("the column %q can't be filtered: %v", records.ColumnName(i), err)
 		}
 		defer columns[i].Release()

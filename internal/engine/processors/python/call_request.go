@@ -174,7 +174,8 @@ func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
 	case n == 1 || !t.options.GetBatches():
 		record := &processor.BadRecord{}
 		// Describe a file by its name only, because its content is large.
-		if record.File, _ = b.place(b.next + n - 1); !t.in.Files || record.File == "" {
+		record.File, _ = b.place(b.next + n - 1)
+		if !t.in.Files || record.File == "" {
 			record = b.brief(b.next + n - 1)
 		}
 		t.attempt.Calls.Item(format.ReportOf(record)).Called(lastCall(took, n), "").Succeeded()
@@ -259,7 +260,8 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 		case <-stuck:
 			f = newFault(faultStuck, "", "")
 		case <-a.done:
-			if f = a.fault; f == nil || f.kind == faultBad || f.kind == faultTimeout {
+			f = a.fault
+			if f == nil || f.kind == faultBad || f.kind == faultTimeout {
 				return nil, nil
 			}
 			if err := t.attempt.Shutdown.Check(t.ctx, f.exit, time.Since(began)); err != nil || f.exit == nil {

@@ -56,7 +56,8 @@ func (t *talk) eachBlock(f func(*block) error) error {
 			return readErr
 		}
 		err := f(b)
-		if b.release(); err != nil {
+		b.release()
+		if err != nil {
 			return err
 		}
 	}
@@ -184,7 +185,8 @@ func (c *cutter) cutRows(rows format.Rows) error {
 	for i, n := 0, int(rows.NumRows()); i < n; {
 		p := newPickled(columns.prelude, rows, i)
 		for ; i < n && !c.isFull(p); i++ {
-			if p.data = row(p.data, i); columns.fault == "" {
+			p.data = row(p.data, i)
+			if columns.fault == "" {
 				p.starts = append(p.starts, len(p.data))
 			} else {
 				c.next.unfit, columns.fault = []unfit{{rows.Bad(i, columns.fault), p.len()}}, ""
@@ -209,7 +211,8 @@ func (c *cutter) cutBatches() error {
 			part := span{rows, from, min(int(rows.NumRows())-from, size-s.count)}
 			c.placeBadLines(part, s.count)
 			rows.Retain()
-			if s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count; s.count == size {
+			s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count
+			if s.count == size {
 				err = c.flushSpans(s)
 				s = &spans{function: c.function, attempt: c.attempt, in: c.in, schema: rows.Schema()}
 			}

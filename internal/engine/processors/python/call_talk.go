@@ -188,7 +188,8 @@ func (t *talk) callBatch(b *block, end int) error {
 	case n == 0 || !t.mayRepeat():
 		return t.failure(f, nil)
 	case fixed && n == b.len():
-		if f, err = t.retry(b, end, f); f == nil {
+		f, err = t.retry(b, end, f)
+		if f == nil {
 			return err
 		}
 		if !t.attempt.MaySkip {
@@ -254,7 +255,8 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 		} else {
 			f, err = t.request(b, end)
 		}
-		if again = f != nil && (n < retries || f.shared); !again {
+		again = f != nil && (n < retries || f.shared)
+		if !again {
 			// Pass 0 as the number of records, because the method finish counts them.
 			calls.Retried(0, f == nil)
 		}

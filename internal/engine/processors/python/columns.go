@@ -69,7 +69,8 @@ func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
 		for n := 1; first[key] != 0 && first[key] != i+1; n++ {
 			key = fmt.Sprintf("%s_%d", field.Name, n)
 		}
-		if first[key] = i + 1; key != field.Name {
+		first[key] = i + 1
+		if key != field.Name {
 			c.noter(fmt.Sprintf("repeats the name %q, which becomes %q", field.Name, key))()
 		}
 		f(i, key)
@@ -341,7 +342,8 @@ func (c *columns) mapping(v *array.Map) appender {
 	return func(p pickle, row int) pickle {
 		keys = keys[:0]
 		p = pairs(p, row)
-		if slices.SortFunc(keys, bytes.Compare); len(slices.CompactFunc(keys, bytes.Equal)) < len(keys) {
+		slices.SortFunc(keys, bytes.Compare)
+		if len(slices.CompactFunc(keys, bytes.Equal)) < len(keys) {
 			repeated()
 		}
 		return p

@@ -148,7 +148,8 @@ func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 	for _, e := range d.items {
 		data = append(data, e.bytes())
 	}
-	if p = put(append(p, 't'), data...); !slices.ContainsFunc(d.items, extent.hasNull) {
+	p = put(append(p, 't'), data...)
+	if !slices.ContainsFunc(d.items, extent.hasNull) {
 		return append(p.none(), 't', 'R')
 	}
 	for _, e := range d.items {
@@ -166,7 +167,8 @@ func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) 
 		if !ok {
 			return irregular(p, row)
 		}
-		if d.shape = d.shape[1:]; shape != nil {
+		d.shape = d.shape[1:]
+		if shape != nil {
 			d.shape = shape
 		}
 		return d.pickle(p.memo(function), pickle.bytearray)

@@ -62,7 +62,8 @@ func (c *columns) finite(values arrow.Array) func(row int) time.Time {
 		if sign == 0 {
 			return at(row)
 		}
-		if replaced(); sign < 0 {
+		replaced()
+		if sign < 0 {
 			return time.Time{}
 		}
 		return time.Date(9999, 12, 31, 23, 59, 59, 999_999_000, time.UTC)

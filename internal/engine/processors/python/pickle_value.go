@@ -206,7 +206,8 @@ func (v *value) appendArray(b []byte, nonFinite bool) []byte {
 	var element value
 	b = append(b, '[')
 	for i := range v.length() {
-		if element = v.element(i); i > 0 {
+		element = v.element(i)
+		if i > 0 {
 			b = append(b, ',')
 		}
 		b = element.appendText(b, nonFinite)

@@ -117,7 +117,8 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
 	f.pace.Store(1)
-	if f.sharesProcess = jobspec.SharesProcess(step); f.sharesProcess {
+	f.sharesProcess = jobspec.SharesProcess(step)
+	if f.sharesProcess {
 		f.blockBytes, f.joining, f.aloneSlots = sharedBlockBytes, make(chan struct{}, 1), make(chan struct{}, mostAlone)
 	}
 	return f

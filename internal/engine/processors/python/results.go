@@ -41,7 +41,8 @@ func (n *noter) once(a *processor.Attempt, k *note.Kind, pairs ...string) {
 	if a.Note == nil || len(n.told) > maxNotes || slices.Contains(n.told, key) {
 		return
 	}
-	if n.told = append(n.told, key); len(n.told) > maxNotes {
+	n.told = append(n.told, key)
+	if len(n.told) > maxNotes {
 		k, pairs = note.MoreColumns, nil
 	}
 	a.Note(k.New(pairs...))
@@ -116,7 +117,8 @@ func (t *talk) writeResults(pickles []byte) error {
 		if t.options.GetBatches() && len(s.rows) == 0 && looksLikeTable(v) {
 			t.notes.once(t.attempt, note.ListOfRecords, "function", t.name)
 		}
-		if s.rows = append(s.rows, *v); len(s.rows) == batchRows {
+		s.rows = append(s.rows, *v)
+		if len(s.rows) == batchRows {
 			return flush()
 		}
 		return nil
@@ -357,7 +359,8 @@ func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.Re
 	}
 	fields, columns := make([]arrow.Field, len(result)), make([]arrow.Array, len(result))
 	for i, c := range result {
-		if fields[i], columns[i], err = t.column(c); err != nil {
+		fields[i], columns[i], err = t.column(c)
+		if err != nil {
 			return nil, err
 		}
 	}

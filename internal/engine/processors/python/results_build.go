@@ -268,7 +268,8 @@ func (how fit) maps(values []*value, t *arrow.MapType) arrow.ArrayData {
 	var valid validity
 	ends := make([]int64, len(values)+1)
 	for i, v := range values {
-		switch ends[i+1] = ends[i] + int64(len(v.items)/2); {
+		ends[i+1] = ends[i] + int64(len(v.items)/2)
+		switch {
 		case how.isNull(v):
 			valid.addNulls(1)
 		case v.kind == kindDict:
@@ -294,7 +295,8 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 		size := fixed
 		switch {
 		case how.isNull(v):
-			if valid.addNulls(v.rows()); fixed > 0 {
+			valid.addNulls(v.rows())
+			if fixed > 0 {
 				items = append(items, padding(v.rows()*fixed))
 			}
 		case !how.takesAsList(v, own):
@@ -312,7 +314,8 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 			size, valid.rows = sizes[0], valid.rows+v.rows()
 			items = append(items, v.asRows(append([]int{v.rows() * size}, sizes[1:]...)...))
 		default:
-			if size, valid.rows = len(v.items), valid.rows+1; v.standIn == standsForArray {
+			size, valid.rows = len(v.items), valid.rows+1
+			if v.standIn == standsForArray {
 				inner = max(how, fitBatch)
 			}
 			for i := range v.items {

@@ -102,7 +102,8 @@ func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
 	for len(rest.Text) > 0 {
 		rest = parser.Add(rest, &reader.File{})
 		batch := parser.Take()
-		if pieces = append(pieces, batch.Column(0)); len(batch.Bad) > 0 {
+		pieces = append(pieces, batch.Column(0))
+		if len(batch.Bad) > 0 {
 			return nil, batch.Bad[0].Err
 		}
 	}

@@ -84,7 +84,8 @@ func variantsOf(values []*value) (all []variant) {
 		if v.kind == kindNone || v.isSurelyLike(last) {
 			continue
 		}
-		if last = v; len(all) <= maxFields && !slices.Contains(all, v.variant()) {
+		last = v
+		if len(all) <= maxFields && !slices.Contains(all, v.variant()) {
 			all = append(all, v.variant())
 		}
 	}
@@ -152,7 +153,8 @@ func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
 	case len(variants) > 1:
 		fields := make([]arrow.Field, len(variants))
 		for i, v := range variants {
-			if fields[i] = (arrow.Field{Name: v.String(), Type: arrow.FixedWidthTypes.Boolean, Nullable: true}); v.kind != kindAbsent {
+			fields[i] = arrow.Field{Name: v.String(), Type: arrow.FixedWidthTypes.Boolean, Nullable: true}
+			if v.kind != kindAbsent {
 				fields[i] = e.inner(v.String(), v.only(values), given)
 			}
 		}
@@ -225,7 +227,8 @@ func (e exact) dicts(values []*value, given arrow.Field) (f arrow.Field) {
 		names = append(names, string(key.text))
 	}
 	if _, wasMap := given.Type.(*arrow.MapType); !wasMap {
-		if f.Type = e.structOf(names, values, given); f.Type != nil {
+		f.Type = e.structOf(names, values, given)
+		if f.Type != nil {
 			return f
 		}
 	}

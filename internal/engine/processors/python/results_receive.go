@@ -19,7 +19,8 @@ func (t *talk) openResults() (err error) {
 // passOn writes the results of the finished calls to the output.
 func (t *talk) passOn() error {
 	held := t.held
-	if t.held = nil; held == nil {
+	t.held = nil
+	if held == nil {
 		return nil
 	}
 	defer held.close()
@@ -73,7 +74,8 @@ type spool struct {
 }
 
 func (s *spool) add(piece []byte) {
-	if s.bytes += int64(len(piece)); s.bytes <= spoolBytes {
+	s.bytes += int64(len(piece))
+	if s.bytes <= spoolBytes {
 		s.memory = append(s.memory, piece)
 		return
 	}

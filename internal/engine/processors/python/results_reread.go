@@ -35,7 +35,8 @@ func newGetter(f arrow.Field, column arrow.Array) getter {
 	get, isEmpty := nestedGetter(f, column), column.DataType().ID() == arrow.NULL
 	return func(row int) (v value) {
 		if !isEmpty && column.IsValid(row) {
-			if v = get(row); from != nil {
+			v = get(row)
+			if from != nil {
 				v.from = from
 			}
 		}
@@ -89,7 +90,8 @@ func structGetter(f arrow.Field, c *array.Struct) getter {
 	fields, k, isMixed := f.Type.(*arrow.StructType).Fields(), kindOf(f), formerType(f) == markMixed
 	getters := make([]getter, len(fields))
 	for i, field := range fields {
-		if getters[i] = newGetter(field, c.Field(i)); isMixed && field.Name == kindNames[kindAbsent] {
+		getters[i] = newGetter(field, c.Field(i))
+		if isMixed && field.Name == kindNames[kindAbsent] {
 			getters[i] = func(int) value { return *absentValue }
 		}
 	}
@@ -128,7 +130,8 @@ func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 			return ragged(row)
 		}
 		v := d.items[0].numbers()
-		if v.array.sizes = d.shape[1:]; tensor != nil && len(v.array.sizes) == 1 {
+		v.array.sizes = d.shape[1:]
+		if tensor != nil && len(v.array.sizes) == 1 {
 			v.array.sizes = tensor
 		}
 		return v

@@ -146,7 +146,8 @@ func (s *shape) observeItems(v *value, at place) {
 	for i := 0; i < len(v.items); i++ {
 		var name string
 		if v.kind == kindDict {
-			if key.observe(&v.items[i], at); v.items[i].kind == kindNone || v.items[i].isNaN() {
+			key.observe(&v.items[i], at)
+			if v.items[i].kind == kindNone || v.items[i].isNaN() {
 				s.kinds |= kindJSON // a map can't have None or NaN as a key, so fall back to JSON
 			}
 			name, s.unnamed = asString(v.items[i].text), s.unnamed || v.items[i].kind != kindStr
@@ -159,7 +160,8 @@ func (s *shape) observeItems(v *value, at place) {
 		} else {
 			item.observe(&v.items[i], pooled)
 		}
-		if s.unnamed = s.unnamed || len(s.names) > maxFields || at.level > maxNesting; isNamed && !s.unnamed {
+		s.unnamed = s.unnamed || len(s.names) > maxFields || at.level > maxNesting
+		if isNamed && !s.unnamed {
 			s.named(name).observe(&v.items[i], at)
 		}
 	}
@@ -228,7 +230,8 @@ func (s *shape) chooseForScalars() (c choice) {
 	case name == "JSON" && s.kinds == kindDecimal:
 		return choice{jsonField, "has decimals of more than 38 digits, which become JSON"}
 	case name == "JSON", name == "VARCHAR" && s.kinds&kindTimes != 0:
-		if c.Field = jsonField; name == "VARCHAR" {
+		c.Field = jsonField
+		if name == "VARCHAR" {
 			c.Metadata, c.change = arrow.Metadata{}, "has times that no one type holds, which become text"
 		}
 	case s.dtypes > 1 && s.dtypes == 1<<t:

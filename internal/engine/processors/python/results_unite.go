@@ -131,7 +131,8 @@ func (s *spans) unite() error {
 	var tables []arrow.RecordBatch
 	for i, part := range s.all {
 		s.all[i].RecordBatch, s.all[i].from = part.NewSlice(int64(part.from), int64(part.from+part.count)), 0
-		if part.Release(); part.First >= 0 {
+		part.Release()
+		if part.First >= 0 {
 			s.all[i].First += int64(part.from)
 		}
 		tables = append(tables, s.all[i].RecordBatch)
@@ -204,7 +205,8 @@ func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
 		if c.shape != nil || !isSettled(c.Field) {
 			chosen = ensure(&c.shape).choose(c.Name)
 		}
-		if fields[i] = chosen.Field; chosen.change != "" {
+		fields[i] = chosen.Field
+		if chosen.change != "" {
 			notes.changed(a, c.Name, chosen.change)
 		}
 		if c.rows < u.rows {
@@ -347,7 +349,8 @@ func (h *heldTables) hold(table arrow.RecordBatch) (err error) {
 // spill appends a table to the file, as an Arrow stream of its own.
 func (h *heldTables) spill(table arrow.RecordBatch) (_ processor.Records, err error) {
 	if h.file == nil {
-		if h.file, err = spoolFile(h.attempt.TempDir); err != nil {
+		h.file, err = spoolFile(h.attempt.TempDir)
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -183,10 +183,12 @@ func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
 func (e *Engine) put(i *instance) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if e.inUse--; i == nil {
+	e.inUse--
+	if i == nil {
 		return
 	}
-	if e.idle = append(e.idle, i); len(e.idle) > max(e.most, e.opts.Idle) {
+	e.idle = append(e.idle, i)
+	if len(e.idle) > max(e.most, e.opts.Idle) {
 		e.idle[0].close()
 		e.idle = slices.Delete(e.idle, 0, 1)
 	}
@@ -199,7 +201,8 @@ func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	// This engine belongs to one stream and serves no other job, so close all instances now.
-	if e.steps--; e.steps == 0 && e.opts.Idle > 0 {
+	e.steps--
+	if e.steps == 0 && e.opts.Idle > 0 {
 		return e.closeIdle()
 	}
 	var err error

@@ -111,13 +111,15 @@ func (r *run) describe(ctx context.Context, i *instance) (query string, result [
 	if last := r.q.described.Load(); last != nil && slices.EqualFunc(last.input, step.Columns, same) {
 		return last.query, last.result, nil
 	}
-	if step.Result, err = i.db.Describe(ctx, step.Query); err != nil {
+	step.Result, err = i.db.Describe(ctx, step.Query)
+	if err != nil {
 		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
 	}
 	if r.passesPlaceholder(step.Result) {
 		step.Query, step.Result = "SELECT * EXCLUDE json FROM ("+step.Query+"\n)", step.Result[1:]
 	}
-	if query, result = exported(step.Query, step.Result), step.Result; ReadsForms(step) {
+	query, result = exported(step.Query, step.Result), step.Result
+	if ReadsForms(step) {
 		result, err = r.withForms(ctx, step)
 	}
 	// Cache the description only for a row-by-row query. The result columns of other queries may depend on the

@@ -229,7 +229,8 @@ func (e *Engine) start(ctx context.Context, i *instance) (err error) {
 			return err
 		}
 	}
-	if i.options.TempDir, err = e.opts.instanceFolder(); err == nil {
+	i.options.TempDir, err = e.opts.instanceFolder()
+	if err == nil {
 		i.db, err = duckdb.Open(i.options)
 	}
 	return err

@@ -21,7 +21,8 @@ import (
 // copy of the input with this information.
 func (r *run) resolve(ctx context.Context, in processor.Input) (processor.Input, error) {
 	reads, ctx := errgroup.WithContext(ctx)
-	if reads.SetLimit(max(r.a.Threads, 1)); isRemote(in) {
+	reads.SetLimit(max(r.a.Threads, 1))
+	if isRemote(in) {
 		reads.SetLimit(bucket.Requests)
 	}
 	in.Parts = slices.Clone(in.Parts)
@@ -104,7 +105,8 @@ func lakeValue(parts []processor.Part, column, file string) string {
 	}
 	values := make([]string, len(parts))
 	for i, part := range parts {
-		if values[i] = "NULL"; part.Lake.Values[m.Name] != nil {
+		values[i] = "NULL"
+		if part.Lake.Values[m.Name] != nil {
 			values[i] = duckdb.QuoteString(*part.Lake.Values[m.Name])
 		}
 	}

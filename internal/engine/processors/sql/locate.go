@@ -59,7 +59,8 @@ func (s *search) narrow(ctx context.Context) {
 			middle := (p.FromRow + p.ToRow) / 2
 			first, second = []processor.Part{p.Slice(p.FromRow, middle)}, []processor.Part{p.Slice(middle, p.ToRow)}
 		}
-		if s.in.Parts, parts = first, second; s.parquet(ctx) != nil {
+		s.in.Parts, parts = first, second
+		if s.parquet(ctx) != nil {
 			parts = first
 		}
 	}

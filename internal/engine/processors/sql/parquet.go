@@ -102,7 +102,8 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") {
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
-		if paths, bits = append(paths, path), bits+bitsOf(part); i+1 == len(in.Parts) || !readsTogether(part, in.Parts[i+1], bits) {
+		paths, bits = append(paths, path), bits+bitsOf(part)
+		if i+1 == len(in.Parts) || !readsTogether(part, in.Parts[i+1], bits) {
 			selects, paths, bits = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil, 0
 		}
 	}

@@ -73,7 +73,8 @@ func (q *placeQueue) take(rows int64) (taken []span) {
 		s := q.spans[0]
 		s.to = min(s.to, s.from+left)
 		taken, left = append(taken, s), left-(s.to-s.from)
-		if q.spans[0].from = s.to; s.to == q.spans[0].to {
+		q.spans[0].from = s.to
+		if s.to == q.spans[0].to {
 			q.spans[0], q.spans = span{}, q.spans[1:]
 		}
 	}

@@ -40,7 +40,8 @@ func (r *run) parts(ctx context.Context) processor.Records {
 				batch = withPathColumns(batch, part, added)
 				more := yield(format.Rows{RecordBatch: batch, File: part.Name, First: row}, nil)
 				row += batch.NumRows()
-				if batch.Release(); !more {
+				batch.Release()
+				if !more {
 					return
 				}
 			}
@@ -148,8 +149,11 @@ func rowsFirst(records processor.Records, onEmpty func()) processor.Records {
 		for batch, err := range records {
 			if err == nil && batch.NumRows() == 0 {
 				schema = cmp.Or(schema, batch.Schema())
-			} else if hasRows = true; !yield(batch, err) {
-				return
+			} else {
+				hasRows = true
+				if !yield(batch, err) {
+					return
+				}
 			}
 		}
 		if !hasRows && schema != nil {

@@ -32,7 +32,8 @@ func (r *run) withExcerpts(ctx context.Context) error {
 	}
 	err := r.batch(ctx)
 	if selects && excerpt.LacksColumn(err) {
-		if r.q.fetchesAll.Store(true); r.wrote || r.in.Format != pb.Format_FORMAT_PARQUET {
+		r.q.fetchesAll.Store(true)
+		if r.wrote || r.in.Format != pb.Format_FORMAT_PARQUET {
 			return errors.New("the query reads more columns of its Parquet files than planned: a retry fetches all")
 		}
 		r.excerpts.Close()
@@ -62,7 +63,8 @@ func (r *run) fetch(ctx context.Context, in processor.Input, request excerpt.Req
 	if !isRemote(in) {
 		return in, nil
 	}
-	if in.Parts, err = r.excerpts.Fetch(ctx, in.Parts, request); temp.IsFull(err) {
+	in.Parts, err = r.excerpts.Fetch(ctx, in.Parts, request)
+	if temp.IsFull(err) {
 		err = processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the disk has no room for the columns of remote Parquet files: %v", err)
 	}
 	return in, err
@@ -74,7 +76,8 @@ func (r *run) allow(k *kind, in processor.Input) error {
 		return nil
 	}
 	k.files.add(in)
-	if k.folders = append(k.folders, r.q.engine.folders(in.Folder)...); !isRemote(in) {
+	k.folders = append(k.folders, r.q.engine.folders(in.Folder)...)
+	if !isRemote(in) {
 		return nil
 	}
 	folder, err := r.q.excerpts.Path()
@@ -116,7 +119,8 @@ func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan str
 		{"column_lifetime", "FROM (" + query + "\n) QUALIFY row_number() OVER (ORDER BY random()) <= 2"},
 		{"column_lifetime, build_side_probe_side", query},
 	} {
-		if plan, err = p.optimizedWithout(ctx, way.without, way.query, step); !strings.HasPrefix(plan, `{"error":true`) {
+		plan, err = p.optimizedWithout(ctx, way.without, way.query, step)
+		if !strings.HasPrefix(plan, `{"error":true`) {
 			break
 		}
 	}

@@ -80,7 +80,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 		// The number `try` encodes a combination of nullTypes. Written in base len(nullTypes), it has one digit
 		// for each column whose type is guessed.
 		complete := r.withNulls(settled, func(name string) arrow.DataType {
-			if guessed = append(guessed, name); len(guessed) > maxGuessed {
+			guessed = append(guessed, name)
+			if len(guessed) > maxGuessed {
 				return nullTypes[0]
 			}
 			digit := try / tries % len(nullTypes)
@@ -106,8 +107,11 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 		}
 		if name := missingColumn(err); name != "" && format.FieldIndex(schema, name) < 0 {
 			r.q.missing.Store(sqlname.Fold(name), name)
-		} else if try++; first == nil {
-			first = err
+		} else {
+			try++
+			if first == nil {
+				first = err
+			}
 		}
 	}
 	return first
@@ -276,7 +280,8 @@ func (r *restorer) WriteRecords(batch arrow.RecordBatch) (err error) {
 		}
 		fields[i] = r.input.Schema().Field(at)
 		fields[i].Name = f.Name
-		if columns[i], err = exchange.Take(r.input.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values()); err != nil {
+		columns[i], err = exchange.Take(r.input.Column(at), columns[i].(*array.Struct).Field(0).(*array.Int64).Int64Values())
+		if err != nil {
 			return processor.Fatal("a query can't pass the column %q on: %v", f.Name, err)
 		}
 		defer columns[i].Release()

@@ -194,8 +194,10 @@ func (c *sharedCopy) Write(p []byte) (_ int, err error) {
 	if folder == "" || !c.engine.sharedDisk.take(int64(len(p))) {
 		return 0, errNoRoom
 	}
-	if c.fileBytes += int64(len(p)); c.file == nil {
-		if c.file, err = os.CreateTemp(folder, "table-"); err != nil {
+	c.fileBytes += int64(len(p))
+	if c.file == nil {
+		c.file, err = os.CreateTemp(folder, "table-")
+		if err != nil {
 			return 0, err
 		}
 		_ = os.Remove(c.file.Name()) // if this fails, the file is removed with the worker's folder

@@ -150,7 +150,8 @@ func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.R
 	if err != nil {
 		return err
 	}
-	if s.file, err = os.CreateTemp(folder, "stash"); err == nil {
+	s.file, err = os.CreateTemp(folder, "stash")
+	if err == nil {
 		r.stash = s
 	}
 	return err
@@ -230,7 +231,8 @@ func (r *run) withTickets(ctx context.Context, records processor.Records, column
 				}
 			}
 			more := yield(batch, err)
-			if release(); !more || err != nil {
+			release()
+			if !more || err != nil {
 				return
 			}
 		}
@@ -250,7 +252,8 @@ func (s *stash) replace(ctx context.Context, batch arrow.RecordBatch, own []*wor
 		tickets := array.NewStructBuilder(memory.DefaultAllocator, arrow.StructOf(member))
 		for row := range columns[i].Len() {
 			isValid := columns[i].NullN() < columns[i].Len() && columns[i].IsValid(row)
-			if tickets.Append(isValid); isValid {
+			tickets.Append(isValid)
+			if isValid {
 				digest, err := s.put(ctx, columns[i], int64(row), s.types[member.Name])
 				if err != nil {
 					return nil, fmt.Errorf("the column %q can't be set aside during a query: %w", name, err)
@@ -287,7 +290,8 @@ func (s *stash) put(ctx context.Context, column arrow.Array, row int64, to arrow
 		return digest, nil
 	}
 	s.places[digest] = extent{s.end, int64(encoded.Len())}
-	if s.end += int64(encoded.Len()); s.limit > 0 && s.end > s.limit {
+	s.end += int64(encoded.Len())
+	if s.limit > 0 && s.end > s.limit {
 		return digest, syscall.ENOSPC
 	}
 	_, err = encoded.WriteTo(s.file)
@@ -351,7 +355,8 @@ func writeWith(rows arrow.RecordBatch, fields []arrow.Field, values map[int][]ar
 	defer rows.Release()
 	columns := slices.Clone(rows.Columns())
 	for i := range values {
-		if columns[i], err = exchange.Concat(values[i]...); err != nil {
+		columns[i], err = exchange.Concat(values[i]...)
+		if err != nil {
 			return err
 		}
 		values[i] = values[i][:1:1]

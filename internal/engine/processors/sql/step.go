@@ -147,7 +147,8 @@ func (r *run) empty(ctx context.Context) error {
 		return nil
 	}
 	for named := []*workpb.Column{}; ; {
-		if r.found = named; len(named) == 0 {
+		r.found = named
+		if len(named) == 0 {
 			r.found = []*workpb.Column{placeholder}
 		}
 		err := r.with(ctx, kind{}, func(i *instance) error {

@@ -52,7 +52,8 @@ type table struct {
 func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 	for _, planned := range r.q.step.GetTables() {
 		t := &table{Table: planned}
-		if tables = append(tables, t); t.GetOfStages() {
+		tables = append(tables, t)
+		if t.GetOfStages() {
 			err = r.openOutputs(t)
 		} else {
 			err = r.openFiles(ctx, t)
@@ -193,7 +194,8 @@ func (r *run) load(ctx context.Context, i *instance, t *table) error {
 	case r.a.Log != nil:
 		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", t.GetName(), err))
 	}
-	if delete(i.tables, name); t.version != "" {
+	delete(i.tables, name)
+	if t.version != "" {
 		i.tables[name] = now
 	}
 	// Discard the prepared query, because the table's new size may call for another join order.

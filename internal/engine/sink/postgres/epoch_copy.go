@@ -52,7 +52,8 @@ func (t *Table) prepare(ctx context.Context, result []column) error {
 	if err != nil {
 		return err
 	}
-	if t.refusesNull, err = t.refusesNullKeys(ctx, d.key); err == nil {
+	t.refusesNull, err = t.refusesNullKeys(ctx, d.key)
+	if err == nil {
 		t.existing, err = t.columns(ctx, t.table())
 	}
 	return err
@@ -87,7 +88,8 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 		return err
 	}
 	defer c.dropLacking()()
-	if c.rows, err = c.newRows(c.batches[0].Schema(), c.existing, note); err != nil {
+	c.rows, err = c.newRows(c.batches[0].Schema(), c.existing, note)
+	if err != nil {
 		return err
 	}
 	if d := c.rows.destination; len(d.key) > 0 {

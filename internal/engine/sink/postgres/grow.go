@@ -47,7 +47,8 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 		case err != nil:
 			return nil, err
 		case at < 0:
-			if adds = append(adds, c.addition()); isField {
+			adds = append(adds, c.addition())
+			if isField {
 				lacking = append(lacking, c)
 			}
 		// Try to widen the column even if no schema field has its name, because a query may have renamed the

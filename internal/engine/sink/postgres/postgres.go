@@ -56,7 +56,8 @@ func (s *session) connect(ctx context.Context) error {
 		return err
 	}
 	s.conn = conn
-	if s.name, err = pg.Find(ctx, conn, s.to.GetTable()); err != nil {
+	s.name, err = pg.Find(ctx, conn, s.to.GetTable())
+	if err != nil {
 		s.Close()
 	}
 	return err

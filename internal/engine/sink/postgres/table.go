@@ -191,7 +191,8 @@ func (t *Table) mark(ctx context.Context, s *session) (string, error) {
 	if err != nil || marker != "" && !outdated {
 		return marker, err
 	}
-	if marker = t.conflictPrefix() + rand.Text(); t.restarted {
+	marker = t.conflictPrefix() + rand.Text()
+	if t.restarted {
 		marker += restartSuffix
 		if err := s.drop(ctx, t.staging); err != nil {
 			return "", err

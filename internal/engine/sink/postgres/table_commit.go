@@ -61,7 +61,8 @@ func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.Output
 // receipt covers all rows of the job, including those of earlier commits.
 func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile) (r receipt, err error) {
 	var d destination
-	if d.columns, err = t.stagedColumns(ctx, s); len(d.columns) > 0 {
+	d.columns, err = t.stagedColumns(ctx, s)
+	if len(d.columns) > 0 {
 		d.key, err = s.keyIn(d.columns, "result")
 	}
 	if err != nil {
@@ -94,7 +95,8 @@ func (t *Table) insert(ctx context.Context, s *session, d destination, winners s
 		if err != nil {
 			return r, err
 		}
-		if r.updated, err = t.mayUpdateOthers(ctx, s, d.key, winners, r); err != nil {
+		r.updated, err = t.mayUpdateOthers(ctx, s, d.key, winners, r)
+		if err != nil {
 			return r, err
 		}
 		statement = s.merge(winners, d, "_millrace_batch DESC, _millrace_row DESC")

@@ -85,7 +85,8 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 
 // connect opens the attempt's connection, and prepares the staging table.
 func (w *writer) connect(schema *arrow.Schema) (err error) {
-	if w.session, err = w.table.open(w.ctx, outage); err != nil {
+	w.session, err = w.table.open(w.ctx, outage)
+	if err != nil {
 		return err
 	}
 	return w.table.describe(w.session.locked(w.ctx, w.table.staging, func() error {

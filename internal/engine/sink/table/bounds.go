@@ -47,7 +47,8 @@ func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake
 		if err != nil || stats == nil || !stats.HasNullCount() {
 			return b, false
 		}
-		if b.Nulls += stats.NullCount(); stats.NullCount() < footer.RowGroup(i).NumRows() {
+		b.Nulls += stats.NullCount()
+		if stats.NullCount() < footer.RowGroup(i).NumRows() {
 			groups = append(groups, stats)
 		}
 	}
@@ -147,7 +148,8 @@ func integerText(n *big.Int, typ arrow.DataType) *string {
 	case *arrow.Date32Type:
 		at = arrow.Date32(n.Int64()).ToTime()
 	case *arrow.TimestampType:
-		if at, layout = time.UnixMicro(n.Int64()), time.DateTime+".999999"; t.TimeZone != "" {
+		at, layout = time.UnixMicro(n.Int64()), time.DateTime+".999999"
+		if t.TimeZone != "" {
 			layout += "-07"
 		}
 	case *arrow.Time64Type:

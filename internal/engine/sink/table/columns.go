@@ -35,7 +35,8 @@ func (t *Table) newColumns(schema *arrow.Schema) ([]lake.Field, error) {
 	columns := make([]lake.Field, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
 		var lacked string
-		if columns[i], lacked = t.newField(name, format.Plain(schema.Field(i))); lacked != "" {
+		columns[i], lacked = t.newField(name, format.Plain(schema.Field(i)))
+		if lacked != "" {
 			return nil, t.lacksType(name, format.FieldType(schema.Field(i)), lacked)
 		}
 	}

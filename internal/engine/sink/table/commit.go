@@ -197,7 +197,8 @@ func (t *Table) adding(ctx context.Context, columns []lake.Field, files []*workp
 			c.PartitionBy = append(c.PartitionBy, columns[at].Name)
 		}
 	}
-	switch c.Base, err = t.current(ctx); {
+	c.Base, err = t.current(ctx)
+	switch {
 	case err != nil:
 		return nil, err
 	case t.planned.GetId() != "" && (c.Base == nil || c.Base.ID != t.planned.GetId()):

@@ -52,7 +52,8 @@ func (t *Table) Fit(result []*workpb.Column, mayBeNull func(typ string) bool) ([
 // match prepares the fitter for records with the given schema.
 func (f *fitter) match(own *arrow.Schema) (err error) {
 	if f.columns == nil {
-		if f.columns, err = f.table.newColumns(own); err != nil {
+		f.columns, err = f.table.newColumns(own)
+		if err != nil {
 			return err
 		}
 	}
@@ -69,7 +70,8 @@ func (f *fitter) match(own *arrow.Schema) (err error) {
 	}
 	fitted := make([]arrow.Field, len(f.columns))
 	for i, c := range f.columns {
-		if fitted[i] = arrowField(c); from[i] >= 0 {
+		fitted[i] = arrowField(c)
+		if from[i] >= 0 {
 			continue
 		}
 		if c.Required || f.table.isPartition(c.Name) {

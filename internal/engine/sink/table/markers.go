@@ -129,7 +129,8 @@ func (t *Table) Markers(ctx context.Context) (found sink.Markers, _ error) {
 		} else if stampOf(last) != markerStamp(m) {
 			continue
 		}
-		if found.All = append(found.All, m); writer != own {
+		found.All = append(found.All, m)
+		if writer != own {
 			continue
 		}
 		if lacks, err := t.lacksRows(ctx, s, writer, m); err != nil {

@@ -36,7 +36,8 @@ func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) 
 // replacePlanned makes c replace the given part of the table, based on the snapshot that the planner saw. The
 // commit then fails if another writer has changed that part since planning.
 func (t *Table) replacePlanned(ctx context.Context, c *lake.Change, part lake.Replaces) (err error) {
-	if c.Replaces = part; t.planned.GetId() == "" {
+	c.Replaces = part
+	if t.planned.GetId() == "" {
 		c.Base = nil
 	} else if c.Base.Version != t.planned.GetVersion() {
 		c.Base, err = t.log.Snapshot(ctx, lake.At{Version: new(t.planned.GetVersion())})

@@ -145,7 +145,8 @@ func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) erro
 			w.Alerts[key] = a
 		}
 		// Update the row, unless the alert's first request is waiting for a retry, which must send the same row.
-		if a.Over = false; !a.Due || !a.Told.IsZero() {
+		a.Over = false
+		if !a.Due || !a.Told.IsZero() {
 			a.Row = row
 		}
 	}

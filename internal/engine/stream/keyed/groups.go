@@ -71,7 +71,8 @@ func (g *Groups) gather() {
 		for at, bucket := range pending.buckets {
 			repeats := keys.reset(bucket)
 			found, others, rows := g.divide(written.buckets[at], &keys)
-			if g.repeats = g.repeats || repeats || rows > 0; rows > 0 {
+			g.repeats = g.repeats || repeats || rows > 0
+			if rows > 0 {
 				written.buckets[at], pending.buckets[at] = others, append(found, bucket...)
 				written.size.add(-rows, -int64(len(found)))
 				pending.size.add(rows, int64(len(found)))
@@ -87,7 +88,8 @@ func (g *Groups) divide(bucket []byte, keys *keySet) (found, others []byte, rows
 	for left := bucket; len(left) > 0; g.Visited++ {
 		key, _, after := cutRow(left)
 		if keys.has(left[0], key) {
-			if rows++; rows == 1 {
+			rows++
+			if rows == 1 {
 				others = slices.Grow(others, len(bucket))
 			}
 			found = append(found, left[:len(left)-len(after)]...)
@@ -220,10 +222,12 @@ func (g *Groups) snapshot(of windows, last int64) processor.Records {
 				for _, d := range decoders[g.keys:] {
 					rest = d.decode(rest)
 				}
-				if size, bucket = size+len(bucket)-len(after), after; size < batchBytes {
+				size, bucket = size+len(bucket)-len(after), after
+				if size < batchBytes {
 					continue
 				}
-				if size = 0; !yield(g.batch(decoders), nil) {
+				size = 0
+				if !yield(g.batch(decoders), nil) {
 					return
 				}
 			}

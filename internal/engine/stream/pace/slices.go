@@ -56,7 +56,8 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	}
 	// Drop the oldest timing when the list is full. Also drop the very first timing, which includes the steps'
 	// startup.
-	if s.count++; s.count == 2 || len(s.recent) == recentSlices {
+	s.count++
+	if s.count == 2 || len(s.recent) == recentSlices {
 		s.recent = s.recent[1:]
 	}
 	s.recent = append(s.recent, timing{float64(bytes), took.Seconds()})
@@ -73,7 +74,8 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 		// it.
 		s.fixed = max(min(s.fixed, high), low, 0)
 	}
-	if s.fixed = min(s.fixed, fastest); s.OneByOne {
+	s.fixed = min(s.fixed, fastest)
+	if s.OneByOne {
 		s.fixed = min(s.fixed, mostFixed)
 	}
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)

@@ -126,7 +126,8 @@ func (c *Slots) Learn(s Sample) {
 	elapsed := s.Elapsed.Seconds()
 	c.rate += (1 - math.Exp(-elapsed/arrivalWindow.Seconds())) * (float64(s.Arrived)/elapsed - c.rate)
 	c.paused = max(c.paused-s.Elapsed, 0)
-	if c.measured.Add(s.Work); math.Abs(float64(s.Slots-c.slots)) > churn*float64(c.slots) {
+	c.measured.Add(s.Work)
+	if math.Abs(float64(s.Slots-c.slots)) > churn*float64(c.slots) {
 		c.slots, c.measured = s.Slots, Work{}
 	}
 	if !s.Behind {
@@ -273,7 +274,8 @@ func (c *Slots) shrink(needed int, s Sample) {
 		c.spare, c.peak = 0, 0
 		return
 	}
-	if c.spare, c.peak = c.spare+s.Elapsed, max(c.peak, needed); c.spare >= shrinkAfter {
+	c.spare, c.peak = c.spare+s.Elapsed, max(c.peak, needed)
+	if c.spare >= shrinkAfter {
 		c.wanted, c.trial = c.peak, nil
 		c.spare, c.peak = 0, 0
 	}

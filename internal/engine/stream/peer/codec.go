@@ -27,7 +27,8 @@ func Encode(fields func(*Codec)) (Message, error) {
 // Decode calls fields with a Codec that reads from m.
 func Decode(m Message, fields func(*Codec)) error {
 	c := &Codec{Reads: true, parts: m}
-	if fields(c); len(c.parts) > 0 {
+	fields(c)
+	if len(c.parts) > 0 {
 		c.Check(ErrMalformed)
 	}
 	return c.err
@@ -55,9 +56,11 @@ func Bytes[T ~string | ~[]byte](c *Codec, v *T) {
 // Int reads or writes an integer field.
 func Int[T ~int | ~int32 | ~int64 | ~uint64](c *Codec, v *T) {
 	part := binary.AppendVarint(nil, int64(*v))
-	if Bytes(c, &part); c.Reads {
+	Bytes(c, &part)
+	if c.Reads {
 		n, size := binary.Varint(part)
-		if *v = T(n); size <= 0 {
+		*v = T(n)
+		if size <= 0 {
 			c.Check(ErrMalformed)
 		}
 	}
@@ -87,7 +90,8 @@ func List[T any](c *Codec, list *[]T, item func(*Codec, *T)) {
 		return
 	}
 	n := len(*list)
-	if Int(c, &n); c.Reads {
+	Int(c, &n)
+	if c.Reads {
 		if n < 0 || n > len(c.parts) {
 			c.Check(ErrMalformed)
 			return
@@ -111,7 +115,8 @@ func Map[T any](c *Codec, m *map[string]T, value func(*Codec, *T)) {
 	List(c, &names, func(c *Codec, name *string) {
 		Bytes(c, name)
 		v := (*m)[*name]
-		if value(c, &v); c.Reads {
+		value(c, &v)
+		if c.Reads {
 			(*m)[*name] = v
 		}
 	})

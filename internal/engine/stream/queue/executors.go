@@ -75,7 +75,8 @@ func (q *Queue[T]) update(id ExecutorID, change func(*executor[T])) {
 		return
 	}
 	x := q.executors[i]
-	if change(x); x.left && len(x.open) == 0 {
+	change(x)
+	if x.left && len(x.open) == 0 {
 		q.executors = slices.Delete(q.executors, i, i+1)
 	}
 }

@@ -127,7 +127,8 @@ func (q *Queue[T]) survey() (s survey[T]) {
 }
 
 func (s *survey[T]) addHeld(e *Entry[T], succeeded uint64) {
-	if s.Records++; s.Records == 1 {
+	s.Records++
+	if s.Records == 1 {
 		s.Proven = succeeded > 0
 	}
 	if e.began >= succeeded {

@@ -194,7 +194,8 @@ func (b *Buffer) put(p Piece) bool {
 	}
 	// The records can't have arrived before the fragment was last seen empty. Their timestamp may still be older,
 	// if they were copied from elsewhere.
-	if p.Written = cmp.Or(p.Written, p.Came); p.Written.Before(b.rested[p.Fragment]) {
+	p.Written = cmp.Or(p.Written, p.Came)
+	if p.Written.Before(b.rested[p.Fragment]) {
 		p.Written = b.rested[p.Fragment]
 	}
 	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
@@ -249,7 +250,8 @@ func (b *Buffer) Name(fragment string) string {
 func (b *Buffer) Rest(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	if b.rested[fragment] = time.Now(); b.fragments[fragment].IsZero() {
+	b.rested[fragment] = time.Now()
+	if b.fragments[fragment].IsZero() {
 		b.fragments[fragment] = b.rested[fragment]
 	}
 }
@@ -377,7 +379,8 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 		taken, left, size = append(taken, p), append(left, tails...), size+p.size()
 		b.envelopes -= p.envelopeBytes()
 	}
-	if b.pieces = rest; len(left) > 0 {
+	b.pieces = rest
+	if len(left) > 0 {
 		b.pieces = append(left, rest...)
 	}
 	b.bytes, b.starved = b.bytes-size, until != nil && len(taken) == 0

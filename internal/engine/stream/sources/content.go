@@ -47,7 +47,8 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	if c.unpacked == nil || from < c.at {
 		c.closeUnpacked()
 		var err error
-		if c.unpacked, err = c.unpack(); err != nil {
+		c.unpacked, err = c.unpack()
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -55,7 +56,8 @@ func (c *content) read(from, n int64) ([]byte, error) {
 		return nil, err
 	}
 	got, err := protocol.ReadChunk(c.unpacked, text)
-	if c.at = from + int64(got); err == io.EOF {
+	c.at = from + int64(got)
+	if err == io.EOF {
 		err = nil
 	}
 	return text[:got], err
@@ -67,7 +69,8 @@ func (c *content) holeEnd() (at int64, _ error) {
 	for size := int64(1); ; size = chunkBytes {
 		text, err := c.read(at, size)
 		rest := withoutHole(text)
-		if at += int64(len(text) - len(rest)); err != nil || len(rest) > 0 || len(text) == 0 {
+		at += int64(len(text) - len(rest))
+		if err != nil || len(rest) > 0 || len(text) == 0 {
 			return at, err
 		}
 	}
@@ -104,7 +107,8 @@ func (f *Files) open(of *workpb.Fragment) (opened *content, key string, err erro
 		err = errNoText
 	default:
 		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
-		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
+		opened.unpacked, err = opened.unpack()
+		if err == nil && opened.unpacked == nil {
 			err = errNoText
 		}
 	}

@@ -82,7 +82,8 @@ func (c *cutter) add(more []byte) (records []byte, from int64) {
 func (c *cutter) take(n int) (text []byte, from int64) {
 	text, from = c.rest[:n:n], c.at
 	// Copy the remaining bytes, so that c.rest doesn't keep the returned records' memory alive.
-	if c.at += int64(n); n > 0 {
+	c.at += int64(n)
+	if n > 0 {
 		c.rest = bytes.Clone(c.rest[n:])
 	}
 	return text, from
@@ -115,13 +116,17 @@ func (c *cutter) pass() (ended bool) {
 	unquoted := c.text.Dialect
 	unquoted.Quote = 0
 	size := unquoted.End(c.rest, false)
-	if ended = size >= 0; ended {
+	ended = size >= 0
+	if ended {
 		c.to.SetAside(c.long)
 		c.long = nil
-	} else if size = bytes.LastIndexByte(c.rest, c.text.Newline()); size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
-		// Drop everything if there is no line break, or if the last line is itself too long. In all other cases
-		// the last line is kept, because it may begin the next record.
-		size = len(c.rest)
+	} else {
+		size = bytes.LastIndexByte(c.rest, c.text.Newline())
+		if size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
+			// Drop everything if there is no line break, or if the last line is itself too long. In all other cases
+			// the last line is kept, because it may begin the next record.
+			size = len(c.rest)
+		}
 	}
 	c.take(size)
 	return ended
@@ -148,7 +153,8 @@ func (c *cutter) last() (records []byte, from int64) {
 		c.take(len(c.rest))
 	}
 	c.passHead(true)
-	if records, from = c.take(len(c.rest)); len(records) > 0 && records[len(records)-1] != c.text.Newline() {
+	records, from = c.take(len(c.rest))
+	if len(records) > 0 && records[len(records)-1] != c.text.Newline() {
 		records = slices.Concat(records, []byte{c.text.Newline()})
 	}
 	return records, from

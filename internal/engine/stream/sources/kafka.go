@@ -122,7 +122,8 @@ func (k *Kafka) await(ctx context.Context, client *kgo.Client) ([]*workpb.Partit
 
 // appendSample appends a message to the sample.
 func (k *Kafka) appendSample(text, value []byte) []byte {
-	if value = bytes.TrimRight(value, "\r\n"); len(value) == 0 {
+	value = bytes.TrimRight(value, "\r\n")
+	if len(value) == 0 {
 		return text
 	}
 	if k.JSON {
@@ -157,7 +158,8 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	}
 	defer client.Close()
 	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, text: text}
-	if r.decoder, err = kafka.NewDecoder(k.Network, k.Of, text.MaxRecord); err != nil {
+	r.decoder, err = kafka.NewDecoder(k.Network, k.Of, text.MaxRecord)
+	if err != nil {
 		return err
 	}
 	defer r.decoder.Close()
@@ -329,7 +331,8 @@ func (r *consumer) begin(p *workpb.Partition) error {
 	}
 	at, gap := kafka.Offsets(r.from).Resume(p)
 	if gap != nil {
-		if r.to.Miss(gap.To - gap.From); !r.SkipGaps {
+		r.to.Miss(gap.To - gap.From)
+		if !r.SkipGaps {
 			return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, gap.Cause())
 		}
 		r.to.note(gap.Skipped().GetText())

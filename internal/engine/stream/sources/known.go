@@ -94,7 +94,8 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 		if paths[id] != "" {
 			continue
 		}
-		if f.Gone = true; moved != nil && f.Path != "" {
+		f.Gone = true
+		if moved != nil && f.Path != "" {
 			f.Path = moved(f.Path)
 		}
 		if taken[f.Path] {
@@ -110,7 +111,8 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 			continue
 		}
 		f := b.known.Files[t.id]
-		if f.Path, f.Gone = paths[t.id], false; f.key(t.id) != t.key {
+		f.Path, f.Gone = paths[t.id], false
+		if f.key(t.id) != t.key {
 			f.Key = t.key
 		}
 		b.known.Files[t.id] = f
@@ -296,7 +298,8 @@ func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string
 			return err
 		}
 		begins, err := fileid.Begins(file, free.Files[id].fingerprint())
-		if file.Close(); err != nil {
+		file.Close()
+		if err != nil {
 			return err
 		} else if begins {
 			continued[i] = id
@@ -327,7 +330,8 @@ func (r *tailer) beginArrival(a arrival, id string) error {
 		id = r.newID(a.key)
 	}
 	t := r.add(a.key, id, a.of)
-	if r.update(t, a.of, a.size); t.unremembered() == 0 {
+	r.update(t, a.of, a.size)
+	if t.unremembered() == 0 {
 		return nil
 	}
 	file, err := r.openArrival(a)

@@ -103,7 +103,8 @@ func (r *tailer) look(ctx context.Context) error {
 		} else if !seen[key] {
 			arrivals = append(arrivals, arrival{fragment, key, file.size(fragment)})
 		}
-		if file.Close(); err != nil {
+		file.Close()
+		if err != nil {
 			return err
 		}
 		now.key, seen[key] = key, true
@@ -198,7 +199,8 @@ func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 // drop stops following a file that is gone. If the file comes back, reading continues at its last position.
 func (r *tailer) drop(t *tail) {
 	t.close()
-	if r.from[t.id] = t.at; r.known[t.key] == t && !t.replaced {
+	r.from[t.id] = t.at
+	if r.known[t.key] == t && !t.replaced {
 		delete(r.known, t.key)
 	}
 }
@@ -247,7 +249,8 @@ func (r *tailer) reopen(t *tail) error {
 		return err
 	}
 	// Another file now has this name. Leave it for the next listing to find.
-	if t.file = file; key != t.key {
+	t.file = file
+	if key != t.key {
 		t.abandon()
 		r.to.Rest(t.id)
 		return nil

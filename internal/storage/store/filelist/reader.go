@@ -59,7 +59,8 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 				yield(nil, store.Damaged(ctx, list.GetObject(), "it has an invalid entry"))
 				return
 			}
-			if block = block[n:]; !yield(f, nil) {
+			block = block[n:]
+			if !yield(f, nil) {
 				return
 			}
 		}
@@ -101,7 +102,8 @@ func Verify(ctx context.Context, s store.Store, object store.Object) error {
 	most := indexBytes(object.Size) // an upper bound on the index's size, as each file takes at least one byte
 	_, err := store.ReadIntact(ctx, s, object.Name, 0, most, func(start []byte) bool {
 		for end := entryBytes; end <= len(start); end += entryBytes {
-			if index = start[:end]; binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
+			index = start[:end]
+			if binary.BigEndian.Uint64(index[end-entryBytes:]) == uint64(object.Size) {
 				return true
 			}
 		}

@@ -107,7 +107,8 @@ func Count(data []byte) (n int64, _ error) {
 			return 0, &store.Damage{Problem: store.WrongChecksum}
 		}
 		data, owed = data[HeaderBytes+h.body:], h.left-h.content()
-		if inside = h.left > 0; !inside {
+		inside = h.left > 0
+		if !inside {
 			n++
 		}
 	}

@@ -92,7 +92,8 @@ func (r *Reader) Frame() (int64, error) {
 	for r.left > 0 && r.err == nil {
 		r.err = r.loadUnread()
 	}
-	if r.unread = nil; r.err == nil {
+	r.unread = nil
+	if r.err == nil {
 		r.err = r.readHeader()
 	}
 	if r.err != nil {
@@ -106,7 +107,8 @@ func (r *Reader) Frame() (int64, error) {
 func (r *Reader) Read(p []byte) (int, error) {
 	if len(r.unread) == 0 && r.left > 0 && r.err == nil {
 		if n := min(r.left, pieceBytes); len(p) >= n {
-			if r.err = r.load(p[:n]); r.err == nil {
+			r.err = r.load(p[:n])
+			if r.err == nil {
 				return n, nil
 			}
 		} else {
@@ -148,7 +150,8 @@ func (r *Reader) readHeader() error {
 	if err != nil {
 		return err
 	}
-	if r.next, err = parseHeader(r.head[:], r.left); err != nil {
+	r.next, err = parseHeader(r.head[:], r.left)
+	if err != nil {
 		return r.Damaged(err.Error())
 	}
 	r.headed = true

@@ -74,7 +74,8 @@ func (f *framer) Read(into []byte) (int, error) {
 			return 0, err
 		}
 		f.framed = Append(f.framed[:0], f.plain.Bytes())
-		if f.ended = n < UploadFrameBytes; f.ended && n > 0 {
+		f.ended = n < UploadFrameBytes
+		if f.ended && n > 0 {
 			f.framed = Append(f.framed)
 		}
 		f.unread = f.framed

@@ -61,7 +61,8 @@ func (w *Writer) Frame(parts ...[]byte) error {
 	}
 	for _, p := range parts {
 		for len(p) > 0 {
-			if p = w.fill(p); w.full() && left > pieceBytes {
+			p = w.fill(p)
+			if w.full() && left > pieceBytes {
 				w.finishPiece(left)
 				left -= pieceBytes
 				if err := w.flushIfDue(); err != nil {
@@ -78,7 +79,8 @@ func (w *Writer) Frame(parts ...[]byte) error {
 // Write writes bytes whose frame boundaries don't matter. It puts each piece into a frame of its own.
 func (w *Writer) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
-		if rest = w.fill(rest); w.full() {
+		rest = w.fill(rest)
+		if w.full() {
 			w.finishPiece(pieceBytes)
 			if err := w.flushIfDue(); err != nil {
 				return len(p) - len(rest), err

@@ -155,7 +155,8 @@ func (r *Reader) entry(o *workpb.Overflow) *entry {
 	if r.cache[o.GetObject()] == nil {
 		total := o.GetObjectBytes()
 		for object, e := range r.cache {
-			if total += e.bytes; total > cacheBytes {
+			total += e.bytes
+			if total > cacheBytes {
 				delete(r.cache, object)
 			}
 		}

@@ -86,7 +86,8 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 			return err
 		}
 		tries++
-		if err = send(ctx, client, name, data); spooled.failed() {
+		err = send(ctx, client, name, data)
+		if spooled.failed() {
 			return nil
 		}
 		return err
@@ -192,7 +193,8 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
-		if r.stream, err = client.ReadObject(r.ctx, request, grpc.WaitForReady(true)); err != nil {
+		r.stream, err = client.ReadObject(r.ctx, request, grpc.WaitForReady(true))
+		if err != nil {
 			return err
 		}
 	}

@@ -170,7 +170,8 @@ func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest)
 	}
 	page := &workpb.ListObjectsResponse{}
 	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetAfter()) {
-		if page.More = len(page.Names) == namesPerPage; page.More || err != nil {
+		page.More = len(page.Names) == namesPerPage
+		if page.More || err != nil {
 			return page, rpcError(err)
 		}
 		page.Names = append(page.Names, object.Name)

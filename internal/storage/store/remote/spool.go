@@ -20,7 +20,8 @@ type spool struct {
 // newSpool returns a spool whose file is in a folder.
 func newSpool(folder string, content io.Reader) *spool {
 	s := &spool{content: content}
-	if s.file, s.fileErr = os.CreateTemp(folder, "sent-"); s.fileErr == nil {
+	s.file, s.fileErr = os.CreateTemp(folder, "sent-")
+	if s.fileErr == nil {
 		os.Remove(s.file.Name()) //nolint:errcheck // otherwise it is removed with the folder
 	}
 	return s

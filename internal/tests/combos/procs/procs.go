@@ -132,7 +132,8 @@ func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 	for {
 		if at := f.merger(ctx, id); at >= 0 {
 			process := f.workers[at].Process
-			if process.Signal(syscall.SIGSTOP); f.merger(ctx, id) == at {
+			process.Signal(syscall.SIGSTOP)
+			if f.merger(ctx, id) == at {
 				f.Strike(at)
 				f.MergersKilled++
 				return

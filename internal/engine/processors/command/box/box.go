@@ -97,7 +97,8 @@ func Open(config Config) (*Box, error) {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
 	}
 	var err error
-	if b.groups, err = openGroups(b.Config.Group); err != nil {
+	b.groups, err = openGroups(b.Config.Group)
+	if err != nil {
 		b.Logger.Warn("programs run without memory and process limits",
 			"reason", err, "hint", "run the worker in a control group of its own, as systemd's Delegate=yes makes it")
 	}
@@ -115,7 +116,8 @@ func (b *Box) openSandbox() (err error) {
 	if b.Sandbox == Off {
 		return nil
 	}
-	if b.bwrap, err = b.findBwrap(); err != nil {
+	b.bwrap, err = b.findBwrap()
+	if err != nil {
 		return err
 	}
 	b.arrange()

@@ -37,7 +37,8 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	if err := c.linkCache(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
-	if c.group, err = b.groups.make(memory); err != nil {
+	c.group, err = b.groups.make(memory)
+	if err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil

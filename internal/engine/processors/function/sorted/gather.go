@@ -39,7 +39,8 @@ func (g *Gather[V]) Begin(o Options[V]) {
 
 // Add combines a value with the existing value for its key. It copies the key. Failures are reported by Err.
 func (g *Gather[V]) Add(key string, value V) {
-	if g.added++; !g.table.add(key, value) {
+	g.added++
+	if !g.table.add(key, value) {
 		g.addSlowly(key, value)
 	}
 	if g.table.weight > g.limit {
@@ -71,7 +72,8 @@ func (g *Gather[V]) AddRecords(records processor.Records) error {
 		for i, value := range b.values {
 			g.Add(text(b.key(i)), value)
 		}
-		if b.batch.Release(); g.err != nil {
+		b.batch.Release()
+		if g.err != nil {
 			return g.err
 		}
 	}
@@ -126,7 +128,8 @@ func (g *Gather[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) erro
 	if len(g.runs) == 0 {
 		return g.drain(g.options, out)
 	}
-	if g.spill(); g.err != nil {
+	g.spill()
+	if g.err != nil {
 		return g.err
 	}
 	g.table = nil // free the table's memory for the merge

@@ -195,7 +195,8 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 			e.Code = Code(code)
 		}
 	}
-	e.Leader, e.Answered = info.GetMetadata()["leader"], true
+	e.Leader = info.GetMetadata()["leader"]
+	e.Answered = true
 }
 
 // statusCode maps a gRPC code to a Code. It is used for a status without Millrace's error details, such as a

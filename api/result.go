@@ -67,7 +67,9 @@ func (r *Result) receive() error {
 		switch {
 		case err == nil:
 			r.header = cmp.Or(r.header, message.GetHeader())
-			r.data, r.token, r.retry = message.GetData(), message.GetResumeToken(), backoff{}
+			r.data = message.GetData()
+			r.token = message.GetResumeToken()
+			r.retry = backoff{}
 			return nil
 		case errors.Is(err, io.EOF):
 			r.err = io.EOF

@@ -22,7 +22,8 @@ const fullRetries = 6
 func receive[M any](ctx context.Context, c *Client, whenFull int, open func(context.Context) (grpc.ServerStreamingClient[M], error), take func(*M) bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	connected, retry := false, backoff{}
+	connected := false
+	retry := backoff{}
 	for {
 		stream, err := open(ctx)
 		for err == nil {
@@ -33,7 +34,8 @@ func receive[M any](ctx context.Context, c *Client, whenFull int, open func(cont
 			if !take(message) {
 				return nil
 			}
-			connected, retry = true, backoff{}
+			connected = true
+			retry = backoff{}
 		}
 		if errors.Is(err, io.EOF) {
 			return nil
@@ -104,7 +106,8 @@ func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
 		// received counts the letters of the current stream; delivered counts all letters yielded to the caller.
-		received, delivered := 0, 0
+		received := 0
+		delivered := 0
 		request := &pb.ReadDeadLettersRequest{Id: id, AllowStale: c.stale}
 		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
 			received = 0

@@ -99,7 +99,8 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 		return nil, clientError(err)
 	}
 	if request.Key == "" {
-		request.Key, request.TemporaryKey = rand.Text(), true
+		request.Key = rand.Text()
+		request.TemporaryKey = true
 	}
 	if proto.Size(request) > maxSmallSubmission {
 		response, err := c.submitLarge(traced(ctx), request)

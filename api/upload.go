@@ -35,7 +35,8 @@ func With(files []*pb.Upload) SubmitOption {
 func hashUploads(ctx context.Context, files []*pb.Upload) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(uploadsAtOnce)
-	wanted, left := make([]bool, len(files)), int64(maxHashedInput)
+	wanted := make([]bool, len(files))
+	left := int64(maxHashedInput)
 	for i, file := range files {
 		switch same := int(file.GetSameAs()); {
 		case same > 0 && same <= i:
@@ -43,7 +44,8 @@ func hashUploads(ctx context.Context, files []*pb.Upload) error {
 		case file.GetProgram():
 			wanted[i] = true
 		case file.GetSizeBytes() <= left:
-			wanted[i], left = true, left-file.GetSizeBytes()
+			wanted[i] = true
+			left -= file.GetSizeBytes()
 		}
 	}
 	for i, file := range files {
@@ -156,7 +158,8 @@ func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err erro
 	if err != nil {
 		return 0, err
 	}
-	message, chunk := &pb.UploadFileRequest{Id: u.job, Upload: u.index}, make([]byte, uploadChunkBytes)
+	message := &pb.UploadFileRequest{Id: u.job, Upload: u.index}
+	chunk := make([]byte, uploadChunkBytes)
 	if u.file.GetProgram() {
 		message.Program = u.file.GetName()
 	}

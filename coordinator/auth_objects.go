@@ -82,7 +82,8 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
-	fence, batch := plan.FenceOf(lease.GetFence()), plan.RangeOf(lease.GetRange())
+	fence := plan.FenceOf(lease.GetFence())
+	batch := plan.RangeOf(lease.GetRange())
 	job := state.Job(batch.Job)
 	known := job != nil && fence.Log == l.fence.Log && state.HasRequiredFacts(fence)
 	running := known && !job.Phase.Over()

@@ -120,7 +120,8 @@ const maxFormerSecrets = 16 << 10
 // formerSecrets returns a job's former secrets after a retry has changed its spec. The result combines the secrets
 // of the old spec with the existing list, and omits the secrets that the new spec still contains.
 func formerSecrets(former []string, before, after *pb.JobSpec) []string {
-	current, left := map[string]bool{}, maxFormerSecrets
+	current := map[string]bool{}
+	left := maxFormerSecrets
 	// Build a set for fast lookups. Each line of a value counts as a secret, so there may be millions of them.
 	for _, secret := range mask.Of(after) {
 		current[secret] = true
@@ -129,7 +130,8 @@ func formerSecrets(former []string, before, after *pb.JobSpec) []string {
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
 		if len(secret) <= left && !current[secret] {
 			// Clone the secret. It is a substring, and would keep the whole original string in memory.
-			kept, left = append(kept, strings.Clone(secret)), left-len(secret)
+			kept = append(kept, strings.Clone(secret))
+			left -= len(secret)
 		}
 	}
 	return kept
@@ -142,7 +144,8 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	if err != nil {
 		return err
 	}
-	secrets, found := mask.Of(whole.Spec).With(j.Settings.FormerSecrets), len(j.Settings.FormerSecrets)
+	secrets := mask.Of(whole.Spec).With(j.Settings.FormerSecrets)
+	found := len(j.Settings.FormerSecrets)
 	for _, stage := range jobspec.Stages(whole.Spec) {
 		found += len(jobspec.Variables(stage))
 		clear(jobspec.Variables(stage))
@@ -151,8 +154,11 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 		return nil
 	}
 	r, large := wire.Revision(j.Settings, whole.Spec, nil)
-	r.Settings.FormerSecrets, r.Settings.VariablesForgotten = nil, len(secrets) > 0
-	j.Settings, j.Spec, j.Fault = r.Settings, r.Spec, mask.Message(secrets, j.Fault)
+	r.Settings.FormerSecrets = nil
+	r.Settings.VariablesForgotten = len(secrets) > 0
+	j.Settings = r.Settings
+	j.Spec = r.Spec
+	j.Fault = mask.Message(secrets, j.Fault)
 	for _, reports := range [][]*pb.Failure{j.Skips, j.Breaks} {
 		for i, f := range reports {
 			reports[i] = mask.Message(secrets, f)

@@ -52,7 +52,8 @@ func (s leaseSigner) valid(lease leaseRef) bool {
 }
 
 func (s leaseSigner) sum(key []byte, lease leaseRef) []byte {
-	f, r := lease.GetFence(), lease.GetRange()
+	f := lease.GetFence()
+	r := lease.GetRange()
 	text := make([]byte, 0, 256)
 	for _, n := range []uint64{
 		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetBasis(), uint64(lease.GetKind()),

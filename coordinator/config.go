@@ -260,14 +260,25 @@ func (c Config) checkQuotas() error {
 // ledger returns the ledger's settings.
 func (c Config) ledger() ledger.Config {
 	l := ledger.DefaultConfig()
-	l.Fleet.Lease, l.Fleet.Heartbeat, l.Fleet.Gone, l.Fleet.MaxWorkers = c.Lease, c.Heartbeat, c.WorkerGone, c.MaxSessions
+	l.Fleet.Lease = c.Lease
+	l.Fleet.Heartbeat = c.Heartbeat
+	l.Fleet.Gone = c.WorkerGone
+	l.Fleet.MaxWorkers = c.MaxSessions
 	l.Grace = c.Lease
-	l.Quotas, l.DefaultQuota, l.KeepFor = c.Quotas, c.DefaultQuota, c.KeepFor
+	l.Quotas = c.Quotas
+	l.DefaultQuota = c.DefaultQuota
+	l.KeepFor = c.KeepFor
 	l.Sizes.Target = c.TargetLease
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
-	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
-	l.InProcessWorker, l.MaxBatchTime = c.InProcessWorker, c.MaxBatchTime
-	l.Planner, l.Cores, l.OneWorker = c.Planner, c.Cores, c.InProcessWorker && c.Planner == ""
+	l.MaxJobs = c.MaxJobs
+	l.KeepJobs = c.KeepJobs
+	l.MaxHeld = c.MaxMemory / memoryShares
+	l.WaitForWorker = c.WaitForWorker
+	l.InProcessWorker = c.InProcessWorker
+	l.MaxBatchTime = c.MaxBatchTime
+	l.Planner = c.Planner
+	l.Cores = c.Cores
+	l.OneWorker = c.InProcessWorker && c.Planner == ""
 	return l
 }
 

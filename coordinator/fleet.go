@@ -140,8 +140,10 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 		delete(l.fleet, id)
 		return
 	}
-	before, because := k.state, k.reason
-	k.state, k.reason = v.State, v.Reason
+	before := k.state
+	because := k.reason
+	k.state = v.State
+	k.reason = v.Reason
 	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_AWAY && v.Reason != because
 	if !news || before == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
 		return
@@ -168,12 +170,16 @@ func shown(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(val
 func (l *leader) worker(v why.Worker) *pb.Worker {
 	m := wire.Worker(v, l.ledger.State().Skew)
 	if k := l.fleet[v.Worker.Worker]; k != nil {
-		m.Version, m.DataRoots = k.intro.version, k.intro.roots
+		m.Version = k.intro.version
+		m.DataRoots = k.intro.roots
 		m.Reason = k.withDisk(m.Reason, l.now)
 	}
 	member := l.members[m.GetName()]
 	if m.GetAttached() == nil && member.Name != "" {
-		m.Version, m.Zone, m.Slots, m.Incarnation = member.Version, member.Zone, uint32(max(member.Slots, 0)), member.Incarnation
+		m.Version = member.Version
+		m.Zone = member.Zone
+		m.Slots = uint32(max(member.Slots, 0))
+		m.Incarnation = member.Incarnation
 	}
 	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.Opinion == gossip.Alive {
 		m.Reason = cmp.Or(m.Reason, l.elsewhere(), "it has not attached: its log says why")

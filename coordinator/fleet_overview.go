@@ -85,7 +85,8 @@ func (in *inspection) overview() *pb.Overview {
 		case in.ledger.HasLeases(j.ID):
 			o.RunningJobs++
 			if lag, target := in.lagOf(j); target > 0 && lag > target {
-				behind, o.LongestLag = append(behind, j), durationpb.New(max(lag, o.LongestLag.AsDuration()))
+				behind = append(behind, j)
+				o.LongestLag = durationpb.New(max(lag, o.LongestLag.AsDuration()))
 			}
 		default:
 			o.WaitingJobs++
@@ -98,7 +99,8 @@ func (in *inspection) overview() *pb.Overview {
 	slices.Reverse(failed)
 	all := slices.Concat(in.aboutCertificate(), in.aboutJobs(failed, in.failureText), in.aboutJobs(behind, in.lagText),
 		in.aboutWorkers(), in.aboutJobs(waiting, in.waitText))
-	o.StreamsBehind, o.Attention = uint32(len(behind)), all[:min(len(all), maxAttention)]
+	o.StreamsBehind = uint32(len(behind))
+	o.Attention = all[:min(len(all), maxAttention)]
 	return o
 }
 
@@ -134,7 +136,8 @@ func (in *inspection) aboutJobs(jobs []*state.Job, describe func(*state.Job) str
 			continue
 		}
 		a := &pb.Attention{Job: in.names.name(j.ID), Title: wire.Title(j), Text: "Its definition can't be read from the store."}
-		text, ref := describe(j), specRefOf(j)
+		text := describe(j)
+		ref := specRefOf(j)
 		in.afterwards(func() {
 			if secrets, err := in.secretsOf(in.call, ref); err == nil {
 				text, _ = secrets.Start(text, attentionBytes)

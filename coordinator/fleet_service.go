@@ -49,7 +49,8 @@ func (s *fleetService) ListWorkers(ctx context.Context, r *pb.ListWorkersRequest
 			list.Workers = append(list.Workers, l.worker(v))
 		}
 		slots, count := l.ledger.Wanted(r.GetKind(), l.now)
-		list.WantedSlots, list.WantedWorkers = uint32(slots), uint32(count)
+		list.WantedSlots = uint32(slots)
+		list.WantedWorkers = uint32(count)
 		return list, nil
 	})
 }

@@ -41,7 +41,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 	}
 	var uploadsKept bool
 	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
-		files, uploadsKept = l.sourceFiles(sj), !sj.Phase.Over() || sj.Resumable || sj.Retriable()
+		files = l.sourceFiles(sj)
+		uploadsKept = !sj.Phase.Over() || sj.Resumable || sj.Retriable()
 		return (&replay{l, sj, l.names.name(id)}).batch(wanted)
 	})
 	if err != nil {
@@ -63,7 +64,8 @@ func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*
 // lacksSplits reports whether a lease scans source files, but doesn't yet list the parts of the files (its splits)
 // to read.
 func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
-	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
+	splits := lease.GetSplits()
+	stage := lease.GetRange().GetStage()
 	scans := stage > 0 && plan.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
 	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
@@ -101,7 +103,9 @@ func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 
 // find returns the lease of the batch to replay. The lease's splits may still have to be filled in.
 func (r *replay) find(wanted *pb.Range) (*workpb.Lease, error) {
-	stage, from, to := max(int(wanted.GetStage()), 1), plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
+	stage := max(int(wanted.GetStage()), 1)
+	from := plan.Position(wanted.GetFrom())
+	to := plan.Position(wanted.GetTo())
 	switch {
 	case wanted == nil:
 		return r.failed()
@@ -141,14 +145,17 @@ func (r *replay) failed() (*workpb.Lease, error) {
 	case f.Kind == plan.KindMerge || len(plan.Reads(r.job.Plan, at.Stage)) > 0:
 		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
 	}
-	lease, size := r.lease(at), int64(0)
+	lease := r.lease(at)
+	size := int64(0)
 	for _, s := range f.Inputs {
 		size += s.To - s.From
 	}
 	if size == int64(at.To-at.From) && r.job.Plan.FileList == nil {
 		lease.Splits = f.Inputs
 	}
-	lease.Kind, lease.Batch, lease.Attempt = f.Kind, f.Batch, f.Attempt
+	lease.Kind = f.Kind
+	lease.Batch = f.Batch
+	lease.Attempt = f.Attempt
 	return lease, nil
 }
 
@@ -209,7 +216,8 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Frag
 // splits returns the parts of the source files that a range of a scanning stage covers.
 func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
 	first, last := plan.ScanOf(s.plan.Stages[at.GetStage()-1], s.count)
-	i, start := uint32(first), int64(0)
+	i := uint32(first)
+	start := int64(0)
 	for f, err := range s.from(ctx, first) {
 		if int(i) == last {
 			break
@@ -227,7 +235,8 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb
 		if end >= at.GetTo() {
 			return splits, nil
 		}
-		i, start = i+1, end
+		i++
+		start = end
 	}
 	return nil, s.beyond()
 }
@@ -247,7 +256,8 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 			starts = append(starts, starts[len(starts)-1]+f.GetExtent())
 			continue
 		}
-		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.GetExtent())
+		from := p.GetFrom()
+		to := cmp.Or(p.GetTo(), f.GetExtent())
 		switch {
 		case p.GetFile() == "" && s.count > 1:
 			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.job, s.count, from, to)

@@ -96,9 +96,11 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 	}
 	shown.Changeable = in.allows(in.call, v.Job, toChange)
 	view, _ := in.advisedView(id) // can't fail: the job exists
-	work, leases := in.ledger.Detail(id, in.now), in.ledger.Leases(id, maxRunningShown, in.now)
+	work := in.ledger.Detail(id, in.now)
+	leases := in.ledger.Leases(id, maxRunningShown, in.now)
 	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.Explain(id))}
-	ref, files := specRefOf(v.Job), wire.FileList(v.Plan)
+	ref := specRefOf(v.Job)
+	files := wire.FileList(v.Plan)
 	in.afterwards(func() {
 		spec, err := in.readSpec(in.call, ref)
 		if err != nil {
@@ -108,14 +110,16 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		if files != nil {
 			in.c.nameRunning(in.call, batches.Running, files, leases)
 		}
-		secrets, job := ref.secrets(spec), view()
+		secrets := ref.secrets(spec)
+		job := view()
 		if job.Failure != nil {
 			job.Failure.Call = nil // omitted, because only Python can decode it
 		}
 		shown.Job, _ = mask.Excerpt(secrets, job, partBytes)
 		shown.Spec, shown.SpecShortened = mask.Excerpt(secrets, spec, partBytes)
 		// The timeline bypasses the masking of secrets, because it is large and contains no user text.
-		shown.Timeline, work.Timeline = work.Timeline, nil
+		shown.Timeline = work.Timeline
+		work.Timeline = nil
 		batches, _ = mask.Excerpt(secrets, batches, partBytes)
 		proto.Merge(shown, batches)
 		proto.Merge(shown, mask.Message(secrets, work))
@@ -127,7 +131,9 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 // to mask can't be read.
 func withoutTexts(j *pb.Job) *pb.Job {
 	safe := publicView(j)
-	safe.Title, safe.Paused, safe.Uploading = j.Title, j.Paused, j.Uploading
+	safe.Title = j.Title
+	safe.Paused = j.Paused
+	safe.Uploading = j.Uploading
 	return safe
 }
 
@@ -135,7 +141,8 @@ func (in *inspection) jobList(filter *pb.ListJobsRequest) *pb.ListJobsResponse {
 	jobs, matching := in.findJobs(in.call, filter, maxRows)
 	list := &pb.ListJobsResponse{Matching: matching, Jobs: make([]*pb.Job, len(jobs))}
 	for i, j := range jobs {
-		view, ref := in.listed(in.call, j), specRefOf(j)
+		view := in.listed(in.call, j)
+		ref := specRefOf(j)
 		in.afterwards(func() { list.Jobs[i] = in.row(view, ref) })
 	}
 	return list
@@ -152,7 +159,8 @@ func (in *inspection) row(j *pb.Job, ref specRef) *pb.Job {
 		j.Failure = &pb.Failure{Message: j.Failure.Message}
 	}
 	if s := j.Stats; s != nil {
-		s.Slow, s.Skipped = nil, s.Skipped[:min(len(s.Skipped), 1)]
+		s.Slow = nil
+		s.Skipped = s.Skipped[:min(len(s.Skipped), 1)]
 	}
 	j, _ = mask.Excerpt(secrets, j, rowBytes)
 	return j
@@ -171,7 +179,8 @@ func workerList(all []*pb.Worker, filter *pb.WorkerFilter) *pb.WorkerList {
 	list := &pb.WorkerList{Matching: uint32(len(ready) + len(others))}
 	rest := slices.Concat(others, ready)[min(filter.GetSkip(), list.Matching):]
 	for _, w := range rest[:min(len(rest), maxRows)] {
-		w.Processors, w.DataRoots = nil, nil
+		w.Processors = nil
+		w.DataRoots = nil
 		row, _ := mask.Excerpt(nil, w, rowBytes)
 		list.Workers = append(list.Workers, row)
 	}

@@ -119,7 +119,8 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
 		c.ProtoReflect().SetUnknown(body)
 	}
-	j.stage, j.shared = stage, c
+	j.stage = stage
+	j.shared = c
 	return c
 }
 
@@ -132,11 +133,13 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	j.learnUploads(sj)
 	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: sj.RetryNumber()}
-	c.Repair, c.Commits = sj.Repair(), sj.Commits
+	c.Repair = sj.Repair()
+	c.Commits = sj.Commits
 	if keepsNamedFiles(sj, j.spec) {
 		c.Spec = skippingExisting(j.spec)
 	}
-	c.Overflow, c.User = sj.StoredSpec(), sj.Settings.User
+	c.Overflow = sj.StoredSpec()
+	c.User = sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
 	}
@@ -146,7 +149,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
 		c.Spec = plan.Copy(c.Spec)
-		c.Spec.Limits, c.PlannedStepLimits = limits, sj.Settings.PlannedStepLimits
+		c.Spec.Limits = limits
+		c.PlannedStepLimits = sj.Settings.PlannedStepLimits
 	}
 	// An earlier commit has changed the output folder. Send parts of the first plan, so that the retry still gets
 	// the same stages.
@@ -154,13 +158,16 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
 		// Keep the first plan's partitions too, because the topics may have changed since then.
 		if p := sj.Plan; len(p.GetPartitions()) > 0 {
-			c.Plan.Partitions, c.Plan.Format, c.Plan.Columns = p.Partitions, p.Format, p.Columns
+			c.Plan.Partitions = p.Partitions
+			c.Plan.Format = p.Format
+			c.Plan.Columns = p.Columns
 		}
 	}
 	// Pin the snapshots of the tables, which may have changed since the first plan.
 	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 {
 		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
-		c.Plan.Snapshots, c.Plan.LakeSchema = pinned, sj.Plan.GetLakeSchema()
+		c.Plan.Snapshots = pinned
+		c.Plan.LakeSchema = sj.Plan.GetLakeSchema()
 	}
 	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
@@ -171,7 +178,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		// A retry uses a file list only if the first plan did, so that the two plans can be compared.
 		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil
 	} else {
-		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
+		c.Plan = wire.Shared(sj.Plan, nil)
+		c.Stage = sj.StagePlan(stage)
 		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
 	}
 	if c.Stage.GetCommits() {
@@ -191,7 +199,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	body = plan.Marshal(c)
 	sum := sha256.Sum256(body)
-	c.Digest, c.Trace = hex.EncodeToString(sum[:]), j.trace.name
+	c.Digest = hex.EncodeToString(sum[:])
+	c.Trace = j.trace.name
 	return c, body
 }
 
@@ -345,7 +354,8 @@ func (l *leader) warn(worker plan.WorkerID, o *workpb.Outcome) {
 	if what == "" || l.c.config.InProcessWorker {
 		return
 	}
-	j, w := l.jobs[plan.JobID(o.Range.GetJob())], warning{worker, o.Class}
+	j := l.jobs[plan.JobID(o.Range.GetJob())]
+	w := warning{worker, o.Class}
 	if j == nil || j.warned[w] {
 		return
 	}

@@ -59,7 +59,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 			return view
 		}, nil
 	}
-	fault, ends := sj.Fault, wire.ListedInput(sj.Fault)
+	fault := sj.Fault
+	ends := wire.ListedInput(sj.Fault)
 	// If the fault has a detail from a worker, that detail already names the input.
 	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil {
 		return func() *pb.Job { return view }, nil
@@ -79,7 +80,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 			}
 		}
 		named := wire.NamedFailure(fault, splits)
-		view.Failure.Message, view.Failure.Input = named.Message, named.Input
+		view.Failure.Message = named.Message
+		view.Failure.Input = named.Input
 		return view
 	}, nil
 }

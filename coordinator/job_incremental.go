@@ -115,7 +115,8 @@ func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultReque
 }
 
 func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, error) {
-	d, user := sj.Plan.GetBookmark(), sj.Settings.User
+	d := sj.Plan.GetBookmark()
+	user := sj.Settings.User
 	switch {
 	case !sj.Incremental() || wire.HasCommit(sj.Spec):
 		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())

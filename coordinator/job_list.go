@@ -34,7 +34,8 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 
 // findJobs returns one page of the matching jobs, newest first. It also returns the total number of matches.
 func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) (page []*state.Job, matching uint32) {
-	limit, search := min(int(cmp.Or(r.GetLimit(), defaultListed)), most), strings.ToLower(r.GetSearch())
+	limit := min(int(cmp.Or(r.GetLimit(), defaultListed)), most)
+	search := strings.ToLower(r.GetSearch())
 	for _, j := range slices.Backward(l.ledger.State().Jobs) {
 		if !l.passes(ctx, j, r) || search != "" && !l.mentions(ctx, j, search) {
 			continue
@@ -83,7 +84,8 @@ func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 	}
 	if view.Failure != nil {
 		// Omit these fields, because a list of maxListed jobs with them could exceed protocol.MaxMessageBytes.
-		view.Failure.Call, view.Failure.Notes = nil, nil
+		view.Failure.Call = nil
+		view.Failure.Notes = nil
 	}
 	return view
 }

@@ -70,10 +70,12 @@ func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
 		if len(lease.GetInputs())+len(lease.GetTables()) == 0 || proto.Size(lease) <= overflow.InlineBytes {
 			continue
 		}
-		job, stage := lease.GetRange().GetJob(), int(lease.GetRange().GetStage())
+		job := lease.GetRange().GetJob()
+		stage := int(lease.GetRange().GetStage())
 		lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, Tables: lease.Tables})
 		if lease.Overflow != nil {
-			lease.Inputs, lease.Tables = nil, nil
+			lease.Inputs = nil
+			lease.Tables = nil
 		}
 	}
 }

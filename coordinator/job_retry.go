@@ -237,7 +237,8 @@ func (l *leader) tellJobEnded(s *session, id plan.JobID) {
 
 // nothingToRetry says why an ended job can't be retried.
 func (l *leader) nothingToRetry(sj *state.Job) error {
-	name, left := l.names.name(sj.ID), sj.Letters.Width-sj.Gone.Size
+	name := l.names.name(sj.ID)
+	left := sj.Letters.Width - sj.Gone.Size
 	again := "submit it again"
 	if key := l.ledger.State().Key(sj.Settings.User, sj.Key); key != nil && !key.Temporary {
 		again += " with another --key"

@@ -44,11 +44,14 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
 	var suspended *workpb.BookmarkDraft
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		c.requiredFacts, c.settings, c.live = sj.RequiredFacts, sj.Settings, !sj.Phase.Over()
+		c.requiredFacts = sj.RequiredFacts
+		c.settings = sj.Settings
+		c.live = !sj.Phase.Over()
 		if !c.live && !sj.CanReopen() {
 			return nil, l.nothingToRetry(sj)
 		}
-		c.keepsPlan, c.lacksUploads = !c.live && sj.HasProgress(), !c.live && sj.Uploading
+		c.keepsPlan = !c.live && sj.HasProgress()
+		c.lacksUploads = !c.live && sj.Uploading
 		c.stages = sj.Plan.GetStages()
 		if sj.Suspended != nil {
 			suspended = sj.Suspended.Plan.GetBookmark()
@@ -80,9 +83,11 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 	s := c.Revision.Settings
 	s.FormerSecrets = formerSecrets(s.FormerSecrets, old.Spec, spec)
 	if !c.keepsPlan {
-		s.PlannedLimits, s.PlannedStepLimits = nil, nil
+		s.PlannedLimits = nil
+		s.PlannedStepLimits = nil
 	} else if s.PlannedLimits == nil {
-		s.PlannedLimits, s.PlannedStepLimits = cmp.Or(old.Spec.Limits, &pb.Limits{}), jobspec.AllLimits(old.Spec)
+		s.PlannedLimits = cmp.Or(old.Spec.Limits, &pb.Limits{})
+		s.PlannedStepLimits = jobspec.AllLimits(old.Spec)
 	}
 	return c, nil
 }
@@ -100,7 +105,8 @@ func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobCont
 	if err = cmp.Or(err, checkSubmission(r, l.c.config.InProcessWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
 		return err
 	}
-	name, isOwner := l.names.name(c.Job), caller.user == c.settings.User || l.c.config.InProcessWorker
+	name := l.names.name(c.Job)
+	isOwner := caller.user == c.settings.User || l.c.config.InProcessWorker
 	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
 	conflict := jobspec.AllLimits(r.Spec).Conflict(c.stages)
 	switch planned := jobspec.PlanChanges(old.Spec, r.Spec); {
@@ -122,14 +128,16 @@ func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobCont
 // names of the changed programs. Objects are immutable, so a changed program gets a new entry in the list, and the
 // job uses the last entry with that name.
 func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []string) {
-	all, latest := slices.Clip(files), output.LatestPrograms(files)
+	all = slices.Clip(files)
+	latest := output.LatestPrograms(files)
 	for n, f := range current {
 		i, known := latest[f.GetName()]
 		if !f.GetProgram() || known && sameContent(contentOf(files, i), contentOf(current, n)) {
 			continue
 		}
 		f = proto.CloneOf(f)
-		f.Sha256, f.SameAs = contentOf(current, n).GetSha256(), 0
+		f.Sha256 = contentOf(current, n).GetSha256()
+		f.SameAs = 0
 		all = append(all, f)
 		if known {
 			replaced = append(replaced, f.GetName())

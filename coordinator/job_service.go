@@ -78,7 +78,8 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	fits, release := s.c.reserveSpace(proto.Size(r))
 	defer release()
 	e := wire.Submission(r, owned.user, owned.groups...)
-	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), max(e.Settings.RetainBytes, s.c.config.RetainBytes)
+	e.Settings.Replaces = uint64(old)
+	e.Settings.RetainBytes = max(e.Settings.RetainBytes, s.c.config.RetainBytes)
 	large := wire.Shorten(&e, r)
 	earlier, err := l.continuation(ctx, e, r)
 	if err != nil {
@@ -150,7 +151,8 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, earlier *cha
 		}
 		e.Settings.Writer = uint64(writer)
 		if earlier != nil && l.isCurrent(earlier) {
-			e.Continues, l.job(earlier.Job).decoded = &earlier.JobRetried, decoded{}
+			e.Continues = &earlier.JobRetried
+			l.job(earlier.Job).decoded = decoded{}
 		}
 		var a *ledger.Answer
 		l.traced(ctx, func() { a = l.step(e) })

@@ -108,7 +108,8 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
 	}
 	u.file = files[u.at]
-	in, name := u.l.c.config.Store, output.UploadName(uint64(u.job), int(u.at))
+	in := u.l.c.config.Store
+	name := output.UploadName(uint64(u.job), int(u.at))
 	if stored, err := u.stored(ctx, name); stored || err != nil {
 		return err
 	}
@@ -201,7 +202,8 @@ func (u *upload) Read(into []byte) (int, error) {
 		}
 	}
 	n := copy(into, u.rest)
-	u.rest, u.read = u.rest[n:], u.read+int64(n)
+	u.rest = u.rest[n:]
+	u.read += int64(n)
 	if u.read > u.file.GetSizeBytes() {
 		return 0, u.changed()
 	}
@@ -258,7 +260,8 @@ func (l *leader) checkArrived(ctx context.Context, id plan.JobID) error {
 	if err != nil {
 		return clientError(err)
 	}
-	stored, prefix := make([]bool, len(files)), output.UploadPrefix(uint64(id))
+	stored := make([]bool, len(files))
+	prefix := output.UploadPrefix(uint64(id))
 	if len(files) > 0 {
 		for object, err := range l.c.config.Store.List(ctx, prefix, "") {
 			if err != nil {

@@ -88,7 +88,8 @@ func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
 
 func (w *watchers) add(stream chan update, now plan.Time) {
 	if len(w.streams) == 0 {
-		w.streams, w.notBefore = map[chan update]struct{}{}, now.Add(watchEvery)
+		w.streams = map[chan update]struct{}{}
+		w.notBefore = now.Add(watchEvery)
 	}
 	w.streams[stream] = struct{}{}
 }
@@ -125,7 +126,8 @@ func (l *leader) publish(j *job) {
 		return
 	}
 	j.watchers.notBefore = l.now.Add(watchEvery)
-	u, streams := l.update(j.id), slices.Collect(maps.Keys(j.watchers.streams))
+	u := l.update(j.id)
+	streams := slices.Collect(maps.Keys(j.watchers.streams))
 	l.dispatcher.Promise(func() {
 		for _, stream := range streams {
 			next := u

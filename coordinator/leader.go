@@ -95,7 +95,8 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		lasting = o.log
 	}
 	l.dispatcher = dispatch.New(l.ledger, durable, lasting, l)
-	l.now, l.ticked = l.ledger.Now(), awake.Now()
+	l.now = l.ledger.Now()
+	l.ticked = awake.Now()
 	l.tick()
 	l.step(ledger.Ticked{})
 	l.housekeeping.sweep()
@@ -106,7 +107,8 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 // calls. A change of the wall clock doesn't affect the ledger's time, only the times shown to users.
 func (l *leader) tick() {
 	now := awake.Now()
-	l.now, l.ticked = l.now.Add(now.Sub(l.ticked)), now
+	l.now = l.now.Add(now.Sub(l.ticked))
+	l.ticked = now
 	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
 		l.step(ledger.ClockRead{Wall: wall})
 		// Don't warn in a local run, where suspending the process with Ctrl-Z also looks like a clock change.
@@ -220,7 +222,8 @@ func (l *leader) flush() {
 		if err := s.box.Put(s.out); err != nil {
 			s.end(rpc.Errorf(api.Full, "worker %s: %v", s.worker, err))
 		}
-		s.out, l.dirty[i] = nil, nil
+		s.out = nil
+		l.dirty[i] = nil
 	}
 	l.dirty = l.dirty[:0]
 }
@@ -229,11 +232,13 @@ func (l *leader) flush() {
 // job's previous grant.
 func (l *leader) grant(e ledger.Grant) {
 	lease := e.Lease
-	out, sj := l.to(e.Worker, e.Session), l.ledger.State().Job(plan.JobID(lease.Range.Job))
+	out := l.to(e.Worker, e.Session)
+	sj := l.ledger.State().Job(plan.JobID(lease.Range.Job))
 	if out == nil {
 		return
 	}
-	s, j := l.sessions[e.Worker], l.job(sj.ID)
+	s := l.sessions[e.Worker]
+	j := l.job(sj.ID)
 	shared := j.sharedContext(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
 	now := lastGrant{shared.Digest, sharedInputsOf(lease, sj)}
 	before := l.hold(s, sj.ID, now)
@@ -246,9 +251,11 @@ func (l *leader) grant(e ledger.Grant) {
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	lease.Context, lease.SameInputs = now.context, now == before && now.inputs != sharedInputs{}
+	lease.Context = now.context
+	lease.SameInputs = now == before && now.inputs != sharedInputs{}
 	if lease.SameInputs {
-		lease.Inputs, lease.Tables = nil, nil
+		lease.Inputs = nil
+		lease.Tables = nil
 	}
 	out.Grants = append(out.Grants, s.leaseSigner.sign(lease))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {

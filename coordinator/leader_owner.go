@@ -54,7 +54,9 @@ func (o *owner) begin() (news <-chan struct{}, err error) {
 		one := consensus.Leading{Term: 1}
 		rand.Read(one.Log[:])
 		if s := o.c.config.Shows; s != nil {
-			o.replica.State, one.Log, one.Term = s.state, s.place.Log, s.place.Term+1
+			o.replica.State = s.state
+			one.Log = s.place.Log
+			one.Term = s.place.Term + 1
 		}
 		o.unlogged = one.Log
 		o.lead(one)

@@ -75,7 +75,8 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 		case frozen, !confirmed && time.Since(heard) >= s.takeoverDelay:
 			return ctx.Err() == nil
 		case confirmed:
-			heard, wait = time.Now(), s.takeoverDelay
+			heard = time.Now()
+			wait = s.takeoverDelay
 		}
 		select {
 		case <-pause.C:

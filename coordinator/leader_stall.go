@@ -73,7 +73,8 @@ func newerLeader(members iter.Seq[gossip.Member], log gossip.LogName, term uint6
 	for m := range members {
 		sameLog := m.Log == log || log == gossip.LogName{}
 		if isLiveCoordinator(m) && sameLog && m.Term > term {
-			address, term = m.Addresses[0], m.Term
+			address = m.Addresses[0]
+			term = m.Term
 		}
 	}
 	return address

@@ -43,7 +43,10 @@ type standby struct {
 // coordinator's address. Each of the two would mistake the other for its own dead predecessor, and depose it.
 func (o *owner) led(n consensus.Led) error {
 	s := &o.standby
-	s.term, s.leader, s.since, s.takeoverDelay = n.Term, n.Leader, time.Now(), max(s.takeoverDelay, takeoverDelay)
+	s.term = n.Term
+	s.leader = n.Leader
+	s.since = time.Now()
+	s.takeoverDelay = max(s.takeoverDelay, takeoverDelay)
 	switch {
 	// This process was deposed and is rereading old log entries. Wait for the later term, which follows in the
 	// log.
@@ -85,7 +88,8 @@ func (o *owner) watch() {
 		Code: api.NotLeader, Leader: o.standby.leader, Message: "this coordinator stands by; the one at " + o.standby.leader + " leads: ask that one",
 	})
 	ctx, cancel := context.WithCancel(context.Background())
-	o.standby.stop, o.standby.suspected = cancel, make(chan struct{}, 1)
+	o.standby.stop = cancel
+	o.standby.suspected = make(chan struct{}, 1)
 	s := o.standby
 	o.c.work.run(func() {
 		defer cancel()
@@ -151,7 +155,8 @@ func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	s := &o.standby
 	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led)), Version: o.c.config.Version, Address: o.c.config.Address}
 	if log, entry := o.position(); entry > 0 {
-		state.Log, state.Entry = log.String(), uint64(entry)
+		state.Log = log.String()
+		state.Entry = uint64(entry)
 	}
 	switch {
 	case o.stalled != nil:

@@ -58,7 +58,8 @@ func (s *scrape) add(name, help string, value float64, label ...string) {
 	if strings.HasSuffix(name, "_total") {
 		kind = prometheus.CounterValue
 	}
-	names, values := label[:len(label)/2], label[len(label)/2:]
+	names := label[:len(label)/2]
+	values := label[len(label)/2:]
 	*s = append(*s, prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+name, help, names, nil), kind, value, values...))
 }
 
@@ -78,11 +79,14 @@ func (o *owner) metrics() (s scrape) {
 
 func (s *scrape) addFleet(l *leader) {
 	states := map[pb.WorkerState]int{}
-	workers, slots, used := l.ledger.Workers(l.now), 0, 0
+	workers := l.ledger.Workers(l.now)
+	slots := 0
+	used := 0
 	for _, w := range workers {
 		states[w.State]++
 		if w.Attached {
-			slots, used = slots+w.Slots, used+min(w.Taken, w.Slots)
+			slots += w.Slots
+			used += min(w.Taken, w.Slots)
 		}
 	}
 	for _, state := range valuesOf[pb.WorkerState](pb.WorkerState_name) {

@@ -118,7 +118,8 @@ func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeTok
 	}
 	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), buffer: l.c.newFrameBuffer(ctx)}
 	r.token = cmp.Or(from, &workpb.ResumeToken{})
-	r.version, r.skip = r.token.Version, r.token.Outputs
+	r.version = r.token.Version
+	r.skip = r.token.Outputs
 	return l.subscribe(ctx, id, l.readers, r.run)
 }
 
@@ -209,7 +210,8 @@ func (r *reading) find() (found, error) {
 		view, err := l.advisedView(r.id)
 		return found{failed: view}, err
 	}
-	g, done := sj.Result(), sj.Phase == state.PhaseDone
+	g := sj.Result()
+	done := sj.Phase == state.PhaseDone
 	if g == nil || !done && !sj.Settings.Once {
 		return found{}, nil
 	}
@@ -250,12 +252,14 @@ func (r *reading) find() (found, error) {
 // open sets the position at which the read starts, and checks that the result still exists from that position on.
 func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
-		r.opened, r.version = true, proto.Uint64(sj.RequiredFacts)
+		r.opened = true
+		r.version = proto.Uint64(sj.RequiredFacts)
 		r.skip -= sj.ReadOutputs
 		r.at = sj.Read
 		if sj.Unordered(sj.ResultStage()) {
 			r.unordered = newUnordered(r.token)
-			r.skip, r.at = 0, r.unordered.gapFrom(0)
+			r.skip = 0
+			r.at = r.unordered.gapFrom(0)
 		}
 	}
 	if r.skip < 0 || r.at < sj.Read {
@@ -288,7 +292,8 @@ func (r *reading) pass(ctx context.Context, f found) error {
 		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
 	}
 	if f.last && f.once {
-		l, all := r.l, ledger.ResultConsumed{Job: r.id, To: r.at}
+		l := r.l
+		all := ledger.ResultConsumed{Job: r.id, To: r.at}
 		time.AfterFunc(resumeWithin, func() { l.later(func() { l.consumeRest(all) }) })
 	}
 	return nil
@@ -388,7 +393,8 @@ func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, er
 func (r *frameBuffer) close() {
 	if r.has > 0 {
 		r.budget.Give(r.caller, r.has)
-		r.has, r.bytes = 0, nil
+		r.has = 0
+		r.bytes = nil
 	}
 }
 

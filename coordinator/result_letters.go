@@ -48,7 +48,8 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, request *pb.ReadDea
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
-		r.end, r.gone.List = sj.Letters.Width, slices.Clone(sj.Gone.List)
+		r.end = sj.Letters.Width
+		r.gone.List = slices.Clone(sj.Gone.List)
 		if r.version == nil {
 			r.version = proto.Uint64(lettersVersion(sj))
 		}
@@ -71,7 +72,8 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, request *pb.ReadDea
 // lettersVersion returns a version number for a job's list of dead letters. The version changes when letters leave
 // the list or return to it, but not when new letters are appended.
 func lettersVersion(sj *state.Job) uint64 {
-	h, dropped := fnv.New64a(), sj.Letters.Width-sj.Letters.Done.Size
+	h := fnv.New64a()
+	dropped := sj.Letters.Width - sj.Letters.Done.Size
 	fmt.Fprintln(h, sj.Reopened, sj.Again, sj.RestartedBy != nil, dropped, sj.Gone.List)
 	return h.Sum64()
 }
@@ -143,6 +145,7 @@ func (r *letterReading) send() error {
 	}
 	r.waiting.Version = *r.version
 	err := r.deliver(r.waiting)
-	r.waiting, r.bytes = &pb.ReadDeadLettersResponse{}, 0
+	r.waiting = &pb.ReadDeadLettersResponse{}
+	r.bytes = 0
 	return err
 }

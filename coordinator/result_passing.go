@@ -50,8 +50,10 @@ type resultFile struct {
 
 func (f *resultFile) begin(info *resultInfo) error {
 	at := &f.out.at
-	f.resultInfo, at.Version = info, &info.version
-	f.text, f.schema.sum = protocol.JoinAfter(at.Carried, &f.out), at.Carried
+	f.resultInfo = info
+	at.Version = &info.version
+	f.text = protocol.JoinAfter(at.Carried, &f.out)
+	f.schema.sum = at.Carried
 	if at.Outputs == 0 {
 		f.header = csvHeader(info.ResultHeader)
 	}
@@ -155,7 +157,8 @@ func (c *chunks) add(pieces ...[]byte) error {
 // past the output before the output is deleted.
 func (c *chunks) endOutput(carried []byte) error {
 	c.at.Outputs++
-	c.at.Bytes, c.at.Carried = 0, carried
+	c.at.Bytes = 0
+	c.at.Carried = carried
 	return c.flush()
 }
 
@@ -181,10 +184,12 @@ func (s *oneSchema) filter(frame []byte) ([]byte, error) {
 		return frame, nil
 	}
 	columns, schema := cutColumns(frame)
-	sum, shown := sha256.Sum256(columns), protocol.Clip(string(columns), protocol.MaxReasonBytes)
+	sum := sha256.Sum256(columns)
+	shown := protocol.Clip(string(columns), protocol.MaxReasonBytes)
 	switch {
 	case len(s.sum) == 0:
-		s.sum, s.first = sum[:], shown
+		s.sum = sum[:]
+		s.first = shown
 		return schema, nil
 	case bytes.Equal(s.sum, sum[:]):
 		return nil, nil

@@ -44,9 +44,11 @@ func (u *unordered) gapFrom(at plan.Position) plan.Position {
 
 // next returns finished parts that the reader doesn't have yet. A partly sent part comes first.
 func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
-	at, most := u.gapFrom(0), partsAtOnce
+	at := u.gapFrom(0)
+	most := partsAtOnce
 	if begun := plan.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
-		at, most = begun, 1
+		at = begun
+		most = 1
 	}
 	for i := g.Done.After(at); i < len(g.Done.List) && len(parts) < most; i = g.Done.After(at) {
 		x := g.Done.List[i]
@@ -67,7 +69,8 @@ func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
 // add records that the client has received a part.
 func (u *unordered) add(p part) {
 	u.has.Add(p.from, p.to)
-	u.token.Ranges, u.token.PartOutputs = u.token.Ranges[:0], 0
+	u.token.Ranges = u.token.Ranges[:0]
+	u.token.PartOutputs = 0
 	for _, x := range u.has.List {
 		u.token.Ranges = append(u.token.Ranges, int64(x.From), int64(x.To))
 	}
@@ -81,7 +84,8 @@ func (r *reading) passUnordered(ctx context.Context, p part) error {
 		u.add(p)
 		return nil
 	}
-	u.token.PartFrom, r.skip = int64(p.from), u.token.PartOutputs
+	u.token.PartFrom = int64(p.from)
+	r.skip = u.token.PartOutputs
 	return r.passPart(ctx, p, func() {
 		u.token.PartOutputs++
 		if u.token.PartOutputs == p.Count {

@@ -112,7 +112,8 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 		box: newOutbox(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
 	l.dropUnsigned(s, first)
-	e, jobs := wire.Attached(a), a.GetJobs()
+	e := wire.Attached(a)
+	jobs := a.GetJobs()
 	e.Certificate = s.leaseSigner.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
 		return err
@@ -211,7 +212,8 @@ func (l *leader) attached(e ledger.Attached) {
 	l.sessions[e.Worker] = s
 	k := l.fleet.of(e.Worker)
 	k.stopProbe()
-	k.intro, s.probe = s.intro, l.c.storeProbe()
+	k.intro = s.intro
+	s.probe = l.c.storeProbe()
 	answer := &workpb.Attached{
 		Version: l.c.config.Version, Protocol: protocol.Version, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
 		Store: l.c.config.StoreURL, StoreProbe: s.probe, StorePrivate: l.c.config.PrivateStore,
@@ -234,7 +236,8 @@ func (l *leader) renewed(e ledger.Renewed) {
 	}
 	out.Heartbeat = e.Sequence
 	if s, probe := l.sessions[e.Worker], l.c.storeProbe(); s.probe != probe {
-		s.probe, out.StoreProbe = probe, probe
+		s.probe = probe
+		out.StoreProbe = probe
 	}
 }
 
@@ -299,6 +302,7 @@ func (l *leader) detach(s *session) {
 // drainWorker orders a worker to drain.
 func (l *leader) drainWorker(e ledger.DrainWorker) {
 	if out := l.to(e.Worker, e.Session); out != nil {
-		out.Drain, out.DrainWithin = true, durationpb.New(e.Within)
+		out.Drain = true
+		out.DrainWithin = durationpb.New(e.Within)
 	}
 }

@@ -86,7 +86,8 @@ func checkProtocol(a *workpb.Attach, own uint32, version string) error {
 	if theirs == own || theirs != 0 && theirs == own-1 {
 		return nil
 	}
-	behind, ahead := "worker", "coordinator"
+	behind := "worker"
+	ahead := "coordinator"
 	if theirs > own {
 		behind, ahead = ahead, behind
 	}

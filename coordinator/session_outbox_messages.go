@@ -68,12 +68,20 @@ const (
 // revocations, and ended jobs last.
 func splitMessage(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
-	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
-	first.Warning, m.Warning = m.Warning, ""
-	first.StoreProbe, m.StoreProbe = m.StoreProbe, ""
-	first.Permits, m.Permits = m.Permits, nil
-	first.EndedStages, m.EndedStages = m.EndedStages, nil
-	first.HandOver, m.HandOver = m.HandOver, nil
+	m.Attached = nil
+	m.Heartbeat = 0
+	m.Drain = false
+	m.DrainWithin = nil
+	first.Warning = m.Warning
+	m.Warning = ""
+	first.StoreProbe = m.StoreProbe
+	m.StoreProbe = ""
+	first.Permits = m.Permits
+	m.Permits = nil
+	first.EndedStages = m.EndedStages
+	m.EndedStages = nil
+	first.HandOver = m.HandOver
+	m.HandOver = nil
 	first.Acks, m.Acks = takeFront(&room, m.Acks, ackSize)
 	// Take the stopped jobs before the grants, because a job's stop must arrive before the grants of its retry.
 	first.StoppedJobs, m.StoppedJobs = takeFront(&room, m.StoppedJobs, jobSize)

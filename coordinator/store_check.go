@@ -113,7 +113,8 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 // findDamaged reads the store probes and the jobs' objects, and adds a finding to the report for each damaged
 // object.
 func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
-	lists, reported := map[string]*workpb.FileList{}, map[string]bool{}
+	lists := map[string]*workpb.FileList{}
+	reported := map[string]bool{}
 	for _, job := range jobs {
 		if list := job.Plan.GetFileList(); list != nil {
 			lists[list.Object] = list

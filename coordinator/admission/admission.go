@@ -55,7 +55,8 @@ func New(log *slog.Logger, memory int64) *Gate {
 		permits:  NewBudget(max(memory/2/permitBytes, minPermits), "too many requests are being read"),
 		messages: NewBudget(memory, NoMemory),
 	}
-	g.permits.minimum, g.messages.minimum = minPermits, minMessageBytes
+	g.permits.minimum = minPermits
+	g.messages.minimum = minMessageBytes
 	return g
 }
 

@@ -32,7 +32,8 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
-	size, caller := first.GetSizeBytes(), Caller(stream.Context())
+	size := first.GetSizeBytes()
+	caller := Caller(stream.Context())
 	switch {
 	// The first piece must have no data. Otherwise the call would keep its read permit while it waits for memory.
 	case size <= 0 || len(first.GetData()) > 0:

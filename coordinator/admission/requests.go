@@ -91,7 +91,8 @@ type reader struct {
 // newReader returns the reader for an admitted call. The caller must call the returned function when the call's
 // handler has returned.
 func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done func()) {
-	c, a := ctx.Value(callKey{}).(*call), accountFor(method)
+	c := ctx.Value(callKey{}).(*call)
+	a := accountFor(method)
 	r = &reader{call: c, permits: g.permits, holder: a.name + " of " + c.caller, arrival: a.arrival, ctx: ctx}
 	r.handled, done = context.WithCancel(context.Background())
 	return r, done

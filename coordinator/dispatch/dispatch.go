@@ -97,7 +97,8 @@ func (d *Dispatcher) Settle() {
 		d.promised = d.promised[:0]
 		return
 	}
-	facts, marked := d.ledger.State().Facts, d.durable
+	facts := d.ledger.State().Facts
+	marked := d.durable
 	if n := len(d.waiting); n > 0 {
 		marked = d.waiting[n-1].facts
 	}
@@ -113,7 +114,8 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 	for len(d.waiting) > 0 && d.waiting[0].mark <= mark {
 		b := d.waiting[0]
 		d.waiting[0] = batch{}
-		d.waiting, d.durable = d.waiting[1:], b.facts
+		d.waiting = d.waiting[1:]
+		d.durable = b.facts
 		for _, p := range b.promised {
 			d.keep(p)
 		}

@@ -126,7 +126,9 @@ func (batch *batch) enter(next batchPhase) {
 		i := stage.readyIndex(batch)
 		stage.ready = slices.Delete(stage.ready, i, i+1)
 	}
-	batch.phase, batch.lease, batch.retryAt = next, nil, 0
+	batch.phase = next
+	batch.lease = nil
+	batch.retryAt = 0
 	switch next {
 	case batchReady:
 		stage.ready = slices.Insert(stage.ready, stage.readyIndex(batch), batch)

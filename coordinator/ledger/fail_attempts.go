@@ -43,7 +43,8 @@ type allowance struct {
 // allowanceOf returns the limits on a batch's failures, which depend on its kind of work. The first matching case
 // wins.
 func (l *Ledger) allowanceOf(batch *batch) allowance {
-	stage, usual := batch.stage, batch.stage.attempts()
+	stage := batch.stage
+	usual := batch.stage.attempts()
 	own := max(usual, batch.inherited+min(usual, partAttempts))
 	startsStream := stage.role == rolePlanStream && !stage.job.PlanOnly
 	switch {
@@ -72,7 +73,8 @@ func (l *Ledger) allowanceOf(batch *batch) allowance {
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
 func (l *Ledger) exhausted(batch *batch) bool {
-	may, last := l.allowanceOf(batch), failures[batch.lastErr.class]
+	may := l.allowanceOf(batch)
+	last := failures[batch.lastErr.class]
 	useless := last.certain && !may.insists
 	crashesWorkers := last.free && batch.lost > may.losses
 	return batch.spent >= may.attempts || useless || crashesWorkers

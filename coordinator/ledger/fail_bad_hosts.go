@@ -35,14 +35,18 @@ func (l *Ledger) list(d *doubt, reason string) {
 		return
 	}
 	d.unlist()
-	p, bad := d.pool, &badHost{host: d.host}
+	p := d.pool
+	bad := &badHost{host: d.host}
 	p.bad = slices.DeleteFunc(p.bad, func(b *badHost) bool { return !l.isBad(b) })
 	if i := slices.IndexFunc(p.bad, func(b *badHost) bool { return b.host == d.host }); i >= 0 {
 		bad = p.bad[i]
 	}
-	bad.reason, bad.until, bad.doubts = reason, l.now.Add(badFor), bad.doubts+1
+	bad.reason = reason
+	bad.until = l.now.Add(badFor)
+	bad.doubts++
 	p.bad = without(p.bad, bad)
-	p.bad, d.listed = append(p.bad[max(len(p.bad)+1-maxBadHosts, 0):], bad), bad
+	p.bad = append(p.bad[max(len(p.bad)+1-maxBadHosts, 0):], bad)
+	d.listed = bad
 }
 
 // unlist stops counting a doubt against its host. The doubt may be nil.

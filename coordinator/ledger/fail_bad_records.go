@@ -71,17 +71,20 @@ func (l *Ledger) changeKind(batch *batch, kind plan.Kind) {
 	if batch.kind == plan.KindProcess {
 		batch.processFailures = batch.spent
 	}
-	batch.kind, batch.spent = kind, 0
+	batch.kind = kind
+	batch.spent = 0
 	l.makeReady(batch)
 }
 
 // bisected handles the cut positions that a worker has found for a failed batch.
 func (l *Ledger) bisected(batch *batch, o *workpb.Outcome) {
 	stage := batch.stage
-	batch.kind, batch.spent = plan.KindProcess, batch.processFailures
+	batch.kind = plan.KindProcess
+	batch.spent = batch.processFailures
 	if o.Failure != nil {
 		// Prefer the new error, because it names the bad record.
-		batch.lastErr.failure, batch.lastErr.reason = o.Failure, reasonOf(o.Failure)
+		batch.lastErr.failure = o.Failure
+		batch.lastErr.reason = reasonOf(o.Failure)
 	}
 	batch.indivisible = len(o.Cuts) == 0
 	if batch.indivisible {
@@ -100,13 +103,19 @@ func (l *Ledger) split(whole *batch, at []int64) {
 	stage.requiredFacts = l.state.Facts
 	whole.enter(batchDropped)
 	// The parts are retried after a backoff only if the failure may go away with time.
-	from, waits := whole.from, !failures[whole.lastErr.class].certain && whole.lastErr.class != plan.ClassKilledMemory
+	from := whole.from
+	waits := !failures[whole.lastErr.class].certain && whole.lastErr.class != plan.ClassKilledMemory
 	var parts []*batch
 	for _, to := range append(slices.Clone(at), int64(whole.to)) {
 		part := l.addBatch(stage, from, plan.Position(to))
-		part.spent, part.inherited, part.firstFailure, part.lastErr = whole.spent, whole.spent, whole.firstFailure, whole.lastErr
+		part.spent = whole.spent
+		part.inherited = whole.spent
+		part.firstFailure = whole.firstFailure
+		part.lastErr = whole.lastErr
 		part.partOf = whole.ancestor()
-		part.slots, part.isolated, part.doubt = whole.slots, whole.isolated, whole.doubt
+		part.slots = whole.slots
+		part.isolated = whole.isolated
+		part.doubt = whole.doubt
 		for _, x := range whole.excluded {
 			// Don't inherit an exclusion for lack of room: a part may fit on a worker where the whole batch did
 			// not.
@@ -257,10 +266,14 @@ func (stage *stage) maxBad(o *workpb.Outcome) uint64 {
 		}
 	}
 	for n, durable := range job.Scans() {
-		done, in, out := durable.Done.Size, durable.Total().Sum.GetRecordsIn(), durable.Sum.GetRecordsOut()
+		done := durable.Done.Size
+		in := durable.Total().Sum.GetRecordsIn()
+		out := durable.Sum.GetRecordsOut()
 		grows := n == int(o.GetRange().GetStage()) && (o.GetKind() == plan.KindProcess || o.GetKind() == plan.KindSetAside)
 		if grows {
-			done, in, out = done+plan.Position(o.Range.To-o.Range.From), in+o.Counters.GetRecordsIn(), out+o.Counters.GetRecordsOut()
+			done = done + plan.Position(o.Range.To-o.Range.From)
+			in += o.Counters.GetRecordsIn()
+			out += o.Counters.GetRecordsOut()
 		}
 		switch s := job.StagePlan(n); {
 		// A stream's input never ends, so apply the percentage to the records read so far.
@@ -299,7 +312,8 @@ func (stage *stage) badRecordCutoff() uint64 {
 			return anyBad
 		}
 		weight := float64(max(durable.Weight, 1))
-		records, size = records+float64(durable.Total().Sum.GetRecordsIn()), size+weight
+		records += float64(durable.Total().Sum.GetRecordsIn())
+		size += weight
 		read += weight * float64(durable.Done.Size) / float64(max(durable.Width, 1))
 	}
 	if read == 0 {

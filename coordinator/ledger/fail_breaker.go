@@ -74,7 +74,8 @@ func (batch *batch) suggestsBadData() bool {
 // updateBreaker counts a failure. It opens the breaker after many identical errors, and doubles the wait after a
 // failed trial. If no batch has ever succeeded, it fails the job instead of waiting further.
 func (l *Ledger) updateBreaker(batch *batch, failure *pb.Failure) {
-	stage, b := batch.stage, &batch.stage.breaker
+	stage := batch.stage
+	b := &batch.stage.breaker
 	b.ancestor = 0
 	if b.until == 0 {
 		if batch.suggestsBadData() {
@@ -86,7 +87,8 @@ func (l *Ledger) updateBreaker(batch *batch, failure *pb.Failure) {
 	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, stage.leases):
 		return
 	case b.until == 0:
-		b.wait, b.reason = l.cfg.BackoffMin, batch.lastErr.reason
+		b.wait = l.cfg.BackoffMin
+		b.reason = batch.lastErr.reason
 	// Ignore this failure, because its attempt started before the breaker opened.
 	case l.now < b.until:
 		return
@@ -95,7 +97,8 @@ func (l *Ledger) updateBreaker(batch *batch, failure *pb.Failure) {
 		return
 	// Only failed batches remain, and they may simply have bad data, so stop waiting for an outage to end.
 	case b.wait >= l.cfg.BreakerMax && stage.free.Size == 0:
-		b.disabled, b.until = true, 0
+		b.disabled = true
+		b.until = 0
 		return
 	default:
 		b.tried++

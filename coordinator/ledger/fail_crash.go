@@ -26,12 +26,14 @@ const isolateAfter = 2
 // isolate handles a batch that was running when its worker crashed, so that the batch next runs alone. The crash
 // doesn't count as a failed attempt.
 func (l *Ledger) isolate(lease *lease, took time.Duration) {
-	batch, job := lease.batch, lease.batch.stage.job
+	batch := lease.batch
+	job := lease.batch.stage.job
 	l.totals.countFailure(plan.ClassCrashed)
 	job.time.Retried += took
 	batch.stage.meter.Failed(took / time.Duration(max(lease.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: batch.kind, Range: batch.rangeOf().Proto(), Alone: lease.alone})
-	batch.isolated, batch.lost = true, 0
+	batch.isolated = true
+	batch.lost = 0
 	batch.crashes++
 	if lease.alone {
 		l.doubtHost(batch, lease.worker, plan.ClassCrashed)

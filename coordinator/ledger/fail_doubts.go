@@ -74,7 +74,9 @@ type hostRecord struct {
 // intentOf returns a stage's record of successes and failures on a worker's host. It returns nil if the cluster
 // has no other host.
 func (l *Ledger) recordOf(stage *stage, worker *workers.Worker) *hostRecord {
-	p, key, job := l.poolOf(worker), stageOnHost{stage.index, worker.Host}, stage.job
+	p := l.poolOf(worker)
+	key := stageOnHost{stage.index, worker.Host}
+	job := stage.job
 	if job.hosts[key] == nil && !l.isOneOfSeveral(worker) {
 		return nil
 	}
@@ -87,7 +89,9 @@ func (l *Ledger) recordOf(stage *stage, worker *workers.Worker) *hostRecord {
 // doubtHost handles a failure that the worker's host may have caused. It raises a doubt about this host, or
 // refutes an earlier doubt about another host.
 func (l *Ledger) doubtHost(batch *batch, worker *workers.Worker, class plan.Class) {
-	stage, row, record := batch.stage, failures[class], l.recordOf(batch.stage, worker)
+	stage := batch.stage
+	row := failures[class]
+	record := l.recordOf(batch.stage, worker)
 	if row.ofHost == "" {
 		return
 	}
@@ -146,11 +150,13 @@ func (l *Ledger) doubtStage(stage *stage, worker *workers.Worker, reason string)
 // skippedRuns updates the doubts after a finished batch in which some of the program's runs have failed. It
 // reports whether all of the batch's runs failed.
 func (l *Ledger) skippedRuns(stage *stage, worker *workers.Worker, o *workpb.Outcome) (all bool) {
-	record, failed := l.recordOf(stage, worker), o.Counters.GetRecordsSkipped()
+	record := l.recordOf(stage, worker)
+	failed := o.Counters.GetRecordsSkipped()
 	if record == nil || failed == 0 || !slices.ContainsFunc(o.Failure.GetBadRecords(), (*pb.BadRecord).GetFailedRun) {
 		return false
 	}
-	o.Failure, record.unrepeated = onHost(o.Failure, worker.Host), true
+	o.Failure = onHost(o.Failure, worker.Host)
+	record.unrepeated = true
 	if failed < o.Counters.GetRecordsIn() {
 		return false
 	}
@@ -209,7 +215,8 @@ func (l *Ledger) checkDoubt(d *doubt, batch *batch) {
 		return
 	}
 	if l.now >= d.until || !l.hasOtherHost(batch, d.host) {
-		d.state, l.newWork = doubtDropped, true
+		d.state = doubtDropped
+		l.newWork = true
 	}
 }
 

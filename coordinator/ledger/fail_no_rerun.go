@@ -39,7 +39,8 @@ func (batch *batch) usedUp() bool { return batch.ran && batch.kind == plan.KindP
 // interrupt records that a batch's only allowed attempt was stopped by an outside cause, and did not fail by
 // itself.
 func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
-	batch.ran, batch.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
+	batch.ran = true
+	batch.lastErr = attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: batch.tries}
 	l.logFailure(batch, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(batch)
 }
@@ -47,7 +48,8 @@ func (l *Ledger) interrupt(batch *batch, worker plan.WorkerID, reason string) {
 // abandon handles a batch that has used its only allowed attempt. If that attempt was interrupted, the job fails
 // only after its other batches have finished. Failing at once would interrupt those batches too.
 func (l *Ledger) abandon(batch *batch) {
-	job, interrupted := batch.stage.job, batch.lastErr.class == plan.ClassExpired
+	job := batch.stage.job
+	interrupted := batch.lastErr.class == plan.ClassExpired
 	switch {
 	case batch.lastCall:
 		l.giveUpCall(batch)

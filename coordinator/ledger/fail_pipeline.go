@@ -41,7 +41,9 @@ func (f *failing) lastBefore(index int) plan.Position {
 // failAt fails a job because of a failed batch. In a pipeline, the job may end only later, when the earlier stages
 // have finished their running batches.
 func (l *Ledger) failAt(batch *batch, fault *facts.Fault) {
-	stage, job, r := batch.stage, batch.stage.job, batch.rangeOf()
+	stage := batch.stage
+	job := batch.stage.job
+	r := batch.rangeOf()
 	if isFirst := !job.failing.blocks() && r.From <= job.failing.lastBefore(r.Stage); isFirst {
 		beforeLimit := stage.plan.GetFeeds() && job.StagePlan(job.PipelineEnd(stage.index)).PrefixLimit != nil
 		if waits := stage.isFed() && job.runsBefore(stage.index); !waits && !beforeLimit {

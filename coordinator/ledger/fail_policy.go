@@ -91,7 +91,9 @@ func reasonOf(f *pb.Failure) string {
 
 // fail records a failed attempt and its slot time, and decides what happens to its batch.
 func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
-	batch, stage, row := lease.batch, lease.batch.stage, failures[e.class]
+	batch := lease.batch
+	stage := lease.batch.stage
+	row := failures[e.class]
 	if l.jobs[stage.job.ID] != stage.job || lease.duplicate {
 		return
 	}
@@ -100,7 +102,8 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 	} else {
 		stage.meter.Failed(each)
 	}
-	e.worker, e.attempt = lease.worker.Worker, batch.tries
+	e.worker = lease.worker.Worker
+	e.attempt = batch.tries
 	isRun := batch.kind == plan.KindProcess && batch.failedAsRun(e)
 	if isRun && !batch.repeatsRun(e.class) {
 		stage.job.time.Retried += took
@@ -123,7 +126,8 @@ func (l *Ledger) fail(lease *lease, e attemptError, took time.Duration) {
 			l.doubtHost(batch, lease.worker, e.class)
 		}
 	}
-	counted, kind := row.outage && !isRun && batch.countsForBreaker(), batch.kind
+	counted := row.outage && !isRun && batch.countsForBreaker()
+	kind := batch.kind
 	if counted {
 		l.updateBreaker(batch, e.failure)
 	}
@@ -173,7 +177,8 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		batch.lost++
 		batch.isolated = batch.isolated || batch.lost >= isolateAfter
 	} else if e.class != plan.ClassNoRoom { // the worker survived, so reset the count of losses
-		batch.lost, batch.isolated = 0, false
+		batch.lost = 0
+		batch.isolated = false
 	}
 	switch {
 	case row.ends:
@@ -188,7 +193,8 @@ func (l *Ledger) remember(batch *batch, e attemptError) {
 		}
 	// Keep the details of the earlier error, because they name the bad record.
 	case batch.indivisible && e.class != plan.ClassUnavailable:
-		e.failure, e.attempt = batch.lastErr.failure, batch.lastErr.attempt
+		e.failure = batch.lastErr.failure
+		e.attempt = batch.lastErr.attempt
 		batch.lastErr = e
 	default:
 		batch.lastErr = e
@@ -349,7 +355,8 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 		l.park(batch, batchParked)
 		return
 	}
-	stage, last := batch.stage, &batch.lastErr
+	stage := batch.stage
+	last := &batch.lastErr
 	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: batch.spent >= stage.attempts() || stage.job.overBudget()}
 	// The job has no retries, so don't report that its retries are used up. The extra call was not a retry.
 	if batch.lastCall && stage.calls().GetRetries() == 0 {
@@ -357,7 +364,9 @@ func (l *Ledger) failJobBy(batch *batch, reason string, causes ...*pb.Note) {
 	}
 	batch.describeIn(fault)
 	if first := l.firstCause(batch); first != nil {
-		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1
+		fault.Class = first.Class
+		fault.Detail = first.Detail
+		fault.Attempt = 1
 	}
 	fault.Detail = batch.blameLoneHost(fault.Detail)
 	l.failAt(batch, fault)
@@ -403,7 +412,10 @@ func (l *Ledger) unpark(stage *stage) {
 func (batch *batch) describeIn(f *facts.Fault) {
 	const maxInputs = 100 // the most input splits that are kept for replaying the batch
 	splits := batch.splits()
-	f.Kind, f.Range, f.Batch, f.Attempt = batch.purpose(), batch.rangeOf().Proto(), batch.number, max(batch.lastErr.attempt, 1)
+	f.Kind = batch.purpose()
+	f.Range = batch.rangeOf().Proto()
+	f.Batch = batch.number
+	f.Attempt = max(batch.lastErr.attempt, 1)
 	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
@@ -469,10 +481,12 @@ func (l *Ledger) checkExcluded(batch *batch) {
 	if len(batch.excluded)+len(stage.excluded) == 0 {
 		return
 	}
-	left, class := failJob, plan.ClassUnable
+	left := failJob
+	class := plan.ClassUnable
 	for _, x := range slices.Concat(batch.excluded, stage.excluded) {
 		if row := failures[x.class]; row.fallback < left || row.fallback == left && x.class == plan.ClassInputGone {
-			left, class = row.fallback, x.class
+			left = row.fallback
+			class = x.class
 		}
 	}
 	if l.hasCandidate(batch, left != tryAgain) || left != tryAgain && l.awaitedDoubt(batch) != nil {

@@ -43,6 +43,7 @@ func (l *Ledger) postpone(batch *batch, e attemptError, p *workpb.PostponedRetry
 
 // awaitRetry delays a record's batch until its retry is due.
 func (l *Ledger) awaitRetry(batch *batch, p *workpb.PostponedRetry) {
-	batch.firstRetry, batch.tries = p.Number, max(batch.tries, p.Number)
+	batch.firstRetry = p.Number
+	batch.tries = max(batch.tries, p.Number)
 	l.delay(batch, max(p.Pause.AsDuration(), 1))
 }

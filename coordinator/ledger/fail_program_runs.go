@@ -100,7 +100,8 @@ func (stage *stage) runsFault(o *workpb.Outcome) *facts.Fault {
 	if stage.plan.GetRuns() == nil || !stage.mayEndWith(plan.RangeOf(o.Range)) || !stage.job.ExcusesRuns() {
 		return nil
 	}
-	failed, allFailed := stage.durable.AsideSum.GetRecordsSkipped(), stage.allRunsFailed()
+	failed := stage.durable.AsideSum.GetRecordsSkipped()
+	allFailed := stage.allRunsFailed()
 	if o.Kind == plan.KindSetAside {
 		failed += o.Counters.GetRecordsSkipped()
 	} else {
@@ -140,6 +141,7 @@ func (stage *stage) faultOfRuns(cause *pb.Note) *facts.Fault {
 	if stage.failedRun != nil {
 		fault = plan.Copy(stage.failedRun)
 	}
-	fault.Reason, fault.Causes = cause.Text, []*pb.Note{cause}
+	fault.Reason = cause.Text
+	fault.Causes = []*pb.Note{cause}
 	return fault
 }

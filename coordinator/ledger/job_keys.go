@@ -53,7 +53,8 @@ func (l *Ledger) pruneKeys() {
 		newer int // how many newer keys of the same kind the user has
 	}
 	var temporary, chosen []ranked
-	temporaryOf, chosenOf := map[string]int{}, map[string]int{}
+	temporaryOf := map[string]int{}
+	chosenOf := map[string]int{}
 	for _, k := range slices.Backward(l.state.Keys) {
 		switch {
 		case k.Gone == 0:

@@ -232,7 +232,10 @@ func (l *Ledger) beginStage(job *job, index int) {
 	switch {
 	case index == 0: // planning has no inputs
 	case len(merges) > 0:
-		stage.index, stage.role, stage.durable, stage.plan = from, roleMerge, job.Stages[from], job.StagePlan(from)
+		stage.index = from
+		stage.role = roleMerge
+		stage.durable = job.Stages[from]
+		stage.plan = job.StagePlan(from)
 		// A merge needs the stage's reads only to spill the inputs.
 		stage.reads = plan.Reads(job.Plan, index)
 	default:
@@ -247,9 +250,12 @@ func (l *Ledger) beginStage(job *job, index int) {
 	if job.InPipeline(index) {
 		l.beginFlow(stage)
 	}
-	stage.steps, stage.limits = jobspec.UsersSteps(stage.plan.GetSteps()), l.limitsOf(stage)
+	stage.steps = jobspec.UsersSteps(stage.plan.GetSteps())
+	stage.limits = l.limitsOf(stage)
 	stage.startMeter()
-	stage.callPace.Calls, stage.callPace.Haste, stage.callPace.SparesRuns = stage.calls(), stage.haste(), stage.sparesRuns()
+	stage.callPace.Calls = stage.calls()
+	stage.callPace.Haste = stage.haste()
+	stage.callPace.SparesRuns = stage.sparesRuns()
 	l.spillInputs(stage)
 	stage.group = l.acquireGroup(stage)
 	job.openStages = append(job.openStages, stage)
@@ -267,7 +273,9 @@ func (l *Ledger) beginStage(job *job, index int) {
 	}
 	for _, x := range durable.Failed.List {
 		batch := l.addBatch(stage, x.From, x.To)
-		batch.spent, batch.firstFailure, batch.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
+		batch.spent = x.Value.Spent
+		batch.firstFailure = l.now
+		batch.lastErr = attemptError{class: x.Value.Class, failure: x.Value.Detail}
 		batch.isolated = x.Value.Isolated
 		// The range may be half of a split batch, which inherits the batch's failure without having run itself.
 		mayBeNewHalf := job.allowsBad() && batch.lastErr.class != plan.ClassExpired

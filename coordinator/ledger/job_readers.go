@@ -57,7 +57,8 @@ func (l *Ledger) expires(job *state.Job) plan.Time {
 	if own := job.Settings.KeepFor.AsDuration(); own > 0 {
 		keep = own
 	}
-	due, lastRead := job.Ended.Add(keep), job.LastRead
+	due := job.Ended.Add(keep)
+	lastRead := job.LastRead
 	switch {
 	case job.KeptByBookmark(), job.AwaitsRetry():
 		return max(due, l.now.Add(keptEvery))

@@ -129,9 +129,11 @@ func (h *memoryUse) add(job *state.Job, n int64) {
 // answerKnown answers a submission whose key is already in use. The submission succeeds if it describes the same
 // job.
 func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
-	a, identity := &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}, k.Identity
+	a := &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}
+	identity := k.Identity
 	if job := l.state.Job(k.Job); job != nil {
-		a.Code, identity = AnswerOK, job.Settings.Identity
+		a.Code = AnswerOK
+		identity = job.Settings.Identity
 	}
 	if e.TemporaryKey && k.Temporary {
 		return a
@@ -283,7 +285,9 @@ func (l *Ledger) prune() {
 		user    string
 		awaited bool
 	}
-	ended, users, unread := map[keeper][]*state.Job{}, []keeper{}, 0
+	ended := map[keeper][]*state.Job{}
+	users := []keeper{}
+	unread := 0
 	for _, job := range l.state.Jobs {
 		if user := (keeper{job.Settings.User, job.KeptByBookmark() || job.AwaitsRetry()}); job.Phase.Over() && !l.pinned(job.Settings) && !job.Reading {
 			if len(ended[user]) == 0 {

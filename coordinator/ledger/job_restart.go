@@ -31,9 +31,13 @@ func (l *Ledger) restart(lease *lease, o *workpb.Outcome, f *facts.JobRestarted)
 	l.cancelAll(job, "the job starts again")
 	l.dropStages(job.Stages)
 	l.dropOutputs(job.Letters.Done.List, 0, endOfInput)
-	f.Job, f.Time, f.Numbered = uint64(job.ID), l.takeSlotTime(job), job.lastBatch
+	f.Job = uint64(job.ID)
+	f.Time = l.takeSlotTime(job)
+	f.Numbered = job.lastBatch
 	l.record(f)
-	job.lettersSpilled, job.sent, job.handOvers = 0, 0, nil
+	job.lettersSpilled = 0
+	job.sent = 0
+	job.handOvers = nil
 	job.history.Restart()
 	l.updateOpenStages(job, job.openStages...)
 	l.newWork = true

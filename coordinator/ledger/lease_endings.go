@@ -38,7 +38,9 @@ var endings = [...]struct {
 // end is the only function that ends a lease. It also decides what happens to the lease's batch. The exception is
 // a lease whose worker has reported an outcome: then the caller decides.
 func (l *Ledger) end(lease *lease, how ending, reason string) {
-	batch, worker, job := lease.batch, lease.worker, lease.batch.stage.job
+	batch := lease.batch
+	worker := lease.worker
+	job := lease.batch.stage.job
 	waited := lease.waits()
 	l.historyEnd(lease, how, reason)
 	delete(l.leases, lease.fence)
@@ -58,7 +60,8 @@ func (l *Ledger) end(lease *lease, how ending, reason string) {
 		l.noteCutOff(lease, how)
 	}
 
-	class, took := endings[how].class, lease.slotTime(l.now.Sub(lease.granted))
+	class := endings[how].class
+	took := lease.slotTime(l.now.Sub(lease.granted))
 	if how == expired {
 		l.fleet.Silence(worker)
 	}
@@ -124,7 +127,9 @@ func (lease *lease) slotTime(elapsed time.Duration) time.Duration {
 func (l *Ledger) takeSlotTime(job *job) *pb.SlotTime {
 	t := job.time
 	t.Idle = l.idle - job.idle
-	job.time, job.idle, job.timeLogged = plan.SlotTime{}, l.idle, l.now
+	job.time = plan.SlotTime{}
+	job.idle = l.idle
+	job.timeLogged = l.now
 	return t.Proto()
 }
 
@@ -151,7 +156,8 @@ func (l *Ledger) settle(lease *lease) {
 		}
 	}
 	lease.batch.stage.leases--
-	job.leases, job.user.slots = job.leases-1, job.user.slots-lease.slots
+	job.leases--
+	job.user.slots -= lease.slots
 	if lease.running {
 		job.running -= lease.slots
 		job.user.run(-lease.slots, l.now)

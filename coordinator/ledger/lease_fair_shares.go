@@ -53,7 +53,8 @@ type queue struct {
 
 // shareFor returns the share to which a new job belongs. It creates the share and the user's entry if necessary.
 func (l *Ledger) shareFor(job *job) *share {
-	name, priority := job.Settings.User, job.Settings.Priority
+	name := job.Settings.User
+	priority := job.Settings.Priority
 	u := l.users[name]
 	if u == nil {
 		quota, own := l.cfg.Quotas[name]
@@ -80,7 +81,8 @@ func (u *user) loadNow(now plan.Time) float64 {
 
 // run raises or lowers the user's count of running slots.
 func (u *user) run(slots int, now plan.Time) {
-	u.load, u.loadAt = u.loadNow(now), now
+	u.load = u.loadNow(now)
+	u.loadAt = now
 	u.running += slots
 }
 
@@ -93,7 +95,8 @@ func (l *Ledger) fillSlots(worker *workers.Worker) {
 		}
 		taken += lease.slots
 		if !lease.running {
-			lease.running, lease.began = true, l.now
+			lease.running = true
+			lease.began = l.now
 			l.historyBegin(lease)
 			lease.batch.stage.job.running += lease.slots
 			lease.batch.stage.job.user.run(lease.slots, l.now)
@@ -168,12 +171,14 @@ func (l *Ledger) enqueue(queued *job, p *group) {
 	if !s.servable() {
 		l.startWait(s)
 	}
-	queued.virtualTime, queued.waitingSince = max(queued.virtualTime, s.clockFor(p)), l.now
+	queued.virtualTime = max(queued.virtualTime, s.clockFor(p))
+	queued.waitingSince = l.now
 	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.group == p }); i >= 0 {
 		queued.queue = s.queues[i]
 	} else {
 		queued.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(job *job, i int) { job.index = i }}, s, p}
-		s.queues, p.queues = append(s.queues, queued.queue), append(p.queues, queued.queue)
+		s.queues = append(s.queues, queued.queue)
+		p.queues = append(p.queues, queued.queue)
 	}
 	queued.index = queued.queue.Len()
 	heap.Push(queued.queue, queued)
@@ -183,15 +188,19 @@ func (l *Ledger) enqueue(queued *job, p *group) {
 // startWait restarts the share's waiting period. If the share still has no slot when the period ends, another
 // user's slot is preempted for it.
 func (l *Ledger) startWait(s *share) {
-	s.since, s.preemptAt, s.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
+	s.since = l.now
+	s.preemptAt = l.now.Add(l.cfg.PreemptAfter)
+	s.owed = false
 }
 
 func (l *Ledger) dequeue(job *job) {
-	s, q := job.share, job.queue
+	s := job.share
+	q := job.queue
 	heap.Remove(q, job.index)
 	job.queue = nil
 	if q.Len() == 0 {
-		s.queues, q.group.queues = without(s.queues, q), without(q.group.queues, q)
+		s.queues = without(s.queues, q)
+		q.group.queues = without(q.group.queues, q)
 	}
 	if len(s.queues) == 0 {
 		l.waiting = without(l.waiting, s)

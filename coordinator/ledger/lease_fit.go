@@ -219,7 +219,8 @@ func (l *Ledger) readable(stage *stage) plan.Position {
 	if consumer := stage.consumer(); consumer != nil {
 		return min(l.feedable(stage, consumer), stage.job.failing.lastBefore(stage.index))
 	}
-	read, most := max(stage.job.Read, stage.job.sent), l.cfg.UnreadOutputs
+	read := max(stage.job.Read, stage.job.sent)
+	most := l.cfg.UnreadOutputs
 	if stage.job.Unordered(stage.index) {
 		most *= unorderedLead
 	}
@@ -306,7 +307,8 @@ func (p *pace) learn(worker *workers.Worker, positions plan.Position, took, onLi
 		return old + smoothing*(measured-old)
 	}
 	if p.worker == nil {
-		p.worker, p.link = map[plan.WorkerID]float64{}, link
+		p.worker = map[plan.WorkerID]float64{}
+		p.link = link
 	}
 	p.link += smoothing * (link - p.link)
 	p.mean, p.worker[worker.Worker] = smooth(p.mean), smooth(p.worker[worker.Worker])

@@ -172,7 +172,8 @@ func (l *Ledger) takesFreeSlots(batch *batch) bool {
 
 // grant leases a batch to a worker that has credit.
 func (l *Ledger) grant(batch *batch, worker *workers.Worker) {
-	stage, slots := batch.stage, batch.stage.slotsOn(worker)
+	stage := batch.stage
+	slots := batch.stage.slotsOn(worker)
 	if batch.wantsAll() || l.takesFreeSlots(batch) {
 		slots = worker.Free()
 		if u := stage.job.user; u.quota > 0 && !batch.wantsAll() {
@@ -191,7 +192,8 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 	l.lastLease++
 	stage := batch.stage
 	if stage.breaker.until > 0 {
-		stage.breaker.began, stage.breaker.ancestor = l.now, batch.ancestor()
+		stage.breaker.began = l.now
+		stage.breaker.ancestor = batch.ancestor()
 		l.scheduleJob(stage.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
 	if job := stage.job; job.Settings.Replaces != 0 && job.Checkpoint() == nil {
@@ -225,7 +227,8 @@ func (l *Ledger) grantSlots(batch *batch, worker *workers.Worker, slots int) {
 // usually durable before a grant needs it.
 func (l *Ledger) handOut(batch *batch) {
 	stage := batch.stage
-	at, step := stage.durable.HandedOut, stage.durable.Step()
+	at := stage.durable.HandedOut
+	step := stage.durable.Step()
 	if batch.to+step/2 <= at || at >= stage.durable.Width {
 		return
 	}
@@ -273,7 +276,8 @@ func (l *Ledger) bytesOf(batch *batch) int64 {
 func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, slots int) *lease {
 	lease := &lease{fence: fence, batch: batch, kind: batch.kind, worker: worker, granted: l.now, slots: slots, limit: l.timeout(batch), callFor: l.callFor(batch)}
 	if lease.isSlotSharer() {
-		lease.running, lease.began = true, l.now
+		lease.running = true
+		lease.began = l.now
 		l.historyBegin(lease)
 	} else if lease.executes() {
 		l.addExecutor(lease)
@@ -283,8 +287,10 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 	lease.cost = int64(max(batch.estimate(worker), l.cfg.Sizes.Least)) * int64(slots)
 	lease.alone = batch.isolated && worker.Leases == 0
 	batch.enter(batchLeased)
-	batch.lease, batch.tries = lease, batch.tries+1
-	l.leases[fence], l.lastGrant = lease, l.now
+	batch.lease = lease
+	batch.tries++
+	l.leases[fence] = lease
+	l.lastGrant = l.now
 	load := l.loads[worker]
 	// If an isolated lease runs on this worker, it is no longer alone. That can only happen when a lease is
 	// adopted.
@@ -306,10 +312,14 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 
 	job := batch.stage.job
 	batch.stage.leases++
-	job.leases, job.user.slots, job.waitingSince, job.runnableAt = job.leases+1, job.user.slots+slots, l.now, l.now
+	job.leases++
+	job.user.slots += slots
+	job.waitingSince = l.now
+	job.runnableAt = l.now
 	s := job.share
 	if s.owed {
-		s.owed, s.preemptAt = false, l.now
+		s.owed = false
+		s.preemptAt = l.now
 	}
 	s.clock = max(s.clock, job.virtualTime-float64(job.pendingCost)/float64(job.weight))
 	job.pendingCost += lease.cost
@@ -322,7 +332,8 @@ func (l *Ledger) assign(batch *batch, worker *workers.Worker, fence plan.Fence, 
 // describe builds the lease that is sent to the worker.
 func (l *Ledger) describe(lease *lease) *workpb.Lease {
 	batch := lease.batch
-	stage, job := batch.stage, batch.stage.job
+	stage := batch.stage
+	job := batch.stage.job
 	d := &workpb.Lease{
 		Fence: lease.fence.Proto(), Kind: batch.kind, Range: batch.rangeOf().Proto(), Batch: batch.number, Attempt: batch.tries,
 		Timeout: plan.Limit(l.timeout(batch)), Slots: uint32(lease.slots), Gpus: uint64(lease.gpus), MayRestart: batch.mayRestart(),
@@ -333,7 +344,9 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 		d.MaySkip = may - bad
 	}
 	if plan.SearchesBadRecord(batch.kind) {
-		d.Failure, d.Failed, d.FailedAttempt = batch.lastErr.failure, batch.processFailures, batch.lastErr.attempt
+		d.Failure = batch.lastErr.failure
+		d.Failed = batch.processFailures
+		d.FailedAttempt = batch.lastErr.attempt
 		if d.Failure == nil {
 			d.Failure = &pb.Failure{Message: spentReason(batch), ExitStatus: -1}
 		}
@@ -373,7 +386,8 @@ func (l *Ledger) describe(lease *lease) *workpb.Lease {
 // splits returns the parts of the source that a batch reads, if any. If the plan keeps its files in a file list,
 // the result has only the first and the last split, without file names.
 func (batch *batch) splits() []*workpb.Split {
-	stage, p := batch.stage, batch.stage.job.Plan
+	stage := batch.stage
+	p := batch.stage.job.Plan
 	switch {
 	case !stage.scans():
 		return nil

@@ -33,7 +33,9 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(worker *workers.Worker, o *workpb.Outcome) {
 	o = withoutReturned(o)
-	fence, r, elapsed := plan.FenceOf(o.Fence), reportedRange(o), o.Elapsed.AsDuration()
+	fence := plan.FenceOf(o.Fence)
+	r := reportedRange(o)
+	elapsed := o.Elapsed.AsDuration()
 	lease := l.leases[fence]
 	if lease != nil && lease.worker != worker {
 		lease = nil
@@ -192,7 +194,8 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 		if lease != nil {
 			onLink = lease.slotTime(onLink)
 		}
-		job.time.Useful, job.time.Link = job.time.Useful+took-onLink, job.time.Link+onLink
+		job.time.Useful = job.time.Useful + took - onLink
+		job.time.Link += onLink
 		l.succeeded(stage, lease, worker, o)
 	}
 	l.rangeDone(stage, worker, o)
@@ -201,7 +204,8 @@ func (l *Ledger) batchDone(lease *lease, worker *workers.Worker, o *workpb.Outco
 // misspelled looks for misspelled column names when an outcome completes its stage. It returns an error if a
 // completed query uses a column that never appeared in the input. Otherwise it returns nil.
 func (stage *stage) misspelled(o *workpb.Outcome) *pb.Note {
-	r, durable := plan.RangeOf(o.Range), stage.durable
+	r := plan.RangeOf(o.Range)
+	durable := stage.durable
 	if completes := durable.Done.Size+r.To-r.From == durable.Width && !durable.Growing; !completes || stage.job.Before != nil {
 		return nil
 	}
@@ -218,7 +222,8 @@ func (stage *stage) misspelled(o *workpb.Outcome) *pb.Note {
 
 // rangeDone logs the range of a successful attempt, and advances its job.
 func (l *Ledger) rangeDone(stage *stage, worker *workers.Worker, o *workpb.Outcome) {
-	job, r := stage.job, plan.RangeOf(o.Range)
+	job := stage.job
+	r := plan.RangeOf(o.Range)
 	// Fail the job without recording the range as done, so that a retry fails in the same way.
 	if cause := stage.misspelled(o); cause != nil {
 		l.endJob(job, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
@@ -306,7 +311,8 @@ func (l *Ledger) succeeded(stage *stage, lease *lease, worker *workers.Worker, o
 		stage.recent[1] = stage.recent[0]
 	}
 	stage.recent[0] = success{worker, l.now}
-	stage.breaker, stage.fullDisk = breaker{}, fullDisk{}
+	stage.breaker = breaker{}
+	stage.fullDisk = fullDisk{}
 }
 
 // whyFatal returns the reason if an outcome must fail its job although the attempt succeeded. Otherwise it returns

@@ -24,7 +24,8 @@ func (l *Ledger) preempt() {
 		}
 		s := l.waiting[i]
 		lease := l.victim(s)
-		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), lease != nil
+		s.preemptAt = l.now.Add(l.cfg.PreemptAfter)
+		s.owed = lease != nil
 		if lease != nil {
 			// Count the lease's time as wasted, unless it is an executor, whose results have already been used.
 			if !lease.executes() {

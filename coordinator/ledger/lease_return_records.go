@@ -24,7 +24,8 @@ func (batch *batch) canEndAt(at plan.Position) bool {
 
 // returnRecords shrinks a lease if its worker has given back more of the lease's positions.
 func (l *Ledger) returnRecords(lease *lease, from int64) {
-	batch, at := lease.batch, plan.Position(from)
+	batch := lease.batch
+	at := plan.Position(from)
 	if !batch.canEndAt(at) {
 		return
 	}
@@ -47,7 +48,9 @@ func (l *Ledger) shrink(batch *batch, at plan.Position) {
 	stage.batches.RemoveOverlapping(batch.from, batch.to)
 	stage.batches.Put(batch.from, at, batch)
 	stage.free.Add(at, batch.to)
-	batch.to, stage.returnedAt, l.newWork = at, l.now, true
+	batch.to = at
+	stage.returnedAt = l.now
+	l.newWork = true
 	stage.callPace.Restart()
 	l.requeue(stage.job)
 }
@@ -66,7 +69,8 @@ func withoutReturned(o *workpb.Outcome) *workpb.Outcome {
 // shrinkWaiting handles a lease that has expired although its worker still runs it. It shrinks the lease's batch to
 // the range that the worker still has, so that the lease can be adopted again.
 func (l *Ledger) shrinkWaiting(stage *stage, h *workpb.HeldLease) {
-	r, at := plan.RangeOf(h.Range), plan.Position(h.ReleasedFrom)
+	r := plan.RangeOf(h.Range)
+	at := plan.Position(h.ReleasedFrom)
 	if x := stage.batches.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
 		l.shrink(x.Value, at)
 	}

@@ -29,7 +29,8 @@ func (l *Ledger) speculate() {
 	}
 	l.speculateAt = l.now.Add(l.speculateIn())
 	l.tickAt(l.speculateAt)
-	stages, slots := l.speculatingStages(), 0
+	stages := l.speculatingStages()
+	slots := 0
 	for worker := range l.loads {
 		slots += worker.Slots
 	}
@@ -125,7 +126,8 @@ func (l *Ledger) silentFor(lease *lease) time.Duration {
 // slowest returns the running batch for which a speculative attempt on a worker would save the most time. It returns nil
 // if no batch is worth it, or if there are already too many duplicate leases.
 func (l *Ledger) slowest(worker *workers.Worker, stages []*stage, slots int) (found *batch) {
-	shared, most := 0, time.Duration(0)
+	shared := 0
+	most := time.Duration(0)
 	for _, stage := range stages {
 		if stage.role == roleMerge || stage.runsOnce() {
 			continue
@@ -134,7 +136,8 @@ func (l *Ledger) slowest(worker *workers.Worker, stages []*stage, slots int) (fo
 		for i := range stage.batches.List {
 			batch := stage.batches.List[i].Value
 			if saved := l.timeSaved(batch, worker); saved > most {
-				found, most = batch, saved
+				found = batch
+				most = saved
 			}
 		}
 	}
@@ -180,7 +183,8 @@ func (l *Ledger) timeSaved(batch *batch, worker *workers.Worker) time.Duration {
 	if batch.kind != plan.KindProcess {
 		return 0
 	}
-	left, fromStart := l.timeLeft(lease), batch.ownEstimate(worker)
+	left := l.timeLeft(lease)
+	fromStart := batch.ownEstimate(worker)
 	// There is no estimate for the batch, so compare the two workers by their relative speeds.
 	if fromStart == 0 {
 		left = lease.ownTime(l.now)
@@ -233,7 +237,10 @@ func (l *Ledger) progress(lease *lease, p *workpb.Progress) {
 		l.notifyJob(stage.job.ID)
 	}
 	if !lease.started || !sameProgress(p, lease.read) {
-		lease.started, lease.read, lease.progressAt, lease.ownAtProgress = true, p, l.now, lease.ownTime(l.now)
+		lease.started = true
+		lease.read = p
+		lease.progressAt = l.now
+		lease.ownAtProgress = lease.ownTime(l.now)
 		l.estimatePace(lease)
 	}
 }

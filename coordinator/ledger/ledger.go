@@ -95,7 +95,8 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{}, findings: map[plan.JobID]slow.Findings{},
 		groups: map[string]*group{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0), readers: map[plan.JobID]int{},
 	}
-	l.timers.less, l.candidates.less = timer.before, l.servedBefore
+	l.timers.less = timer.before
+	l.candidates.less = l.servedBefore
 	for _, id := range s.Workers {
 		// Don't wait for the previous leader's workers. In a local run, they ended along with the previous
 		// process.
@@ -132,7 +133,8 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	if len(l.awaited) == 0 {
 		l.interruptUnreported()
 	}
-	l.initial, l.decision = l.decision, Decision{}
+	l.initial = l.decision
+	l.decision = Decision{}
 	return l
 }
 
@@ -162,7 +164,8 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Promises)
 	// Reuse the slices, except for Facts, which the log still uses.
 	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts}
-	l.initial, l.changed = Decision{}, 0
+	l.initial = Decision{}
+	l.changed = 0
 	// A step that comes much later than its timer means that the leader was suspended. Use max because a timer may
 	// be set in the past.
 	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill {

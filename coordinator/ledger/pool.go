@@ -52,7 +52,8 @@ func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
 	p := &pool{Pool: report, labels: labels, shortSince: plan.Never}
 	for _, worker := range l.samples {
 		if needs.Includes(worker.Labels, labels) {
-			p.sample, p.life = worker, worker.Life
+			p.sample = worker
+			p.life = worker.Life
 		}
 	}
 	return p
@@ -106,7 +107,8 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 
 // poolReported stores a pool's report, and computes how many workers the pool should have.
 func (l *Ledger) poolReported(e PoolReported) AnswerCode {
-	p, own := l.poolNamed(e.Pool.Name), map[string]string{protocol.PoolLabel: e.Pool.Name}
+	p := l.poolNamed(e.Pool.Name)
+	own := map[string]string{protocol.PoolLabel: e.Pool.Name}
 	switch {
 	case e.Ends:
 		l.forgetPool(p)
@@ -115,10 +117,14 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 		return AnswerFull
 	case p == nil:
 		p = l.newPool(e.Pool, own)
-		p.since, p.life, l.pools = l.now, 0, append(l.pools, p)
+		p.since = l.now
+		p.life = 0
+		l.pools = append(l.pools, p)
 		l.schedule(l.now.Add(reportLasts), func() { l.poolDue(p) })
 	}
-	p.Pool, p.labels, p.expires = plan.Copy(e.Pool), needs.Union(e.Pool.Kind.GetLabels(), own), l.now.Add(reportLasts)
+	p.Pool = plan.Copy(e.Pool)
+	p.labels = needs.Union(e.Pool.Kind.GetLabels(), own)
+	p.expires = l.now.Add(reportLasts)
 	slices.SortFunc(l.pools, plainerFirst)
 	l.listPoolWorkers()
 	l.checkAllExcluded()
@@ -126,7 +132,8 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	placed := l.place(l.pools, p, l.now)
 	_, wanted := placed.count(own)
 	p.detour = placed.detours[p]
-	p.Attached, p.Wanted = uint32(len(p.workers)), min(max(uint32(wanted), p.Min), p.Max)
+	p.Attached = uint32(len(p.workers))
+	p.Wanted = min(max(uint32(wanted), p.Min), p.Max)
 	p.shortSince = min(p.shortSince, l.now)
 	if p.Attached >= p.Wanted {
 		p.shortSince = plan.Never
@@ -181,7 +188,9 @@ func (l *Ledger) takeSample(worker *workers.Worker) {
 	l.samples = slices.DeleteFunc(l.samples, func(other *workers.Worker) bool { return maps.Equal(other.Labels, worker.Labels) })
 	l.samples = append(l.samples[max(len(l.samples)+1-maxSamples, 0):], worker)
 	if p := l.poolOf(worker); p != nil {
-		p.sample, p.life, p.shortSince = worker, max(p.life, worker.Life), plan.Never
+		p.sample = worker
+		p.life = max(p.life, worker.Life)
+		p.shortSince = plan.Never
 	}
 }
 
@@ -201,14 +210,16 @@ func (l *Ledger) newWorker(p *pool, stage *stage) *workers.Worker {
 	if sample == nil || !sample.Attached && sample.AwaySince < max(stage.job.Began(), p.since) {
 		return worker
 	}
-	worker.Processors, worker.GPUs = sample.Processors, p.gpus()
+	worker.Processors = sample.Processors
+	worker.GPUs = p.gpus()
 	// Trust the example worker's GPUs over the pool's declaration, because all workers of a pool are alike.
 	if p.Name != "" {
 		worker.GPUs = sample.GPUs
 	}
 	// Assume a slightly shorter lifetime, because some workers take longer to start.
 	if p.life > 0 {
-		worker.Life, worker.Until = p.life, l.now.Add(p.life-p.life/freshDivisor/2)
+		worker.Life = p.life
+		worker.Until = l.now.Add(p.life - p.life/freshDivisor/2)
 	}
 	return worker
 }

@@ -94,7 +94,8 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 	slices.SortStableFunc(running, func(a, b *lease) int { return cmp.Compare(a.began, b.began) })
 	for _, lease := range running {
 		if b, stage := m.attached[lease.worker], lease.batch.stage; b != nil && n < most {
-			b.slots, b.gpus = b.slots+lease.slots, b.gpus+stage.needs.GPUs
+			b.slots += lease.slots
+			b.gpus += stage.needs.GPUs
 			m.slots[stage.job.user] += lease.slots
 			n++
 		}
@@ -104,7 +105,8 @@ func (m *placement) keep(running []*lease, most int) (n int) {
 
 // add places n more leases of a stage, as far as its user's quota and the pools allow.
 func (m *placement) add(stage *stage, n int) {
-	u, each := stage.job.user, max(stage.needs.CPUs, 1)
+	u := stage.job.user
+	each := max(stage.needs.CPUs, 1)
 	if u.quota > 0 {
 		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
 	}
@@ -165,12 +167,14 @@ func (m *placement) grow(g *growth, batch *batch, n int) int {
 		if g.last != nil {
 			g.last.worker = worker
 			taken := g.last.take(stage, n)
-			n, g.slots = n-taken, g.slots+taken*stage.needs.Slots(worker.Slots)
+			n -= taken
+			g.slots = g.slots + taken*stage.needs.Slots(worker.Slots)
 		}
 		if n == 0 || len(g.pool.workers)+g.workers >= int(g.pool.Max) {
 			return n
 		}
-		g.last, g.workers = &bin{}, g.workers+1
+		g.last = &bin{}
+		g.workers++
 	}
 }
 
@@ -182,7 +186,8 @@ func (b *bin) take(stage *stage, n int) int {
 		n = min(n, stage.needs.GPUs.FitsInto(b.worker.GPUs)-int((b.gpus+stage.needs.GPUs-1)/stage.needs.GPUs))
 	}
 	n = max(n, 0)
-	b.slots, b.gpus = b.slots+n*each, b.gpus+needs.Share(n)*stage.needs.GPUs
+	b.slots = b.slots + n*each
+	b.gpus = b.gpus + needs.Share(n)*stage.needs.GPUs
 	return n
 }
 
@@ -190,15 +195,20 @@ func (b *bin) take(stage *stage, n int) int {
 // result includes all attached workers, even unused ones. An attached worker is then unused only because it can't
 // do the work, for example because it is cordoned.
 func (m *placement) count(labels map[string]string) (slots, count int) {
-	attached, used, added := 0, 0, 0
+	attached := 0
+	used := 0
+	added := 0
 	for worker, b := range m.attached {
 		if needs.Includes(worker.Labels, labels) {
-			attached, used, slots = attached+1, used+min(b.slots, 1), slots+b.slots
+			attached++
+			used += min(b.slots, 1)
+			slots += b.slots
 		}
 	}
 	for _, g := range m.growths {
 		if needs.Includes(g.pool.labels, labels) {
-			added, slots = added+g.workers, slots+g.slots
+			added += g.workers
+			slots += g.slots
 		}
 	}
 	if added == 0 {

@@ -43,7 +43,8 @@ func (l *Ledger) activityOf(stage *stage, at plan.Time) (a activity) {
 		default:
 			a.running = append(a.running, lease)
 			age := max(lease.age(at)-sharedLinkTime(lease.link.wait), 0)
-			a.age, a.positions = a.age+age, a.positions+batch.to-batch.from
+			a.age += age
+			a.positions = a.positions + batch.to - batch.from
 			if lease.age(at) > worthASlot {
 				a.long++
 			}
@@ -72,7 +73,8 @@ type want struct {
 // stages are served first. A stage wants no leases if it waits behind short batches, because it will soon get
 // their slots.
 func (l *Ledger) wantsOf(job *job, most int, at plan.Time) (wants []want) {
-	long, given := 0, 0
+	long := 0
+	given := 0
 	for i, stage := range job.openStages {
 		a := l.activityOf(stage, at)
 		if i > 0 && long+len(a.running) == 0 && !stage.isFed() {
@@ -88,7 +90,9 @@ func (l *Ledger) wantsOf(job *job, most int, at plan.Time) (wants []want) {
 		if room := min(most-given, limit); room > 0 {
 			n = l.leasesWanted(stage, a, room, at)
 		}
-		wants, given, long = append(wants, want{stage, n, a.running}), given+n, long+a.long
+		wants = append(wants, want{stage, n, a.running})
+		given += n
+		long += a.long
 	}
 	return wants
 }
@@ -113,7 +117,8 @@ func (l *Ledger) leasesWanted(stage *stage, a activity, most int, at plan.Time) 
 
 // countUncut returns how many new batches could be cut and leased now. It stops counting at the given maximum.
 func (l *Ledger) countUncut(stage *stage, most int) (n int) {
-	ask, last := l.askFor(stage, stage.pace.mean), l.readable(stage)
+	ask := l.askFor(stage, stage.pace.mean)
+	last := l.readable(stage)
 	for _, free := range stage.free.List {
 		for from := free.From; from < free.To; from = l.batchEnd(stage, from, free.To, ask) {
 			if n >= most || from > last {
@@ -167,7 +172,8 @@ func (stage *stage) secondsLeft(a activity) float64 {
 // timePerSlot returns how long each slot should work on a job. If the job has a FinishBy deadline, this is the
 // duration of as many whole batches as can finish before that deadline.
 func (l *Ledger) timePerSlot(stage *stage, at plan.Time) time.Duration {
-	by, began := plan.Time(stage.job.Settings.FinishBy), stage.job.Began()
+	by := plan.Time(stage.job.Settings.FinishBy)
+	began := stage.job.Began()
 	if by == 0 {
 		return worthASlot
 	}

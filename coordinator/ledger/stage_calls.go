@@ -107,7 +107,8 @@ func (stage *stage) callsForLimit(slots int) plan.Position {
 // have enough results, only the gaps between these batches still have to be processed. The result is also never
 // past a bad record that would fail the job.
 func (stage *stage) enoughAt() plan.Position {
-	durable, last := stage.durable, stage.durable.Width
+	durable := stage.durable
+	last := stage.durable.Width
 	if stage.calls() == nil || !stage.limited() {
 		return last
 	}
@@ -156,7 +157,8 @@ func (l *Ledger) refuseStop(lease *lease, worker *workers.Worker, o *workpb.Outc
 // lease has ended.
 func (l *Ledger) batchStopped(lease *lease, worker *workers.Worker, o *workpb.Outcome) {
 	stage := l.stageOf(plan.RangeOf(o.Range))
-	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
+	from := plan.Position(o.Stop.At)
+	to := plan.Position(o.Stop.FailedTo)
 	var failed *batch
 	callRetries := o.CallRetries
 	switch {
@@ -244,7 +246,9 @@ func (batch *batch) noteFailedCall(e attemptError) {
 		batch.stage.called.Add(batch.from, batch.to)
 	}
 	batch.ran = batch.lastCall || batch.failedAsRun(e) || batch.runsOnce()
-	batch.indivisible, batch.lastCall, batch.firstRetry = true, true, 0
+	batch.indivisible = true
+	batch.lastCall = true
+	batch.firstRetry = 0
 }
 
 // giveUpCall handles a failed record that will not be tried again. It sets the record aside, or fails the job.
@@ -289,7 +293,8 @@ func (lease *lease) noteCalled() {
 // withRepeats returns an outcome's counters, after raising RecordsRepeated by the records that were also given to
 // earlier attempts. The number is an upper bound, because it is unknown how far those attempts got.
 func (stage *stage) withRepeats(o *workpb.Outcome) *pb.Counters {
-	r, before := plan.RangeOf(o.Range), stage.called.Size
+	r := plan.RangeOf(o.Range)
+	before := stage.called.Size
 	if o.Counters == nil || !stage.called.Overlaps(r.From, r.To) {
 		return o.Counters
 	}

@@ -41,7 +41,8 @@ func (job *job) findHandOver(match func(*handOver) bool) *handOver {
 // holdersUnreachable handles an attempt that could not fetch an output. No worker is blamed, and no retry is
 // spent.
 func (l *Ledger) holdersUnreachable(lease *lease, o *workpb.Outcome) {
-	job, missed := lease.batch.stage.job, plan.WorkerID(o.UnreachableHolders[0])
+	job := lease.batch.stage.job
+	missed := plan.WorkerID(o.UnreachableHolders[0])
 	holders := job.Holders()
 	if h := job.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(lease, h) {
 		l.restart(lease, o, &facts.JobRestarted{LostHolder: string(missed)})
@@ -93,7 +94,8 @@ func (l *Ledger) handedOver(e HandedOver) {
 }
 
 func (l *Ledger) endHandOver(job *job, h *handOver) {
-	h.over, h.lease = true, l.lastLease
+	h.over = true
+	h.lease = l.lastLease
 	l.requeue(job)
 	l.notifyJob(job.ID)
 }

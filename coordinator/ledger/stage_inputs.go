@@ -78,9 +78,11 @@ const mostCounted = 1 << 22
 // job.
 func (l *Ledger) measureInputs(stage *stage) {
 	input, count := stage.job.inputOf(stage.index)
-	stage.reads, stage.input = plan.Reads(stage.job.Plan, stage.index), input
+	stage.reads = plan.Reads(stage.job.Plan, stage.index)
+	stage.input = input
 	if count > l.cfg.MaxOutputs {
-		stage.reads, stage.tooManyInputs = nil, true
+		stage.reads = nil
+		stage.tooManyInputs = true
 		l.scheduleJob(stage.job, l.now, l.jobDue)
 	}
 }
@@ -92,7 +94,8 @@ const sharedInlineDivisor = 32
 
 // spillInputs moves a stage's inline inputs into objects if they are too large to be sent in a lease.
 func (l *Ledger) spillInputs(stage *stage) {
-	inline, limit := 0, l.cfg.MaxInline
+	inline := 0
+	limit := l.cfg.MaxInline
 	if stage.hasRecords() || stage.partitioned() || stage.repeats() {
 		limit /= sharedInlineDivisor
 	}

@@ -83,7 +83,8 @@ func (l *Ledger) grow(stage *stage) {
 		stage.free.Add(stage.flow.width, durable.Width)
 		// New leases must depend on all facts so far. If a failover lost one of these facts, the same positions
 		// could refer to different records.
-		stage.flow.width, stage.requiredFacts = durable.Width, l.state.Facts
+		stage.flow.width = durable.Width
+		stage.requiredFacts = l.state.Facts
 	}
 }
 
@@ -131,7 +132,8 @@ func (l *Ledger) sizeQueues(job *job) {
 
 // queueSize returns how many records should wait between two stages, so that neither runs out of work.
 func (l *Ledger) queueSize(producer, consumer *stage) float64 {
-	writers, readers := float64(l.slotsFor(producer)), float64(l.slotsFor(consumer))
+	writers := float64(l.slotsFor(producer))
+	readers := float64(l.slotsFor(consumer))
 	calls := max(readers*float64(consumer.callPositions()), writers*float64(producer.callPositions())*producer.yield())
 	// Keep the queue minimal until the consumer has finished a batch, because it may still be loading its model.
 	if consumer.durable.Batches == 0 {
@@ -169,7 +171,9 @@ func (l *Ledger) mostFor(stage *stage) plan.Position {
 // feedable applies backpressure to a producer. It returns the last position at which the producer may start a
 // batch, or -1 if it may start none. A producer never has to wait while its consumer is out of work.
 func (l *Ledger) feedable(stage, consumer *stage) plan.Position {
-	durable, next, size := stage.durable, consumer.durable, consumer.flow.queueSize
+	durable := stage.durable
+	next := consumer.durable
+	size := consumer.flow.queueSize
 	tooMuch := func(bytes float64, outputs int) bool {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
@@ -197,7 +201,8 @@ func (job *job) offeredGroup(first *stage) *group {
 // badShare returns how many records a stage may set aside under a percentage limit. The stages of a pipeline share
 // one limit.
 func (stage *stage) badShare() uint64 {
-	job, good := stage.job, 1.0
+	job := stage.job
+	good := 1.0
 	for n := stage.index - 1; job.Feeds(n); n-- {
 		sum := job.Stages[n].Sum
 		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))

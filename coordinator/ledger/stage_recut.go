@@ -26,12 +26,14 @@ func (l *Ledger) recut(stage *stage) {
 		return
 	}
 	ask := l.askFor(stage, 0)
-	ask.Left, ask.Costly = stage.durable.Width, true
+	ask.Left = stage.durable.Width
+	ask.Costly = true
 	var costly []*batch
 	var positions plan.Position
 	for _, span := range stage.batches.List {
 		if batch := span.Value; l.isCostly(batch) && l.batchEnd(stage, batch.from, batch.to, ask)-batch.from <= (batch.to-batch.from)/leastParts {
-			costly, positions = append(costly, batch), positions+batch.to-batch.from
+			costly = append(costly, batch)
+			positions = positions + batch.to - batch.from
 		}
 	}
 	slots := len(costly) + len(stage.duplicates) + l.fleet.Free
@@ -39,7 +41,8 @@ func (l *Ledger) recut(stage *stage) {
 		return
 	}
 	// Reset the pace too. It was estimated from the bytes read, which overstates the speed of a costly query.
-	stage.wasRecut, stage.pace = true, pace{}
+	stage.wasRecut = true
+	stage.pace = pace{}
 	for _, batch := range costly {
 		l.cancelRange(stage, batch.from, batch.to, "the batch is divided among idle slots")
 	}
@@ -60,7 +63,8 @@ func (l *Ledger) isCostly(batch *batch) bool {
 	if batch.phase != batchLeased || batch.lease.waits() {
 		return false
 	}
-	s, healthy := &l.cfg.Sizes, batch.firstFailure == 0 && !batch.isolated
+	s := &l.cfg.Sizes
+	healthy := batch.firstFailure == 0 && !batch.isolated
 	own := batch.lease.age(l.now) - batch.lease.heldUp(l.now)
 	return healthy && own/s.Target >= time.Duration(costlyTargets+l.bytesOf(batch)/s.First)
 }

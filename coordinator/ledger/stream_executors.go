@@ -95,7 +95,8 @@ func (l *Ledger) endExecutors(stage *stage, reason string) {
 // executorReported handles an executor's outcome. A failed executor doesn't use up any of the job's attempts. If
 // the job itself is at fault, the keeper fails too, because it runs the same steps.
 func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
-	how, pause := reported, exclusion{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
+	how := reported
+	pause := exclusion{class: plan.ClassRetryable, until: lease.granted.Add(executorPause)}
 	switch {
 	case plan.Succeeded(o.Class):
 		l.keepProcess(lease, o.Loading.AsDuration())
@@ -116,11 +117,13 @@ func (l *Ledger) executorReported(lease *lease, o *workpb.Outcome) {
 // excludeExecutors bars an executor's worker from running further executors. An existing exclusion that lasts
 // longer is kept.
 func (l *Ledger) excludeExecutors(lease *lease, e exclusion) {
-	list, worker := &lease.batch.stage.executors.excluded, lease.worker
+	list := &lease.batch.stage.executors.excluded
+	worker := lease.worker
 	if old := list.find(worker, l.now); e.until <= l.now || old != nil && old.until >= e.until {
 		return
 	}
-	e.worker, e.incarnation = worker.Worker, worker.Incarnation
+	e.worker = worker.Worker
+	e.incarnation = worker.Incarnation
 	// Clone the list, because batches share it.
 	*list = slices.DeleteFunc(slices.Clone(*list), func(old exclusion) bool { return old.until <= l.now })
 	list.add(e)

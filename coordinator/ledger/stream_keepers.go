@@ -58,7 +58,8 @@ func (l *Ledger) fillStreamSlots(worker *workers.Worker) bool {
 	for load := l.loads[worker]; len(load.streamSlots) > 0; {
 		s := load.streamSlots[0]
 		load.streamSlots = slices.Delete(load.streamSlots, 0, 1)
-		stage, batch := s.job.oldest(), l.nextKeeper(s.job)
+		stage := s.job.oldest()
+		batch := l.nextKeeper(s.job)
 		lacksGPUs := stage.needs.GPUs > 0 && l.freeGPUs(stage, worker) == 0
 		fits := batch != nil && !lacksGPUs
 		if !fits || s.job.user.full() || !l.mayUseStreamSlots(batch, worker) {

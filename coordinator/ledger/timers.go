@@ -77,6 +77,7 @@ func (l *Ledger) sweepTimers() {
 	if t.ended*timersPerJob < len(t.list) {
 		return
 	}
-	t.ended, t.list = 0, slices.DeleteFunc(t.list, l.orphaned)
+	t.ended = 0
+	t.list = slices.DeleteFunc(t.list, l.orphaned)
 	heap.Init(t)
 }

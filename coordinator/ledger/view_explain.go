@@ -35,9 +35,11 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	}
 	v.Stats.Items = v.CountItems(layout)
 	if job := l.jobs[sj.ID]; job != nil {
-		v.Stats.Running, v.Stats.Wasted = int64(job.leases), job.wasted
+		v.Stats.Running = int64(job.leases)
+		v.Stats.Wasted = job.wasted
 		v.Stats.Time.Add(job.time)
-		v.CutOff, v.Programs = job.cutOff, l.programsOf(job)
+		v.CutOff = job.cutOff
+		v.Programs = l.programsOf(job)
 		for _, stage := range job.openStages {
 			l.addRunning(&v, stage, at)
 			if v.Unable == nil && len(stage.excluded)+len(stage.executors.excluded) > 0 {
@@ -98,7 +100,11 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if r := l.blocked(stage); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
-	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
+	leased := 0
+	failed := 0
+	suspects := 0
+	first := plan.Never
+	lastError := ""
 	for _, x := range stage.batches.List {
 		switch batch := x.Value; {
 		case batch.phase == batchLeased:
@@ -110,7 +116,8 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		case batch.retryAt > l.now:
 			failed++
 			if batch.retryAt < first {
-				first, lastError = batch.retryAt, batch.lastErr.reason
+				first = batch.retryAt
+				lastError = batch.lastErr.reason
 			}
 		}
 	}
@@ -216,7 +223,8 @@ func (l *Ledger) explainWorkers(batch *batch) []why.Reason {
 		}
 		i := slices.IndexFunc(reasons, func(x why.Reason) bool { return x.Kind == r.Kind && x.Name == r.Name })
 		if i < 0 {
-			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name})
+			i = len(reasons)
+			reasons = append(reasons, why.Reason{Kind: r.Kind, Name: r.Name})
 		}
 		reasons[i].N++
 	}

@@ -115,7 +115,9 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 		return
 	}
 	l.historyBegin(lease)
-	c, o, outcome := lease.batch.stage.job.history, lease.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
+	c := lease.batch.stage.job.history
+	o := lease.report
+	outcome := pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case how == crashed:
 		reason = crashOf(lease.worker)
@@ -156,12 +158,14 @@ func (l *Ledger) historyEnd(lease *lease, how ending, reason string) {
 // historyDone records a finished batch in the job's history. If the batch has skipped records and its report
 // lists them all, their positions are marked as bad. If the list is incomplete, the whole batch is marked as bad.
 func (l *Ledger) historyDone(stage *stage, worker plan.WorkerID, o *workpb.Outcome) {
-	c, skipped := stage.job.history, o.Counters.GetRecordsSkipped()
+	c := stage.job.history
+	skipped := o.Counters.GetRecordsSkipped()
 	c.Done(o, worker, l.now)
 	if skipped == 0 || !stage.scans() || stage.role == roleStream {
 		return
 	}
-	r, records := plan.RangeOf(o.Range), o.Failure.GetBadRecords()
+	r := plan.RangeOf(o.Range)
+	records := o.Failure.GetBadRecords()
 	splits := stage.layout.Ends(r.From, r.To)
 	outside := func(b *pb.BadRecord) bool { return b.Offset < splits[0].From || b.Offset >= splits[0].To }
 	if len(splits) > 1 || int64(len(records)) < skipped || slices.ContainsFunc(records, outside) {

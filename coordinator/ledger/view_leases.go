@@ -88,7 +88,8 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 		for _, x := range stage.batches.List {
 			if batch := x.Value; batch.lastErr.attempt > 0 {
 				d := l.describe(&lease{batch: batch, slots: 1})
-				d.Kind, d.Attempt = batch.purpose(), batch.lastErr.attempt
+				d.Kind = batch.purpose()
+				d.Attempt = batch.lastErr.attempt
 				return d
 			}
 		}

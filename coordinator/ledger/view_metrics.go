@@ -54,7 +54,8 @@ func (t *Totals) countFailure(c plan.Class) {
 // Figures returns the metrics as of the given time.
 func (l *Ledger) Figures(at plan.Time) Figures {
 	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
-	f.Ended, f.Failed = maps.Clone(f.Ended), maps.Clone(f.Failed)
+	f.Ended = maps.Clone(f.Ended)
+	f.Failed = maps.Clone(f.Failed)
 	// Idle time is not summed over the jobs, because their idle times overlap.
 	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free)
 	for _, job := range l.state.Jobs {

@@ -45,7 +45,8 @@ func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
 		if batch.phase != batchLeased || batch.kind != plan.KindProcess {
 			continue
 		}
-		positions, records = positions+l.positionsRead(batch.lease), records+batch.lease.read.GetRecords()
+		positions += l.positionsRead(batch.lease)
+		records += batch.lease.read.GetRecords()
 		if batch.lease.isSlow(at) {
 			slow = append(slow, batch.lease)
 		}
@@ -69,7 +70,8 @@ func (l *Ledger) addRunning(v *why.Job, stage *stage, at plan.Time) {
 
 // positionsRead estimates how many positions a lease has processed.
 func (l *Ledger) positionsRead(lease *lease) float64 {
-	batch, bytes := lease.batch, lease.read.GetBytes()
+	batch := lease.batch
+	bytes := lease.read.GetBytes()
 	width := float64(batch.to - batch.from)
 	if share := lease.shareDone(); share > 0 {
 		return width * share
@@ -116,7 +118,8 @@ func (lease *lease) shareDone() float64 {
 
 // isSlow reports whether a lease of the user's code takes unusually long.
 func (lease *lease) isSlow(at plan.Time) bool {
-	stage, limit := lease.batch.stage, slowFirstAfter
+	stage := lease.batch.stage
+	limit := slowFirstAfter
 	if durable := stage.durable; durable.Batches > 0 {
 		limit = max(slowAfter, slowTimes*durable.Elapsed/plan.Duration(durable.Batches))
 	}

@@ -58,7 +58,8 @@ func (l *Ledger) hasSpareSlots(stage *stage) bool {
 // meterWait records the job's current reason for waiting. The waiting time is attributed only to the job's slowest
 // stage.
 func (l *Ledger) meterWait(job *job) {
-	slowest, running := l.bottleneck(job), 0
+	slowest := l.bottleneck(job)
+	running := 0
 	for _, stage := range job.openStages {
 		running += stage.leasedBatches()
 		if stage != slowest {
@@ -81,7 +82,8 @@ func (l *Ledger) meterSlots(stage *stage) {
 // measured returns a lease's measurements in the form that package slow uses.
 func (lease *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
 	b := slow.Batch{Number: lease.batch.number, Worker: lease.worker.Worker, From: lease.batch.from, To: to, Slots: lease.slots, Records: records, Took: took}
-	b.Input, b.OnLink = cmp.Or(lease.report.GetInput(), lease.attempt.Input()), linkTime(lease.link.wait)
+	b.Input = cmp.Or(lease.report.GetInput(), lease.attempt.Input())
+	b.OnLink = linkTime(lease.link.wait)
 	for _, call := range lease.report.GetCalls() {
 		if call.Time.AsDuration() > took/2 {
 			b.SlowRecord = cmp.Or(call.Name, call.File)
@@ -109,7 +111,8 @@ func (l *Ledger) withStage(earlier slow.Findings, stage *stage, at plan.Time) sl
 		}
 		if own := at.Sub(lease.began) - lease.heldUp(at); own > m.Oldest.Took {
 			m.Oldest = lease.measured(lease.batch.to, lease.read.GetRecords(), own)
-			m.Oldest.Running, m.Oldest.SlowRecord = !job.Phase.Over(), lease.slowRecord
+			m.Oldest.Running = !job.Phase.Over()
+			m.Oldest.SlowRecord = lease.slowRecord
 		}
 	}
 	// Use the stream's status report only while a keeper is running. Otherwise the report is out of date.
@@ -128,11 +131,13 @@ func (l *Ledger) keepFindings(stage *stage) {
 
 // slowReasons returns why a job is or was slower than it could be.
 func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
-	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
+	found := l.findings[v.ID]
+	elapsed := v.Stats.Elapsed - v.Stats.Paused
 	switch job := l.jobs[v.ID]; {
 	case job == nil:
 	case job.oldest().role == roleStream: // for a stream, only the current state matters, not its history
-		found, elapsed = l.withStage(nil, job.oldest(), at), 0
+		found = l.withStage(nil, job.oldest(), at)
+		elapsed = 0
 	default:
 		for _, stage := range job.openStages {
 			found = l.withStage(found, stage, at)

@@ -9,7 +9,9 @@ type Usage struct{ Workers, Slots, Busy int }
 func (l *Ledger) Usage() (u Usage) {
 	for _, worker := range l.fleet.All() {
 		if worker.Attached && string(worker.Worker) != l.cfg.Planner {
-			u.Workers, u.Slots, u.Busy = u.Workers+1, u.Slots+worker.Slots, u.Busy+min(worker.Taken, worker.Slots)
+			u.Workers++
+			u.Slots += worker.Slots
+			u.Busy += min(worker.Taken, worker.Slots)
 		}
 	}
 	return u

@@ -66,7 +66,8 @@ func (g *group) missing(worker *workers.Worker) why.Reason {
 
 // acquireGroup returns the group for a stage, and creates it if necessary.
 func (l *Ledger) acquireGroup(stage *stage) *group {
-	labels, processors := needs.Union(stage.needs.Labels, stage.job.Settings.Labels), stage.job.Settings.Requires
+	labels := needs.Union(stage.needs.Labels, stage.job.Settings.Labels)
+	processors := stage.job.Settings.Requires
 	if stage.plan != nil {
 		processors = stage.plan.Requires
 	}
@@ -75,7 +76,8 @@ func (l *Ledger) acquireGroup(stage *stage) *group {
 	g := l.groups[key]
 	if g == nil {
 		g = &group{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors, needs: stage.needs}
-		g.planner, g.plans = l.cfg.Planner, plans
+		g.planner = l.cfg.Planner
+		g.plans = plans
 		l.groups[key] = g
 		for worker, load := range l.loads {
 			g.admit(worker, load)
@@ -107,7 +109,8 @@ func (l *Ledger) releaseGroup(g *group) {
 // attached to this leader, because its labels are unknown until then.
 func (g *group) admit(worker *workers.Worker, load *workerLoad) {
 	if worker.Session != 0 && g.missing(worker).Kind == why.Nothing {
-		g.members, g.hadMember = append(g.members, worker), true
+		g.members = append(g.members, worker)
+		g.hadMember = true
 		load.groups = append(load.groups, g)
 	}
 }
@@ -125,7 +128,9 @@ func (l *Ledger) leaveGroups(worker *workers.Worker) {
 	for _, g := range load.groups {
 		g.members = without(g.members, worker)
 	}
-	load.groups, load.idle, load.streamSlots = nil, nil, nil
+	load.groups = nil
+	load.idle = nil
+	load.streamSlots = nil
 }
 
 // slotsFor counts the batches of a stage that could run at once. The result is at least 1.
@@ -135,7 +140,8 @@ func (l *Ledger) slotsFor(stage *stage) int {
 	}
 	g := stage.group
 	if g.slotsAt != l.fleet.Version {
-		g.slots, g.slotsAt = 0, l.fleet.Version
+		g.slots = 0
+		g.slotsAt = l.fleet.Version
 		for _, worker := range g.members {
 			if worker.Ready() {
 				g.slots += g.leasesAtOnce(worker)

@@ -47,7 +47,8 @@ func (l *Ledger) takeProcess(lease *lease) {
 	if lease.isSlotSharer() {
 		return
 	}
-	stage, load := lease.batch.stage, l.loads[lease.worker]
+	stage := lease.batch.stage
+	load := l.loads[lease.worker]
 	if i := slices.IndexFunc(load.idle, func(p idleProcess) bool { return p.stage == stage && p.gpus == lease.gpus }); i >= 0 {
 		lease.sliceEnd = load.idle[i].sliceEnd
 		load.idle = slices.Delete(load.idle, i, i+1)

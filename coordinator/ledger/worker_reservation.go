@@ -36,14 +36,16 @@ func (r reservation) outranks(priority int32, now plan.Time) bool {
 func (l *Ledger) reserve(job *job, worker *workers.Worker) {
 	if r := &l.loads[worker].reservation; r.job == nil && (job.reserved == nil || !job.reserved.Ready()) {
 		l.unreserve(job)
-		job.reserved, r.job = worker, job
+		job.reserved = worker
+		r.job = job
 	}
 }
 
 // unreserve ends a job's reservation.
 func (l *Ledger) unreserve(job *job) {
 	if worker := job.reserved; worker != nil {
-		l.loads[worker].reservation.job, job.reserved = nil, nil
+		l.loads[worker].reservation.job = nil
+		job.reserved = nil
 		l.newWork = true
 	}
 }
@@ -51,7 +53,8 @@ func (l *Ledger) unreserve(job *job) {
 // reservedForOthers reports whether a reservation bars a batch from a worker. It never bars a batch
 // that needs a whole worker.
 func (l *Ledger) reservedForOthers(worker *workers.Worker, batch *batch) bool {
-	load, job := l.loads[worker], batch.stage.job
+	load := l.loads[worker]
+	job := batch.stage.job
 	if load == nil || batch.wantsAll() || !load.reservation.outranks(job.Settings.Priority, l.now) {
 		return false
 	}

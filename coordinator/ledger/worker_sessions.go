@@ -88,7 +88,8 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 	fence := plan.FenceOf(h.Fence)
 	if lease := l.leases[fence]; lease != nil {
 		if h.Started && !lease.started {
-			lease.started, lease.progressAt = true, l.now
+			lease.started = true
+			lease.progressAt = l.now
 		}
 		return lease.worker == worker
 	}
@@ -102,7 +103,9 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 	}
 	lease := l.assign(batch, worker, fence, slots)
 	lease.gpus = needs.Devices(h.Gpus) & allGPUs(worker)
-	lease.started, lease.progressAt, lease.readopted = h.Started, l.now, fence.Term == l.term
+	lease.started = h.Started
+	lease.progressAt = l.now
+	lease.readopted = fence.Term == l.term
 	lease.ranUnseen = h.Started
 	// The worker has given back part of the range. Log the start again, because the log may still have the
 	// original range.
@@ -115,7 +118,8 @@ func (l *Ledger) adopt(worker *workers.Worker, h *workpb.HeldLease) bool {
 // batchToAdopt returns the batch for a lease that a worker reports but the ledger doesn't know. It returns nil if
 // the lease must end.
 func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batch {
-	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
+	fence := plan.FenceOf(h.Fence)
+	r := plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
 	if h.Kind == plan.KindExecute {
 		return l.inheritedExecutor(fence, r)
 	}
@@ -137,7 +141,8 @@ func (l *Ledger) batchToAdopt(worker *workers.Worker, h *workpb.HeldLease) *batc
 		batch = l.addBatch(stage, r.From, r.To)
 	}
 	if batch.kind != h.Kind {
-		batch.processFailures, batch.kind = max(batch.spent, batch.processFailures), h.Kind
+		batch.processFailures = max(batch.spent, batch.processFailures)
+		batch.kind = h.Kind
 		// The search for a bad record starts with a fresh count of attempts, as in changeKind.
 		if plan.SearchesBadRecord(h.Kind) {
 			batch.spent = 0
@@ -274,7 +279,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	}
 	worker.Renewed = l.now
 	l.fleet.Hear(worker, l.now)
-	worker.UsedCores, worker.UsedMemory = e.UsedCores, e.UsedMemory
+	worker.UsedCores = e.UsedCores
+	worker.UsedMemory = e.UsedMemory
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
 		if lease := l.leases[plan.FenceOf(p.Fence)]; lease != nil && lease.worker == worker {

@@ -82,7 +82,9 @@ func (batch *batch) leastTime(worker *workers.Worker) time.Duration {
 
 // noteCutOff records an attempt that was lost because its worker left.
 func (l *Ledger) noteCutOff(lease *lease, how ending) {
-	batch, stage, worker := lease.batch, lease.batch.stage, lease.worker
+	batch := lease.batch
+	stage := lease.batch.stage
+	worker := lease.worker
 	leaves := worker.Draining || worker.Until > 0 && l.now >= worker.Until
 	interrupted := how == stopped || how == lost || how == expired
 	if !leaves || !interrupted || stage.role == roleStream {

@@ -83,8 +83,13 @@ func (a *audit) run(ctx context.Context) error {
 		a.resume(a.newest)
 	}
 	r := &a.report
-	r.Log, r.Term, r.Leader, r.Last = a.place.Log, a.place.Term, a.place.Leader, a.place.Number
-	r.Entries, r.Snapshots, r.Readable = len(entries), len(snapshots), !a.broken
+	r.Log = a.place.Log
+	r.Term = a.place.Term
+	r.Leader = a.place.Leader
+	r.Last = a.place.Number
+	r.Entries = len(entries)
+	r.Snapshots = len(snapshots)
+	r.Readable = !a.broken
 	return nil
 }
 

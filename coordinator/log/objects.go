@@ -98,7 +98,8 @@ func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error
 
 // readAll reads entries concurrently. An oversized entry is cut off, and so fails its checksum.
 func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []error) {
-	entries, errs := make([][]byte, len(names)), make([]error, len(names))
+	entries := make([][]byte, len(names))
+	errs := make([]error, len(names))
 	var group sync.WaitGroup
 	for i, name := range names {
 		group.Go(func() { entries[i], errs[i] = store.ReadAll(ctx, s.store, name, 0, consensus.MaxEntry) })

@@ -99,7 +99,8 @@ func (s *Server) coordinators() identity.Addresses {
 			continue
 		}
 		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxAddresses {
-			all.Servers, all.Gossip = append(all.Servers, m.Addresses[0]), append(all.Gossip, m.Gossip)
+			all.Servers = append(all.Servers, m.Addresses[0])
+			all.Gossip = append(all.Gossip, m.Gossip)
 		}
 	}
 	return all

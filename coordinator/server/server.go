@@ -153,7 +153,11 @@ func (s *Server) open() error {
 		return err
 	}
 	c := s.config.Coordinator
-	c.Store, c.StoreURL, c.Lasting, c.Address, c.Peers = timed{s.store, s.logTimes}, s.config.Store, true, s.addr, peers
+	c.Store = timed{s.store, s.logTimes}
+	c.StoreURL = s.config.Store
+	c.Lasting = true
+	c.Address = s.addr
+	c.Peers = peers
 	c.Secured = s.config.TLS.Set()
 	c.Leads = func(term uint64, log gossip.LogName) { s.gossip.Lead(term, log) }
 	c.Members = func() []gossip.Member { return s.gossip.Members() }
@@ -252,7 +256,8 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		return nil, nil, nil, err
 	}
 	reloader.LogTo(s.config.Logger)
-	s.reloader, s.config.Coordinator.Bans = reloader, reloader.Bans()
+	s.reloader = reloader
+	s.config.Coordinator.Bans = reloader.Bans()
 	s.config.Coordinator.CertificateExpires = reloader.Expires
 	var signer *identity.Signer
 	if s.config.CAKey != "" {

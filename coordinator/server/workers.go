@@ -27,6 +27,7 @@ func (s *Server) restrictWorkers() (err error) {
 	if err != nil {
 		return err
 	}
-	c.Coordinator.LeaseKeys, c.Coordinator.PrivateStore = s.leaseKeys.Keys, !c.ShareStore
+	c.Coordinator.LeaseKeys = s.leaseKeys.Keys
+	c.Coordinator.PrivateStore = !c.ShareStore
 	return nil
 }

@@ -21,11 +21,14 @@ func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
 	m := &workpb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
-		m.Plan, m.StepLimits = shown(v.Plan), v.StepLimits()
+		m.Plan = shown(v.Plan)
+		m.StepLimits = v.StepLimits()
 		// A stream's only fragment is a placeholder for its checkpoints, so show the stream's real inputs instead.
 		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() {
 			inputs := streamInputs(Spec(v.Spec).GetSource())
-			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
+			m.Fragments = int64(len(inputs))
+			m.Plan.Fragments = inputs[:min(len(inputs), MaxShown)]
+			m.Cutting = nil
 		}
 	}
 	return m
@@ -70,8 +73,10 @@ func Running(p *workpb.Plan, leases []why.Lease) []*pb.RunningBatch {
 			m.Stage = plan.Label(p, x.Range.Stage)
 		}
 		if len(x.Ends) > 0 {
-			first, last := x.Ends[0], x.Ends[len(x.Ends)-1]
-			m.Files, m.Place = int32(last.Fragment-first.Fragment+1), &pb.Place{From: first.From, To: first.To}
+			first := x.Ends[0]
+			last := x.Ends[len(x.Ends)-1]
+			m.Files = int32(last.Fragment - first.Fragment + 1)
+			m.Place = &pb.Place{From: first.From, To: first.To}
 			if p.FileList == nil {
 				m.Place.File = p.Fragments[first.Fragment].Name
 			}
@@ -93,7 +98,11 @@ func sentence(clause string) string {
 // stages.
 func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = plan.Copy(p)
-	p.Fragments, p.FileList, p.Stages, p.Original, p.EmptyResult = nil, nil, stages, nil, nil
+	p.Fragments = nil
+	p.FileList = nil
+	p.Stages = stages
+	p.Original = nil
+	p.EmptyResult = nil
 	return p
 }
 

@@ -30,7 +30,8 @@ func ListedInput(v *facts.Fault) []*workpb.Split {
 // numbered describes a batch's input without file names, as in "files 3 to 7 of the job". Files are numbered from
 // 1.
 func numbered(ends []*workpb.Split) string {
-	first, last := ends[0].GetFragment()+1, ends[len(ends)-1].GetFragment()+1
+	first := ends[0].GetFragment() + 1
+	last := ends[len(ends)-1].GetFragment() + 1
 	if first == last {
 		return fmt.Sprintf("file %d of the job", first)
 	}

@@ -36,7 +36,8 @@ func Worker(v why.Worker, skew plan.Duration) *pb.Worker {
 		Crashes:        v.Crash.Count,
 	}
 	if v.Attached {
-		w.UsedCores, w.UsedMemoryBytes = v.UsedCores, v.UsedMemory
+		w.UsedCores = v.UsedCores
+		w.UsedMemoryBytes = v.UsedMemory
 	}
 	return w
 }

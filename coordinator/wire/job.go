@@ -21,17 +21,20 @@ import (
 // Submission converts a user's request into a ledger event. The spec must be valid.
 func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
-	settings.User, settings.Groups = user, groups
+	settings.User = user
+	settings.Groups = groups
 	settings.Summary, settings.Identity = Summary(r.GetSpec()), jobspec.IdentityOf(r)
 	settings.KeepFor = plan.Limit(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
-	settings.Rereads, settings.ReplacesFile = r.GetRereads(), r.GetReplacesFile()
+	settings.Rereads = r.GetRereads()
+	settings.ReplacesFile = r.GetReplacesFile()
 	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
 	if settings.Unordered && !settings.Once {
-		settings.Once, settings.RetainBytes = true, retainedUnordered
+		settings.Once = true
+		settings.RetainBytes = retainedUnordered
 	}
 	return ledger.JobSubmitted{
 		Key:          r.GetKey(),
@@ -60,23 +63,36 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	}
 	rest := plan.Copy(r.GetSpec())
 	large := &pb.JobSpec{Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions}
-	rest.Source, rest.Stages, rest.Tables, rest.TableOptions = nil, nil, nil, nil
+	rest.Source = nil
+	rest.Stages = nil
+	rest.Tables = nil
+	rest.TableOptions = nil
 	encoded := plan.Marshal(&workpb.JobContext{Spec: large, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
 	e.Settings.Overflow = &facts.StoredSpec{
 		ObjectBytes: int64(len(encoded)), Sha256: sum[:], StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages})),
 	}
-	e.Spec, e.Uploads = plan.Marshal(rest), nil
+	e.Spec = plan.Marshal(rest)
+	e.Uploads = nil
 	return encoded
 }
 
 // Revision converts a job's changed spec and uploads to the form that the ledger stores. If the spec is too large
 // for the ledger, the second result holds the fields that Shorten has removed.
 func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, large []byte) {
-	s, now := plan.Copy(old), Settings(spec)
-	s.Priority, s.Weight, s.Delay, s.Labels = now.Priority, now.Weight, now.Delay, now.Labels
-	s.Limits, s.MaxAttempts, s.MaxBad, s.Speculate = now.Limits, now.MaxAttempts, now.MaxBad, now.Speculate
-	s.StepLimits, s.Summary, s.Overflow = now.StepLimits, Summary(spec), nil
+	s := plan.Copy(old)
+	now := Settings(spec)
+	s.Priority = now.Priority
+	s.Weight = now.Weight
+	s.Delay = now.Delay
+	s.Labels = now.Labels
+	s.Limits = now.Limits
+	s.MaxAttempts = now.MaxAttempts
+	s.MaxBad = now.MaxBad
+	s.Speculate = now.Speculate
+	s.StepLimits = now.StepLimits
+	s.Summary = Summary(spec)
+	s.Overflow = nil
 	e := ledger.JobSubmitted{Settings: s, Spec: plan.Marshal(spec), Uploads: uploads(files)}
 	large = Shorten(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, large
@@ -131,7 +147,8 @@ func HasCommit(spec []byte) bool {
 
 // Settings extracts the ledger's settings from a spec.
 func Settings(spec *pb.JobSpec) *facts.Settings {
-	limits, bad := spec.GetLimits(), jobspec.MaxBadOf(spec)
+	limits := spec.GetLimits()
+	bad := jobspec.MaxBadOf(spec)
 	s := &facts.Settings{
 		Priority:    spec.GetPriority(),
 		Weight:      spec.GetWeight(),
@@ -152,7 +169,8 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	// A stream applies the delay to each record itself, so the ledger doesn't delay the job. By default, a stream
 	// has no limit on retries or bad records.
 	if spec.GetFollow() != nil {
-		s.Stream, s.Delay = true, nil
+		s.Stream = true
+		s.Delay = nil
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.Records = math.MaxInt64
 		}

@@ -12,14 +12,16 @@ const roundPositions = 1000
 // withRounds returns a job's statistics, with the progress measured over all rounds of its iteration instead of
 // only the current round. The remaining time is unknown if an `until` condition can end the iteration early.
 func withRounds(v why.Job) why.Stats {
-	s, step := v.Stats, nextRepeat(v)
+	s := v.Stats
+	step := nextRepeat(v)
 	if s.Total == 0 || step == nil {
 		return s
 	}
 	current := float64(s.Done) / float64(s.Total)
 	// Subtract 1, because the last step of the round has not run yet.
 	s.Done = max(positions(float64(v.Round(step)-1)+current)-1, 0)
-	s.Total, s.Remaining = positions(float64(step.GetMaxRounds())), -1
+	s.Total = positions(float64(step.GetMaxRounds()))
+	s.Remaining = -1
 	if s.Done > 0 && !step.GetUntil() {
 		s.Remaining = s.TimeFor(float64(s.Total-s.Done) / float64(s.Done))
 	}

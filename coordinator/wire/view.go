@@ -71,7 +71,8 @@ func Job(v why.Job, id string) *pb.Job {
 		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
 	}
 	if v.Phase.Over() {
-		j.Ended, j.Expires = Timestamp(v.Ended.Add(v.Skew)), Timestamp(v.Expires.Add(v.Skew))
+		j.Ended = Timestamp(v.Ended.Add(v.Skew))
+		j.Expires = Timestamp(v.Expires.Add(v.Skew))
 	}
 	if v.KeptByBookmark() || v.AwaitsRetry() {
 		j.Expires = nil
@@ -80,7 +81,8 @@ func Job(v why.Job, id string) *pb.Job {
 		j.ResultBytes = v.Result().Bytes
 	}
 	if v.Fault != nil && j.State == pb.JobState_JOB_STATE_FAILED {
-		j.Failure, j.FailureClass = failure(v.Fault), outcomeClass(v.Fault.Class)
+		j.Failure = failure(v.Fault)
+		j.FailureClass = outcomeClass(v.Fault.Class)
 		if v.LostOnlyAttempt() {
 			j.Failure.Notes = append(j.Failure.Notes, note.StartedOnce.New("job", id))
 		}

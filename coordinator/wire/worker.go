@@ -34,7 +34,8 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 	for _, o := range a.GetOutcomes() {
 		checkOutcome(o, plan.WorkerID(a.GetWorker()))
 	}
-	crash, timeLeft := a.GetCrash(), a.GetTimeLeft().AsDuration()
+	crash := a.GetCrash()
+	timeLeft := a.GetTimeLeft().AsDuration()
 	if a.GetTimeLeft() != nil {
 		timeLeft = min(max(timeLeft, 1), maxTimeLeft)
 	}
@@ -116,7 +117,8 @@ const maxNameBytes = 500
 // unknown protobuf fields from the parts that the ledger keeps, but not from a plan. If the outcome's plan or
 // output is invalid, checkOutcome turns the outcome into a failure.
 func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
-	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
+	o.Kind = known(o.Kind)
+	o.Failure = protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
 	// The class is unknown, or is a class that only the ledger may assign. Treat the failure as retryable.
 	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed:
@@ -134,7 +136,8 @@ func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	o.LinkWait = clipLinkWait(o.LinkWait, o.Elapsed.AsDuration())
 	o.RetryTime = clipDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
-	o.Input, o.Calls = protocol.Clip(o.Input, protocol.MaxProgressBytes), o.Calls[:min(len(o.Calls), protocol.MaxCallItems)]
+	o.Input = protocol.Clip(o.Input, protocol.MaxProgressBytes)
+	o.Calls = o.Calls[:min(len(o.Calls), protocol.MaxCallItems)]
 	for i, call := range o.Calls {
 		o.Calls[i] = protocol.ClipItem(call)
 	}
@@ -196,11 +199,14 @@ const maxPause = time.Minute
 // checkStop validates the position at which a batch has stopped early. It returns an error if that position lies
 // outside the batch, or if the batch has made no progress.
 func checkStop(o *workpb.Outcome) error {
-	s, from, to := o.Stop, o.Range.GetFrom(), plan.Kept(o.Range, o.ReleasedFrom).GetTo()
+	s := o.Stop
+	from := o.Range.GetFrom()
+	to := plan.Kept(o.Range, o.ReleasedFrom).GetTo()
 	if p := s.Postponed; p != nil {
 		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clipDuration(p.Pause, maxPause)}
 	}
-	s.Failure, s.Call = protocol.ClipFailure(s.Failure), protocol.ClipItem(s.Call)
+	s.Failure = protocol.ClipFailure(s.Failure)
+	s.Call = protocol.ClipItem(s.Call)
 	valid := from < s.At && s.At < to
 	if s.Failure != nil {
 		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to
@@ -213,7 +219,9 @@ func checkStop(o *workpb.Outcome) error {
 
 // fail turns an outcome into a failure, after the coordinator has found the outcome to be invalid.
 func fail(o *workpb.Outcome, class plan.Class, why error) {
-	o.Class, o.Output, o.Plan = class, nil, nil
+	o.Class = class
+	o.Output = nil
+	o.Plan = nil
 	o.Failure = protocol.ClipFailure(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 }
 
@@ -224,7 +232,8 @@ const maxInline = 64<<10 + 1<<10
 // consist of complete outputs. An output in the store must have the object name that belongs to the attempt's
 // lease.
 func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
-	object, data := m.GetObject(), m.GetData()
+	object := m.GetObject()
+	data := m.GetData()
 	var points []*workpb.SeekPoint
 	// Compute the count here instead of trusting the worker, because readers allocate memory based on it.
 	count := int64(1)
@@ -266,7 +275,8 @@ func checkedHolder(m *workpb.Holder, worker plan.WorkerID) (*workpb.Holder, erro
 // checkPlan rejects a plan if its file list belongs to another lease, or if it has an enum value that this version
 // doesn't know. The ledger checks the rest of the plan.
 func checkPlan(o *workpb.Outcome) error {
-	list, own := o.Plan.FileList, output.FileListName(o.Range, o.Fence)
+	list := o.Plan.FileList
+	own := output.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != own {
 		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Clip(list.Object, maxNameBytes), own)
 	}

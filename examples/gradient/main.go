@@ -38,7 +38,8 @@ func train(_ context.Context, batch *worker.Input[point], emit func(model)) erro
 	for p := range batch.All() {
 		m.Points++
 		if m.Points == 1 {
-			m.Slope, m.Intercept = p.Slope, p.Intercept
+			m.Slope = p.Slope
+			m.Intercept = p.Intercept
 		}
 		miss := m.Slope*p.X + m.Intercept - p.Y
 		m.Slope -= rate * miss * p.X

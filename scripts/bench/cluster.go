@@ -95,7 +95,8 @@ func (b *bench) newCluster(env ...string) (*cluster, error) {
 func (c *cluster) start(listen, gossip string) (err error) {
 	var printed map[string]string
 	c.leader, printed, err = c.coordinator("--listen", listen, "--gossip", gossip)
-	c.server, c.gossip = printed["listen"], printed["gossip"]
+	c.server = printed["listen"]
+	c.gossip = printed["gossip"]
 	return err
 }
 
@@ -103,7 +104,8 @@ func (c *cluster) start(listen, gossip string) (err error) {
 // over to it.
 func (c *cluster) startStandby() error {
 	standby, printed, err := c.coordinator("--listen", "127.0.0.1:0", "--join", c.gossip)
-	c.standby, c.server = standby, c.server+","+printed["listen"]
+	c.standby = standby
+	c.server = c.server + "," + printed["listen"]
 	return err
 }
 
@@ -131,7 +133,8 @@ func (c *cluster) addWorker(name string, flags ...string) error {
 // stops reading after the line whose key is "gossip".
 func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
 	cmd := exec.Command(c.bench.program("functions"), args...)
-	cmd.Env, cmd.Stderr = append(os.Environ(), c.env...), os.Stderr
+	cmd.Env = append(os.Environ(), c.env...)
+	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -139,7 +142,8 @@ func (c *cluster) launch(args ...string) (*exec.Cmd, map[string]string, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	printed, lines := map[string]string{}, bufio.NewReader(out)
+	printed := map[string]string{}
+	lines := bufio.NewReader(out)
 	for printed["gossip"] == "" {
 		line, err := lines.ReadString('\n')
 		if err != nil {
@@ -186,7 +190,8 @@ func (b *bench) scaling() error {
 	}
 	input := filepath.Join(lines, "*.txt")
 	fmt.Println("submit --wait --function sha, 2,000,000 lines, workers with --slots 1")
-	ours, plain := map[int][]time.Duration{}, map[int][]time.Duration{}
+	ours := map[int][]time.Duration{}
+	plain := map[int][]time.Duration{}
 	for range b.runs {
 		for _, n := range []int{1, 2} {
 			took, err := b.shaOn(n, input)

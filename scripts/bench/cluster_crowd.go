@@ -62,7 +62,8 @@ func (b *bench) crowd() error {
 	attackers.Wait() //nolint:errcheck // it was killed
 	fmt.Printf("%10s %9s %9s\n", "", "alone ms", "crowded")
 	for _, percentile := range []int{50, 99} {
-		alone, attacked := quiet[len(quiet)*percentile/100], crowded[len(crowded)*percentile/100]
+		alone := quiet[len(quiet)*percentile/100]
+		attacked := crowded[len(crowded)*percentile/100]
 		fmt.Printf("%9s%d %9.1f %9.1f: %.1f times\n", "p", percentile, alone, attacked, attacked/alone)
 	}
 	fmt.Printf("the coordinator's peak is %.0f MiB\n", peakMiB(c.leader.Process.Pid))

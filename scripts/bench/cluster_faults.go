@@ -234,7 +234,8 @@ func (c *cluster) reportFault(fault fault, got commandResult, taskLog, tasks str
 	if err != nil {
 		return h, err
 	}
-	want, complete := string(text), "NO"
+	want := string(text)
+	complete := "NO"
 	if fault.badTask != "" {
 		want = strings.Replace(want, fault.badTask+"\n", "", 1)
 	}

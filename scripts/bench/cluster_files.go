@@ -30,7 +30,8 @@ func (b *bench) files() error {
 	if err := c.addWorker("w1"); err != nil {
 		return err
 	}
-	idle, start := peakMiB(c.leader.Process.Pid), time.Now()
+	idle := peakMiB(c.leader.Process.Pid)
+	start := time.Now()
 	cmd := c.client("submit", "--wait", "--quiet", "--output-format", "csv", "--sql", "SELECT count(*) AS n FROM input", input)
 	out, err := cmd.CombinedOutput()
 	if want := fmt.Sprintf("n\n%d\n", folders); err != nil || !strings.HasSuffix(string(out), want) {

@@ -59,7 +59,8 @@ func (b *bench) leases() error {
 	}
 	fmt.Printf("%-15s %9s %6s %15s %9s\n", "", "leases/s", "µs", "ratio of rates", "of times")
 	for i, setup := range setups {
-		costs, before := rounds[i], rounds[max(i-1, 0)]
+		costs := rounds[i]
+		before := rounds[max(i-1, 0)]
 		fmt.Printf("%-15s %9.0f %6.1f %15.2f %9.2f\n", setup.name,
 			medianOf(b.runs, func(r int) float64 { return costs[r].rate }),
 			medianOf(b.runs, func(r int) float64 { return costs[r].time }),

@@ -21,10 +21,13 @@ func (b *bench) page() error {
 		fmt.Printf("%-26s %5s %7s %12s\n", "view", "kB", "p50 ms", "% of a core")
 		for _, view := range c.Views() {
 			runtime.GC()
-			site, size, before := web.New(web.NewCluster(c.Client, nil)), 0, processorTime()
+			site := web.New(web.NewCluster(c.Client, nil))
+			size := 0
+			before := processorTime()
 			took := medianOf(b.runs, func(int) float64 {
 				time.Sleep(time.Second)
-				answer, began := httptest.NewRecorder(), time.Now()
+				answer := httptest.NewRecorder()
+				began := time.Now()
 				site.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "http://127.0.0.1"+site.Root()+view, nil))
 				size = answer.Body.Len()
 				if answer.Code != http.StatusOK {

@@ -119,7 +119,8 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	// Disable speculation. Otherwise a queued batch would look like a straggler, and run twice.
 	spec.Speculate = new(false)
 	runtime.GC()
-	began, before := time.Now(), processorTime()
+	began := time.Now()
+	before := processorTime()
 	var group errgroup.Group
 	group.SetLimit(callsAtOnce)
 	for i := range s.jobs {
@@ -138,7 +139,8 @@ func (s *simulation) measure(ctx context.Context, server string) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	wall, spent := time.Since(began), processorTime()-before
+	wall := time.Since(began)
+	spent := processorTime() - before
 	if err := s.verify(ctx, client); err != nil {
 		return err
 	}
@@ -179,7 +181,8 @@ func processorTime() time.Duration {
 func (s *simulation) work(name string, stream *memoryStream) error {
 	heartbeats := time.NewTicker(time.Second)
 	defer heartbeats.Stop()
-	started, sequence := s.started, uint64(0)
+	started := s.started
+	sequence := uint64(0)
 	request := &workpb.SessionRequest{Attach: &workpb.Attach{
 		Protocol: protocol.Version, Worker: name, Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
 	}}
@@ -191,7 +194,8 @@ func (s *simulation) work(name string, stream *memoryStream) error {
 		}
 		select {
 		case <-started:
-			started, request = nil, &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slotsPerWorker}}
+			started = nil
+			request = &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slotsPerWorker}}
 		case <-heartbeats.C:
 			sequence++
 			request = &workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}}

@@ -56,7 +56,8 @@ func (b *bench) runSleepJob(s sleepJob, slow bool) (took time.Duration, begun in
 		return 0, 0, "", err
 	}
 	defer c.stop()
-	taskLog, input := filepath.Join(c.folder, "begun"), filepath.Join(c.folder, "records.txt")
+	taskLog := filepath.Join(c.folder, "begun")
+	input := filepath.Join(c.folder, "records.txt")
 	c.env = []string{"BENCH_TASK_LOG=" + taskLog}
 	if err := c.start("127.0.0.1:0", "127.0.0.1:0"); err != nil {
 		return 0, 0, "", err

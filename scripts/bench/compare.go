@@ -84,9 +84,11 @@ func (p contender) report(runs, ours []measured) string {
 	if len(runs) == 0 {
 		return fmt.Sprintf("  %-8s is missing; to get it: %s", p.name, p.install)
 	}
-	cpu, memory := make([]time.Duration, len(runs)), int64(0)
+	cpu := make([]time.Duration, len(runs))
+	memory := int64(0)
 	for i, run := range runs {
-		cpu[i], memory = run.cpu, max(memory, run.memory)
+		cpu[i] = run.cpu
+		memory = max(memory, run.memory)
 	}
 	slices.Sort(cpu)
 	ratio := median(runs).Seconds() / median(ours).Seconds()
@@ -156,7 +158,8 @@ func (b *bench) agrees(run measured, ours string) error {
 func sameAnswer(theirs, ours string) error { return sameAnswerBy(theirs, ours, sameValue) }
 
 func sameAnswerBy(theirs, ours string, same func(a, b string) bool) error {
-	want, got := strings.Split(strings.TrimSpace(ours), "\n"), strings.Split(strings.TrimSpace(theirs), "\n")
+	want := strings.Split(strings.TrimSpace(ours), "\n")
+	got := strings.Split(strings.TrimSpace(theirs), "\n")
 	if len(got) != len(want) {
 		return fmt.Errorf("the answer has %d lines, but ours has %d", len(got), len(want))
 	}

@@ -112,7 +112,8 @@ func (q query) duckdb(b *bench, files string) *exec.Cmd {
 }
 
 func (q query) polars(b *bench, files string) *exec.Cmd {
-	options, write := "", "collect(engine='streaming').write_csv(sys.stdout)"
+	options := ""
+	write := "collect(engine='streaming').write_csv(sys.stdout)"
 	if q.reader == "csv" {
 		options = ", try_parse_dates=True"
 	}

@@ -79,7 +79,8 @@ func delayed(endpoint string) *httptest.Server {
 // wideParquet generates 4 files, each with 8 row groups of 30 columns.
 func (b *bench) wideParquet() (string, error) {
 	return b.sized("wideparquet", func(folder string) (err error) {
-		rows, columns := b.scaled(wideGroupRows), "c0"
+		rows := b.scaled(wideGroupRows)
+		columns := "c0"
 		for c := 1; c < 30; c++ {
 			columns += fmt.Sprintf(", hash(c0, %d) AS c%[1]d", c)
 		}

@@ -55,7 +55,8 @@ func (b *bench) calls() error {
 		if err := os.WriteFile(module, []byte(waitingModule), 0o600); err != nil {
 			return err
 		}
-		runs, memory := make([]measured, b.runs), 0
+		runs := make([]measured, b.runs)
+		memory := 0
 		for i := range runs {
 			runs[i], err = measure(exec.Command(b.program("millrace"), "run", "-q", "-j", strconv.Itoa(c.slots), "--python", module+":"+c.function, folder))
 			if err != nil {
@@ -68,7 +69,8 @@ func (b *bench) calls() error {
 			kB, _ := strconv.Atoi(results[1000])
 			memory = max(memory, kB<<10)
 		}
-		took, ideal := median(runs), c.each*time.Duration(c.records)/time.Duration(c.slots)
+		took := median(runs)
+		ideal := c.each * time.Duration(c.records) / time.Duration(c.slots)
 		fmt.Printf("%d calls of %v, -j %d: %.2f s, %.2f of the ideal", c.records, c.each, c.slots, took.Seconds(), took.Seconds()/ideal.Seconds())
 		if memory > 0 {
 			fmt.Printf(", %d MB in both processes", memory/1e6)
@@ -92,12 +94,14 @@ async def waits(x):
 // adjacent measures a job with a run of consecutive slow records in the middle of 60,000 fast records. There are
 // as many slow records as slots, so the job ideally takes as long as one slow record.
 func (b *bench) adjacent() error {
-	module, input := filepath.Join(b.folder, "sleeping.py"), filepath.Join(b.folder, "adjacent.txt")
+	module := filepath.Join(b.folder, "sleeping.py")
+	input := filepath.Join(b.folder, "adjacent.txt")
 	for _, c := range []struct {
 		function       string
 		slots, seconds int
 	}{{"plain", 8, 20}, {"plain", 8, 30}, {"waits", 64, 20}} {
-		fast, slow := strings.Repeat("0\n", 30_000), strings.Repeat(fmt.Sprintln(c.seconds), c.slots)
+		fast := strings.Repeat("0\n", 30_000)
+		slow := strings.Repeat(fmt.Sprintln(c.seconds), c.slots)
 		if err := errors.Join(os.WriteFile(module, []byte(sleepingModule), 0o600), os.WriteFile(input, []byte(fast+slow+fast), 0o600)); err != nil {
 			return err
 		}
@@ -115,6 +119,7 @@ func (b *bench) adjacent() error {
 func (b *bench) pythonPackage() error {
 	cmd := exec.Command("python3", "scripts/bench/python/compare.py", "--folder", b.folder, "--runs", strconv.Itoa(b.runs), "--size", fmt.Sprint(b.size))
 	cmd.Env = append(os.Environ(), "MILLRACE_PROGRAM="+b.program("millrace"))
-	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
 	return cmd.Run()
 }

@@ -19,7 +19,8 @@ func (b *bench) known() error {
 	}
 	defer os.RemoveAll(folder)
 	var ours, listings []measured
-	input, files := filepath.Join(folder, "in"), 0
+	input := filepath.Join(folder, "in")
+	files := 0
 	for round := range 1 + b.runs {
 		for ; files < int(b.size*knownFiles)+round; files++ {
 			path := filepath.Join(input, fmt.Sprintf("%03d/%06d.csv", files/filesPerFolder, files))
@@ -36,7 +37,8 @@ func (b *bench) known() error {
 		if err != nil {
 			return err
 		}
-		ours, listings = append(ours, run), append(listings, listing)
+		ours = append(ours, run)
+		listings = append(listings, listing)
 	}
 	later := median(ours[1:]).Seconds()
 	fmt.Printf("%d files: the first run takes %.1f s; one new file takes %.2f s, or %.1f times as long as find\n",

@@ -52,7 +52,8 @@ func onSpark(b *bench, tasks []task) error {
 		}
 		printSeconds(tasks[i].name, median(runs), result.Nanos[0])
 		fmt.Println()
-		warm, first = warm+median(runs), first+result.Nanos[0]
+		warm += median(runs)
+		first = first + result.Nanos[0]
 	}
 	printSeconds("sum", warm, first)
 	fmt.Println()
@@ -65,7 +66,8 @@ func (b *bench) runSpark(tasks []task) (report sparkReport, _ error) {
 		return report, err
 	}
 	defer os.RemoveAll(folder)
-	tables, queries := map[string]string{}, []string{}
+	tables := map[string]string{}
+	queries := []string{}
 	for _, t := range tasks {
 		maps.Copy(tables, t.tables)
 		queries = append(queries, t.sql)

@@ -102,7 +102,8 @@ func userWindow(b *bench, folder string) ([]task, error) {
 
 // largeSort generates lines of 100 bytes that start with a random key.
 func largeSort(b *bench, folder string) ([]task, error) {
-	r, filler := rand.New(rand.NewPCG(1, 1)), strings.Repeat("-", 65)
+	r := rand.New(rand.NewPCG(1, 1))
+	filler := strings.Repeat("-", 65)
 	for file := range tableFiles {
 		err := writeFile(filepath.Join(folder, fmt.Sprintf("%02d.txt", file)), func(w *bufio.Writer) {
 			for range b.scaled(50_000_000 / tableFiles) {

@@ -22,7 +22,8 @@ var tableQueries = [][2]string{
 // and with DuckDB's extensions for these formats. It then measures how long it takes to plan a job over a table
 // with many files.
 func (b *bench) tables() error {
-	rows, files := b.scaled(40_000_000), b.scaled(100_000)
+	rows := b.scaled(40_000_000)
+	files := b.scaled(100_000)
 	// Generate the tables directly in their final folder. The folder can't be renamed afterwards, because Iceberg
 	// stores absolute paths.
 	folder := filepath.Join(b.folder, fmt.Sprintf("tables-%g", b.size))

@@ -76,7 +76,8 @@ func (b *bench) serveHere(coord *coordinator.Coordinator, register func(*grpc.Se
 	register(server)
 	go server.Serve(listener)
 	c, err := b.newCluster()
-	c.server, c.stopLocal = listener.Addr().String(), server.Stop
+	c.server = listener.Addr().String()
+	c.stopLocal = server.Stop
 	return c, err
 }
 

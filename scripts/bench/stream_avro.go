@@ -57,12 +57,14 @@ func (b *bench) avro() error {
 		var wall, cpu [2][]float64
 		var answers [2]string
 		for n := range 2 * b.runs {
-			cmd, began := exec.Command(b.program("millrace"), "run", "-q", "--until", "now", q[1], "kafka://"+kafka.Address+"/"+topics[n%2]), time.Now()
+			cmd := exec.Command(b.program("millrace"), "run", "-q", "--until", "now", q[1], "kafka://"+kafka.Address+"/"+topics[n%2])
+			began := time.Now()
 			said, err := cmd.CombinedOutput()
 			if err != nil {
 				return fmt.Errorf("%w\n%s", err, said)
 			}
-			wall[n%2], answers[n%2] = append(wall[n%2], time.Since(began).Seconds()), string(said)
+			wall[n%2] = append(wall[n%2], time.Since(began).Seconds())
+			answers[n%2] = string(said)
 			cpu[n%2] = append(cpu[n%2], (cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()).Seconds())
 		}
 		if answers[0] != answers[1] {
@@ -81,7 +83,8 @@ func produceOrders(broker string, n int) error {
 		return err
 	}
 	defer client.Close()
-	ctx, schema := context.Background(), avro.MustParse(orderSchema)
+	ctx := context.Background()
+	schema := avro.MustParse(orderSchema)
 	for i := range n {
 		o := order{
 			ID: int64(i), Placed: time.UnixMilli(1_800_000_000_000 + 37*int64(i)).UTC(), Customer: fmt.Sprint("customer-", i*7919%100_000),

@@ -152,7 +152,8 @@ func (r *trialRun) run(t trial) error {
 }
 
 func (r *trialRun) submit(t trial) error {
-	module, job := filepath.Join(r.folder, "slow.py"), filepath.Join(r.folder, "job.yaml")
+	module := filepath.Join(r.folder, "slow.py")
+	job := filepath.Join(r.folder, "job.yaml")
 	text := fmt.Appendf(nil, `
 source: {kafka: {brokers: [%q], topics: [%s]}, format: json}
 follow: {latency: %v}
@@ -235,14 +236,17 @@ func (t trial) print(began, first time.Time, from time.Duration, measured []arri
 	var gap, lateUntil time.Duration
 	last := began.Add(from)
 	for _, a := range measured {
-		ages, gap, last = append(ages, a.age.Milliseconds()), max(gap, a.at.Sub(last)), a.at
+		ages = append(ages, a.age.Milliseconds())
+		gap = max(gap, a.at.Sub(last))
+		last = a.at
 		if a.age > max(trialTarget, t.keptUp) {
 			lateUntil = a.at.Sub(began) - from
 		}
 	}
 	gap = max(gap, trialEnds-last.Sub(began))
 	slices.Sort(ages)
-	n, latency := len(ages), ""
+	n := len(ages)
+	latency := ""
 	if t.backlog == 0 {
 		latency = fmt.Sprintf("%6d %6d %6d %12.1f", ages[n/2], ages[n*99/100], ages[n-1], lateUntil.Seconds())
 	}

@@ -59,7 +59,8 @@ func (b *bench) live() error {
 		}
 		plain := f
 		for _, once := range []bool{true, false} {
-			plain.name, plain.latency = "  plain Go, without guarantees", ""
+			plain.name = "  plain Go, without guarantees"
+			plain.latency = ""
 			if once {
 				plain.name = "  plain Go, in transactions"
 			}
@@ -144,7 +145,8 @@ func produce(ctx context.Context, broker, to string, f flow, n int) error {
 		return err
 	}
 	defer client.Close()
-	began, sent := time.Now(), 0
+	began := time.Now()
+	sent := 0
 	for tick := time.NewTicker(time.Millisecond); ctx.Err() == nil && (n == 0 || sent < n); {
 		due := int(time.Since(began).Seconds() * float64(f.rate))
 		if n > 0 {
@@ -162,7 +164,8 @@ func produce(ctx context.Context, broker, to string, f flow, n int) error {
 // measureFlow runs the workload f against the process that the function begin starts. It prints that
 // process's latency, CPU use and memory.
 func (b *bench) measureFlow(broker string, f flow, name string, begin func(broker string, f flow, in, out string) (*exec.Cmd, error)) error {
-	in, out := "in-"+name, "out-"+name
+	in := "in-" + name
+	out := "out-" + name
 	if err := createTopic(broker, in); err != nil {
 		return err
 	}

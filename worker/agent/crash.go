@@ -91,7 +91,8 @@ func (a *Agent) addCrash(attach *workpb.Attach) *workpb.Attach {
 	}
 	attach.Crash = &workpb.Crash{Count: s.Crash.Count, Reason: s.Crash.Reason}
 	if outcome := new(workpb.Outcome); len(s.Crash.Note) > 0 && proto.Unmarshal(s.Crash.Note, outcome) == nil {
-		attach.Crash.Deliberate, attach.Outcomes = true, []*workpb.Outcome{outcome}
+		attach.Crash.Deliberate = true
+		attach.Outcomes = []*workpb.Outcome{outcome}
 	}
 	return attach
 }

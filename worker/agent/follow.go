@@ -76,7 +76,8 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 
 // input returns a stream's source.
 func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error) {
-	s, ends := of.GetSource(), a.config.Console.isDryRun()
+	s := of.GetSource()
+	ends := a.config.Console.isDryRun()
 	switch {
 	case s.GetStdin() && (a.config.Console == nil || a.config.Console.Input == nil):
 		return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")

@@ -36,9 +36,14 @@ func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 		return nil
 	}
 	if grant.GetSameInputs() {
-		grant.Inputs, grant.Tables, grant.Overflow, grant.SameInputs = k.inputs, k.tables, k.overflow, false
+		grant.Inputs = k.inputs
+		grant.Tables = k.tables
+		grant.Overflow = k.overflow
+		grant.SameInputs = false
 	}
-	k.inputs, k.tables, k.overflow = grant.GetInputs(), grant.GetTables(), grant.GetOverflow()
+	k.inputs = grant.GetInputs()
+	k.tables = grant.GetTables()
+	k.overflow = grant.GetOverflow()
 	i := slices.IndexFunc(k.contexts, func(c *workpb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
 	if i < 0 {
 		return nil

@@ -169,7 +169,8 @@ func (l *link) take() *workpb.SessionRequest {
 		l.bytes = 0
 		return next
 	}
-	n, bytes := 0, 0
+	n := 0
+	bytes := 0
 	for ; n < len(next.Outcomes) && bytes < outcomeBytes; n++ {
 		bytes += proto.Size(next.Outcomes[n])
 	}
@@ -229,9 +230,11 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 // attached handles the coordinator's answer to an attach.
 func (a *Agent) attached(from grpc.ClientStream, r *workpb.Attached) {
 	a.lost = lost{}
-	at, distant := "", false
+	at := ""
+	distant := false
 	if p, ok := peer.FromContext(from.Context()); ok {
-		at, distant = p.Addr.String(), onAnotherMachine(p)
+		at = p.Addr.String()
+		distant = onAnotherMachine(p)
 	}
 	a.log.Info("attached", "session", uint64(a.machine.Session()), "term", r.GetTerm(), "lease", r.GetLease().AsDuration(),
 		"heartbeat", r.GetHeartbeat().AsDuration(), "kept", len(r.GetKeep()), "dropped", len(r.GetDrop()),
@@ -262,9 +265,11 @@ func (a *Agent) broken(l *link, err error) {
 		err = rpc.Errorf(api.Unavailable, "the coordinator has ended the session")
 	}
 	a.lost.err = api.AsError(err)
-	why, message := whyBroken(a.lost.err), a.lost.err.Message
+	why := whyBroken(a.lost.err)
+	message := a.lost.err.Message
 	if time.Since(a.lost.loggedAt) >= repeatAfter {
-		a.lost.logged, a.lost.loggedAt = nil, time.Now()
+		a.lost.logged = nil
+		a.lost.loggedAt = time.Now()
 	}
 	isNews := !slices.Contains(a.lost.logged, message) && (why != session.Lost || len(a.lost.logged) < maxLost)
 	if why != session.Elsewhere && isNews {

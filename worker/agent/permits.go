@@ -45,7 +45,9 @@ func (p *permits) add(calls int, now time.Time) {
 	for _, granted := range p.waiting[:n] {
 		close(granted)
 	}
-	p.waiting, p.spare, p.expires = p.waiting[n:], calls-n, now.Add(spareLife)
+	p.waiting = p.waiting[n:]
+	p.spare = calls - n
+	p.expires = now.Add(spareLife)
 }
 
 // permit waits until a step's rate allows one more call.

@@ -136,7 +136,8 @@ func (s *pooledStep) inTheWay(lease needs.Devices) (victim *process, gpuFull boo
 		}
 	}
 	const inexact = 1e-6
-	full, crowded := used.Lacking(lease, s.share), s.slots > 0 && slots > float64(s.pool.slots)+inexact
+	full := used.Lacking(lease, s.share)
+	crowded := s.slots > 0 && slots > float64(s.pool.slots)+inexact
 	for _, x := range s.pool.processes {
 		holdsSlot := x.of.slots > 0 && !x.of.streams()
 		helps := crowded && holdsSlot && !s.worksWith(x, lease)
@@ -180,7 +181,8 @@ func (p *processPool) wait(ctx context.Context) {
 func (p *processPool) release(x *process) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	x.batches, x.used = x.batches-1, time.Now()
+	x.batches--
+	x.used = time.Now()
 	p.processes = append(slices.DeleteFunc(p.processes, func(y *process) bool { return y == x }), x)
 	p.changed.Broadcast()
 }
@@ -191,7 +193,8 @@ func (p *processPool) end(match func(*process) bool) {
 	var ended []*process
 	for _, x := range p.processes {
 		if x.idle() && match(x) {
-			x.ending, ended = true, append(ended, x)
+			x.ending = true
+			ended = append(ended, x)
 		}
 	}
 	if len(ended) == 0 {

@@ -89,8 +89,10 @@ func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage
 		}
 	}
 	trial := a.runner.Trial(job)
-	trial.Programs, trial.TempDir = a.runner.Uploads.Of(ctx, job).Programs, func() (string, error) { return a.temp.Path(), nil }
-	trial.Status, trial.Count = func(string) {}, func(string, int64) {}
+	trial.Programs = a.runner.Uploads.Of(ctx, job).Programs
+	trial.TempDir = func() (string, error) { return a.temp.Path(), nil }
+	trial.Status = func(string) {}
+	trial.Count = func(string, int64) {}
 	mayRunHere := s.GetGpus() == 0 && len(s.GetLabels()) == 0
 	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
 }

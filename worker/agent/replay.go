@@ -53,7 +53,8 @@ func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, 
 }
 
 func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
-	job, lease := batch.GetContext(), batch.GetLease()
+	job := batch.GetContext()
+	lease := batch.GetLease()
 	if bookmark.HasValues(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
 		return errors.New("the values of an incremental job can't be replayed: run its program with the value that `millrace dead list` shows")
 	}
@@ -70,7 +71,8 @@ func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, lett
 	}
 	// Disable early stops and retries, so that the replay reports the first failed call.
 	if calls := job.GetStage().GetCalls(); calls != nil {
-		calls.MayStop, calls.Retries = false, 0
+		calls.MayStop = false
+		calls.Retries = 0
 	}
 	limited, stop := withTimeout(ctx, lease)
 	defer stop()
@@ -100,7 +102,9 @@ func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (
 // readLetter changes a lease so that it reads only a dead letter's record. The lease reads the original file if
 // that file is available and unchanged. Otherwise it reads a new file with the record's text from the dead letter.
 func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
-	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
+	lease.Batch = letter.GetBatch()
+	lease.Attempt = max(letter.GetAttempt(), 1)
+	lease.MaySkip = 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
 	if i < 0 {
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
@@ -162,15 +166,23 @@ func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, lett
 // substitute makes a lease read the given text instead of its file. To do so, it stores the text as an upload
 // under the file's path.
 func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
-	size, table := int64(len(text)), protocol.ScannedTable(job)
+	size := int64(len(text))
+	table := protocol.ScannedTable(job)
 	src, plan := protocol.Scanned(job)
 	// Appending is enough, because the last upload of a path overrides earlier ones.
 	job.Uploads = append(job.GetUploads(), &pb.Upload{
 		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
 		Table: table != nil, TableName: table.GetName(),
 	})
-	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
-	f.Numbered, f.Assumed, f.Section, f.Member = false, false, nil, nil
+	f.SizeBytes = size
+	f.Extent = size
+	f.Records = -1
+	f.Compression = pb.Compression_COMPRESSION_NONE
+	f.Whole = false
+	f.Numbered = false
+	f.Assumed = false
+	f.Section = nil
+	f.Member = nil
 	lease.Splits = []*workpb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil

@@ -79,7 +79,10 @@ func (a *Agent) openSandbox() (err error) {
 	}
 	c.Programs = a.programPaths()
 	c.CheckUnwritable = a.config.Roots.CheckUnwritable
-	c.Roots, c.ReadOnly, c.Temp, c.Logger = a.config.Roots.Folders(), a.config.Roots.ReadOnly(), a.temp.Path(), a.log
+	c.Roots = a.config.Roots.Folders()
+	c.ReadOnly = a.config.Roots.ReadOnly()
+	c.Temp = a.temp.Path()
+	c.Logger = a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
 	}
@@ -203,7 +206,8 @@ func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) proc
 
 // plan makes the plan of a job.
 func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
-	deps, trial := a.plannerDeps(files), a.runner.Trial(job)
+	deps := a.plannerDeps(files)
+	trial := a.runner.Trial(job)
 	deps.SlotBytes = trial.MemoryBytes
 	if !a.config.SingleUser {
 		deps.FleetSlots = slots

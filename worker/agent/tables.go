@@ -74,7 +74,8 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 		}
 		tables = append(tables, table)
 	}
-	w.tables, w.folder = tables, folder
+	w.tables = tables
+	w.folder = folder
 	return tables, folder, nil
 }
 
@@ -153,7 +154,9 @@ func (w *withTables) snapshot(ctx context.Context, a *processor.Attempt, t *work
 		return err
 	}
 	quiet := *a
-	quiet.Read, quiet.Skip, quiet.Reads = func(int64, int64) {}, source.BadInTable(t), nil
+	quiet.Read = func(int64, int64) {}
+	quiet.Skip = source.BadInTable(t)
+	quiet.Reads = nil
 	if in.Format == pb.Format_FORMAT_LINES {
 		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}

@@ -30,7 +30,8 @@ const (
 
 // measureUsage updates a.usage in the background, because a heartbeat must not wait for that.
 func (a *Agent) measureUsage() {
-	u, start := &a.usage, time.Now()
+	u := &a.usage
+	start := time.Now()
 	if u.measuring || start.Before(u.due) || start.Sub(a.started) < minUsagePause {
 		return
 	}
@@ -89,7 +90,8 @@ func treeUsage(proc, pid string) (cpu time.Duration, memory int64) {
 		children, _ := os.ReadFile(folder + "/task/" + thread.Name() + "/children")
 		for child := range strings.FieldsSeq(string(children)) {
 			childCPU, childMemory := treeUsage(proc, child)
-			cpu, memory = cpu+childCPU, memory+childMemory
+			cpu += childCPU
+			memory += childMemory
 		}
 	}
 	return cpu, memory

@@ -162,7 +162,8 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 
 // Run runs one attempt, and records its progress in the parameter live. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, live *Live) *workpb.Outcome {
-	started, generation := time.Now(), r.Temp.Generation()
+	started := time.Now()
+	generation := r.Temp.Generation()
 	outcome := &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
@@ -194,7 +195,8 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
 	err = reportHolders(ctx, outcome, damage.Load(), err)
-	outcome.LinkWait, outcome.Elapsed = live.linkWait(), durationpb.New(time.Since(started))
+	outcome.LinkWait = live.linkWait()
+	outcome.Elapsed = durationpb.New(time.Since(started))
 	if waited := live.rateWait.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
 	}
@@ -204,7 +206,12 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		}
 		exchange.Drop(ctx, r.outputs(ctx), outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())
-		outcome.Output, outcome.Letters, outcome.Counters, outcome.Plan, outcome.Cuts, outcome.Last = nil, nil, nil, nil, nil, false
+		outcome.Output = nil
+		outcome.Letters = nil
+		outcome.Counters = nil
+		outcome.Plan = nil
+		outcome.Cuts = nil
+		outcome.Last = false
 		outcome.Stop = nil
 		class, failure := r.classify(ctx, r.checkTemp(ctx, err, generation), lease, job)
 		files.Name(failure)
@@ -218,7 +225,8 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	}
 	outcome.Counters = live.counters(outcome.GetCounters())
 	if bad := live.skipped(); bad != nil {
-		outcome.Class, outcome.Failure = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, bad
+		outcome.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+		outcome.Failure = bad
 	}
 	return outcome
 }
@@ -391,7 +399,8 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	}
 	if job.GetStage().GetCut().GetSerial() {
 		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
-		out, b.attempt.FinishOutput = early, early.finish
+		out = early
+		b.attempt.FinishOutput = early.finish
 	}
 	in := input(from, lease, job, reads)
 	in.Values = values
@@ -443,7 +452,8 @@ func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err 
 
 // countOutput sets the outcome's counters. If headed is true, the output's first line is a header.
 func (b *batch) countOutput(out writer, headed bool) {
-	outcome, live := b.outcome, b.live
+	outcome := b.outcome
+	live := b.live
 	records := b.tap.total()
 	if records > 0 && headed {
 		records--
@@ -472,7 +482,8 @@ type stagedFiles interface {
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		w := exchange.Create(ctx, r.outputs(ctx), name, kind)
-		w.IsResult, w.IsQueued = job.GetStage().GetExports(), job.GetStage().GetFeeds()
+		w.IsResult = job.GetStage().GetExports()
+		w.IsQueued = job.GetStage().GetFeeds()
 		return w, nil
 	}
 	to := target.Staging(r.Roots, r.Network, job)
@@ -513,8 +524,13 @@ func input(from *source.Reader, lease *workpb.Lease, job *workpb.JobContext, rea
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}
-	in.Format, in.Csv, in.Columns, in.Documents = collectedFormat(lease, job), nil, nil, false
-	in.Parts, in.RecordStart, in.Files = nil, "", false
+	in.Format = collectedFormat(lease, job)
+	in.Csv = nil
+	in.Columns = nil
+	in.Documents = false
+	in.Parts = nil
+	in.RecordStart = ""
+	in.Files = false
 	if i := slices.IndexFunc(reads, func(read processor.Read) bool { return read.Table == "" }); i >= 0 {
 		in.Parts = reads[i].Parts
 	}
@@ -546,7 +562,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	case byFailure:
 		return stopped.Class, stopped.Detail
 	case errors.Is(cause, ErrTimeout):
-		what, whose := "the batch", "that the job allows"
+		what := "the batch"
+		whose := "that the job allows"
 		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
 			what = "planning"
 		}
@@ -557,7 +574,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
 		// Keep the last messages that the killed program has printed.
 		if classified {
-			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
+			f.Detail.Detail = failure.Detail.GetDetail()
+			f.Detail.Output = failure.Detail.GetOutput()
 		}
 		f.Detail.FailedRun = isOneRun(job.GetStage())
 		if f.Detail.FailedRun {

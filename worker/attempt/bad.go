@@ -45,7 +45,9 @@ func (r *Runner) bisect(ctx context.Context, lease *workpb.Lease, job *workpb.Jo
 		// Keep the failure as it is, because it already names a record in the file.
 		return nil
 	}
-	outcome.Failure.Message, outcome.Failure.Input, outcome.Failure.BadRecords = protocol.WithoutInput(lease.GetFailure()), "", nil
+	outcome.Failure.Message = protocol.WithoutInput(lease.GetFailure())
+	outcome.Failure.Input = ""
+	outcome.Failure.BadRecords = nil
 	return reader.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
 		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
 			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, badRecord(record, lease.GetFailure()))

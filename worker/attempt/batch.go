@@ -43,7 +43,10 @@ type batch struct {
 
 // describe fills in the processor.Attempt that the steps see.
 func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
-	r, lease, job, live := b.runner, b.lease, b.job, b.live
+	r := b.runner
+	lease := b.lease
+	job := b.job
+	live := b.live
 	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
 	b.attempt = processor.Attempt{

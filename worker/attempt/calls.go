@@ -41,7 +41,8 @@ type lastRecord struct {
 // run runs the steps. It adds their timing to the outcome, and the position at which the batch has stopped, if
 // any.
 func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.Link, in processor.Input, out processor.Output) error {
-	started, planned := time.Now(), c.job.GetStage().GetCalls()
+	started := time.Now()
+	planned := c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
 		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: futile,
 		MayStop:    planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
@@ -65,7 +66,9 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
 	c.endReturning()
 	report := calls.Report()
-	c.outcome.Calls, c.outcome.CallRetries, c.outcome.Recovered = calls.Items(), report.Retries, report.Recovered
+	c.outcome.Calls = calls.Items()
+	c.outcome.CallRetries = report.Retries
+	c.outcome.Recovered = report.Recovered
 	if c.lease.GetLastCall() || rules.FirstRetry > 0 {
 		c.outcome.CallRetries++
 	}
@@ -73,7 +76,8 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		return err
 	}
 	if report.RetryTime > 0 {
-		c.outcome.RetryTime, c.outcome.RetriedError = durationpb.New(report.RetryTime), protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
+		c.outcome.RetryTime = durationpb.New(report.RetryTime)
+		c.outcome.RetriedError = protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
 	}
 	if report.Loading > 0 {
 		c.outcome.Loading = durationpb.New(report.Loading)
@@ -118,7 +122,8 @@ func (c *calling) returnRecords(ctx context.Context, last processor.Mark) bool {
 	if err != nil || c.ended || from >= c.lease.GetRange().GetTo() {
 		return false
 	}
-	c.last, c.outcome.ReleasedFrom = &lastRecord{last, at}, from
+	c.last = &lastRecord{last, at}
+	c.outcome.ReleasedFrom = from
 	c.live.returnedFrom.Store(from)
 	if c.live.WantsSlots != nil {
 		c.live.WantsSlots()
@@ -139,9 +144,17 @@ func (c *calling) stoppable(links []chain.Link, caller int, calls *processor.Cal
 	links = slices.Clone(links)
 	for i := range links[:caller] {
 		links[i].Stops = true
-		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Read, a.Skip, a.Unread = func(int64, int64) {}, c.hold, c.hold }}
+		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) {
+			a.Read = func(int64, int64) {}
+			a.Skip = c.hold
+			a.Unread = c.hold
+		}}
 	}
-	links[caller].Step = adapted{links[caller].Step, func(a *processor.Attempt) { a.Read, a.Unread, a.Calls = c.attempt.Read, c.hold, calls }}
+	links[caller].Step = adapted{links[caller].Step, func(a *processor.Attempt) {
+		a.Read = c.attempt.Read
+		a.Unread = c.hold
+		a.Calls = calls
+	}}
 	return links
 }
 
@@ -188,9 +201,12 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 			c.forgetFrom(*mark, splits[at.Split+1:])
 		}
 		start := c.lease.GetRange().GetFrom()
-		bytes, c.outcome.Stop = at.BytesBefore, &workpb.Stop{At: start + at.From, Postponed: report.Postponed}
+		bytes = at.BytesBefore
+		c.outcome.Stop = &workpb.Stop{At: start + at.From, Postponed: report.Postponed}
 		if report.Failure != nil {
-			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo, c.outcome.Stop.Call = report.Failure.Detail, start+at.To, report.StopItem
+			c.outcome.Stop.Failure = report.Failure.Detail
+			c.outcome.Stop.FailedTo = start + at.To
+			c.outcome.Stop.Call = report.StopItem
 		}
 	}
 	c.live.bytes.Store(bytes)

@@ -23,7 +23,8 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 		fragments = append(fragments, cmp.Or(s.GetSource(), &workpb.Fragment{}))
 	}
 	return lease, source.Options{Threads: 1}.ForEach(ctx, fragments, func(i int) error {
-		s, f := lease.GetSplits()[i], fragments[i]
+		s := lease.GetSplits()[i]
+		f := fragments[i]
 		now, err := source.Current(ctx, f, r.Roots)
 		whole := f.GetUnit() == workpb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
 		counted := f.GetNumbered() && !f.GetWhole()
@@ -33,11 +34,14 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
 		// These leases report no positions within the file, so the split can simply take the file's new size.
 		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil, whole && failedOnFile(lease, job):
-			f.Extent, s.To = max(now.GetSizeBytes(), 1), max(now.GetSizeBytes(), 1)
+			f.Extent = max(now.GetSizeBytes(), 1)
+			s.To = max(now.GetSizeBytes(), 1)
 		default:
 			return nil
 		}
-		f.SizeBytes, f.ModifiedUnixNanos, f.Version = now.GetSizeBytes(), now.GetModifiedUnixNanos(), now.GetVersion()
+		f.SizeBytes = now.GetSizeBytes()
+		f.ModifiedUnixNanos = now.GetModifiedUnixNanos()
+		f.Version = now.GetVersion()
 		if counted {
 			return r.reader(job, nil).CheckCount(ctx, f)
 		}

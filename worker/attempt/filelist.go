@@ -43,7 +43,8 @@ func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []
 		if len(found) == 0 {
 			break
 		}
-		kept, found = append(kept, found[0]), found[1:]
+		kept = append(kept, found[0])
+		found = found[1:]
 	}
 	return kept, nil
 }

@@ -61,6 +61,7 @@ func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
 		return
 	}
 	if r.Holder.MakeRoom(ctx) && ctx.Value(outputsKey{}) != nil {
-		failed.Class, failed.Failure = pb.OutcomeClass_OUTCOME_CLASS_RETURNED, &pb.Failure{Message: "the worker has moved its outputs to the store, to make room"}
+		failed.Class = pb.OutcomeClass_OUTCOME_CLASS_RETURNED
+		failed.Failure = &pb.Failure{Message: "the worker has moved its outputs to the store, to make room"}
 	}
 }

@@ -43,7 +43,8 @@ func (l *letters) skipped(bad *processor.BadRecord) error {
 // add writes a dead letter that includes its record. A long record is truncated.
 func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
 	protocol.SetLetterRecord(letter, record[:min(len(record), maxLetter)])
-	letter.Range, letter.Batch = l.lease.GetRange(), l.lease.GetBatch()
+	letter.Range = l.lease.GetRange()
+	letter.Batch = l.lease.GetBatch()
 	frame, err := proto.Marshal(letter)
 	if err != nil {
 		return err

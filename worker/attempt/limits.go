@@ -24,7 +24,8 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	if number == 0 {
 		return made
 	}
-	all, stage := jobspec.AllLimits(job.GetSpec()), job.GetStage()
+	all := jobspec.AllLimits(job.GetSpec())
+	stage := job.GetStage()
 	own := all.OfStep(planned)
 	if own.GetRate() != nil {
 		made = adapted{made, func(a *processor.Attempt) {
@@ -92,7 +93,8 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	}
 	// Keep the last messages that the killed program has printed.
 	if killed, ok := errors.AsType[*processor.Failure](err); ok {
-		late.Detail.Detail, late.Detail.Output = killed.Detail.GetDetail(), killed.Detail.GetOutput()
+		late.Detail.Detail = killed.Detail.GetDetail()
+		late.Detail.Output = killed.Detail.GetOutput()
 	}
 	late.Detail.FailedRun = s.isRun
 	return late.TimedOut(s.limit)

@@ -63,7 +63,8 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slow := protocol.Clip(l.calls.Load().Report().SlowRecord, protocol.MaxProgressBytes)
-	records, bytes := l.records.Load(), l.bytes.Load()
+	records := l.records.Load()
+	bytes := l.bytes.Load()
 	var programs []*pb.RunningProgram
 	for _, pid := range slices.Sorted(maps.Keys(l.programs)) {
 		programs = append(programs, l.programs[pid])
@@ -128,7 +129,8 @@ func (l *Live) setInput(name string) {
 func (l *Live) setStream(status *pb.StreamStatus) {
 	l.mu.Lock()
 	grows := status.GetWantedSlots() > max(l.stream.GetWantedSlots(), 1)
-	l.stream, l.streamAt = status, time.Now()
+	l.stream = status
+	l.streamAt = time.Now()
 	l.mu.Unlock()
 	if grows && l.WantsSlots != nil {
 		l.WantsSlots()
@@ -174,7 +176,8 @@ func (l *Live) keepFirstCall(bad *processor.BadRecord) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.nbad == 0 {
-		l.call, l.trace = bad.Call, bad.Trace
+		l.call = bad.Call
+		l.trace = bad.Trace
 	}
 }
 
@@ -207,10 +210,12 @@ func (l *Live) tooManySkipped(limit uint64) error {
 }
 
 func (l *Live) failure(limit uint64) error {
-	place, reason := format.Where(l.bad[0].GetFile(), l.bad[0].GetOffset()), l.bad[0].GetReason()
+	place := format.Where(l.bad[0].GetFile(), l.bad[0].GetOffset())
+	reason := l.bad[0].GetReason()
 	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
 	if limit > 0 || l.allowsBad {
-		records, allowed := fmt.Sprint(l.nbad, " are"), fmt.Sprint("only ", limit, " more")
+		records := fmt.Sprint(l.nbad, " are")
+		allowed := fmt.Sprint("only ", limit, " more")
 		if l.nbad == 1 {
 			records = "1 is"
 		}
@@ -221,7 +226,9 @@ func (l *Live) failure(limit uint64) error {
 		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
 		f.Detail.Notes = []*pb.Note{cause}
 	}
-	f.Detail.BadRecords, f.Detail.Call, f.Detail.Detail = l.bad, l.call, l.trace
+	f.Detail.BadRecords = l.bad
+	f.Detail.Call = l.call
+	f.Detail.Detail = l.trace
 	return f
 }
 
@@ -242,7 +249,10 @@ func (l *Live) counters(c *pb.Counters) *pb.Counters {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	c.RecordsIn, c.BytesIn, c.RecordsSkipped = l.records.Load(), l.bytes.Load(), l.nbad
-	c.Custom, c.Notes = maps.Clone(l.custom), slices.Clone(l.notes)
+	c.RecordsIn = l.records.Load()
+	c.BytesIn = l.bytes.Load()
+	c.RecordsSkipped = l.nbad
+	c.Custom = maps.Clone(l.custom)
+	c.Notes = slices.Clone(l.notes)
 	return c
 }

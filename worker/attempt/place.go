@@ -48,7 +48,8 @@ func splitName(s *workpb.Split, file string) string {
 	if p := s.GetSource().GetPartition(); p != nil {
 		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+s.GetFrom(), p.From+s.GetTo())
 	}
-	source, unit := s.GetSource(), "bytes"
+	source := s.GetSource()
+	unit := "bytes"
 	switch {
 	case source.GetUnit() == workpb.Unit_UNIT_ROWS:
 		unit = "rows"

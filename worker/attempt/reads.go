@@ -13,7 +13,8 @@ import (
 // stage's Reads, in order. For a merge, or a stage without Reads, it returns a single entry with all of the
 // lease's inputs.
 func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, from *exchange.Reader) ([]processor.Read, error) {
-	stage, tables := job.GetStage(), lease.GetTables()
+	stage := job.GetStage()
+	tables := lease.GetTables()
 	reads := stage.GetReads()
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
 		return []processor.Read{exchange.Whole(r.outputs(ctx), lease.GetInputs())}, nil
@@ -29,7 +30,8 @@ func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 			if len(tables) == 0 {
 				return nil, processor.Fatal("the coordinator sent a lease without the table %s", read.GetTable())
 			}
-			outputs, tables = tables[0].GetOutputs(), tables[1:]
+			outputs = tables[0].GetOutputs()
+			tables = tables[1:]
 		}
 		inputs[i] = exchange.Input{Read: read, Outputs: outputs}
 	}

@@ -42,7 +42,8 @@ func (b *batch) addGauge(ctx context.Context, in processor.Input) context.Contex
 	if !b.attempt.OnlyBatch && !slices.ContainsFunc(in.Parts, isPacked) {
 		return ctx
 	}
-	g, stage := &gauge{}, b.job.GetStage()
+	g := &gauge{}
+	stage := b.job.GetStage()
 	for _, p := range in.Parts {
 		g.rows += p.Rows + max(p.ToRow-p.FromRow, 0)
 		if p.Compressed {
@@ -55,7 +56,8 @@ func (b *batch) addGauge(ctx context.Context, in processor.Input) context.Contex
 		g.ahead = readAhead
 	}
 	if b.attempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSql() != nil }) {
-		g.written, g.ahead = &b.tap.records, 0
+		g.written = &b.tap.records
+		g.ahead = 0
 	}
 	b.attempt.Track = g.track
 	b.live.gauge.Store(g)

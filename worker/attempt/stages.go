@@ -61,7 +61,8 @@ func (r *Runner) stage(lease *workpb.Lease, job *workpb.JobContext) (*stage, err
 }
 
 func (r *Runner) acquire(job *workpb.JobContext, kind pb.LeaseKind, number uint32) (*stage, error) {
-	s, key := &r.stages, stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
+	s := &r.stages
+	key := stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.open[key] == nil {
@@ -72,7 +73,9 @@ func (r *Runner) acquire(job *workpb.JobContext, kind pb.LeaseKind, number uint3
 		s.open[key] = &stage{links: links, source: r.reader(job, nil), warm: !key.merge && needs.Of(job.GetStage()).Warm > 0}
 	}
 	found := s.open[key]
-	found.number, found.users, found.ended = number, found.users+1, endsRound(job.GetStage())
+	found.number = number
+	found.users++
+	found.ended = endsRound(job.GetStage())
 	return found, nil
 }
 

@@ -18,7 +18,8 @@ import (
 // runSteps runs the steps of a stage, and adds their times to the outcome. In a traced lease, reading and
 // processing get overlapping spans. The read span ends at the last read.
 func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.Input, out processor.Output) error {
-	ctx, a := b.addGauge(ctx, in), &b.attempt
+	ctx = b.addGauge(ctx, in)
+	a := &b.attempt
 	if _, reading := telemetry.StartChildSpan(ctx, "read"); reading.IsRecording() {
 		var last atomic.Pointer[time.Time]
 		last.Store(new(time.Now()))

@@ -26,7 +26,8 @@ type jobValues struct {
 // valuesOf returns a lease's records for an incremental job whose planner has picked the new records by their
 // values. For other leases, it returns nil.
 func (r *Runner) valuesOf(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) ([]processor.Value, error) {
-	draft, at := job.GetPlan().GetBookmark(), lease.GetRange()
+	draft := job.GetPlan().GetBookmark()
+	at := lease.GetRange()
 	if !bookmark.HasValues(draft) || at.GetStage() != 1 || len(lease.GetSplits()) == 0 {
 		return nil, nil
 	}

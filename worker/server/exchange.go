@@ -30,12 +30,14 @@ func (s *Server) exchange() holder.Network {
 	case s.reloader != nil:
 		n = holder.Secured(n.Listen, s.reloader)
 	case s.config.Insecure:
-		n.Server, n.Client = insecure.NewCredentials(), insecure.NewCredentials()
+		n.Server = insecure.NewCredentials()
+		n.Client = insecure.NewCredentials()
 	case !identity.IsLocal(n.Listen):
 		n.Listen = ""
 		fallthrough
 	default:
-		n.Server, n.Client = identity.SameUser(), identity.SameUser()
+		n.Server = identity.SameUser()
+		n.Client = identity.SameUser()
 	}
 	if advertised, err := netip.ParseAddrPort(s.GossipAddr()); err == nil {
 		n.Advertise = advertised.Addr()

@@ -48,7 +48,8 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 func (c *Config) bind(ctx context.Context) (err error) {
 	c.Ports, err = gossip.Bind(ctx, gossip.Config{Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, Resolve: c.Resolve})
 	if err != nil && c.spareGossip != "" {
-		c.Gossip, c.spareGossip = c.spareGossip, ""
+		c.Gossip = c.spareGossip
+		c.spareGossip = ""
 		return c.bind(ctx)
 	}
 	return err

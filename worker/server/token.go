@@ -36,7 +36,8 @@ func (c Config) enrol() (Config, *os.File, error) {
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
-	c.Token, c.TokenAddresses = "", token.Addresses()
+	c.Token = ""
+	c.TokenAddresses = token.Addresses()
 	if len(c.Join) == 0 {
 		c.Join = c.TokenAddresses.Gossip
 	}
@@ -59,10 +60,12 @@ func (c Config) enrol() (Config, *os.File, error) {
 	cert, err := identity.OpenOwn(dir, token)
 	if err != nil {
 		// Remove the lock file, and then the folder if it is empty.
-		_, _ = os.Remove(lock.Name()), os.Remove(dir)
+		_ = os.Remove(lock.Name())
+		_ = os.Remove(dir)
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
-	c.CertFolder, c.TLS = dir, cert.Files()
+	c.CertFolder = dir
+	c.TLS = cert.Files()
 	if c.GossipKeyFile == "" {
 		c.GossipKeyFile = cert.GossipKeyFile()
 	}

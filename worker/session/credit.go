@@ -48,7 +48,8 @@ func (c *credit) measure(trip time.Duration, ended uint64, slots int) {
 	if c.starved {
 		wanted = max(wanted, 2*int(ended))
 	}
-	c.depth, c.starved = min(max(wanted, slots), maxAhead), false
+	c.depth = min(max(wanted, slots), maxAhead)
+	c.starved = false
 }
 
 // topUp sends enough credit to fill the slots and the prefetch depth.
@@ -56,9 +57,11 @@ func (m *Machine) topUp() {
 	if m.drain.on || m.link.phase != attached && m.message.Attach == nil || m.leases.full() {
 		return
 	}
-	c, l := &m.credit, &m.leases
+	c := &m.credit
+	l := &m.leases
 	if n := m.config.Slots + c.depth - len(l.waiting) - (l.running - l.slotSharers) - c.unspent; n > 0 {
-		m.message.Credit, m.message.Ahead = n, c.ahead()
+		m.message.Credit = n
+		m.message.Ahead = c.ahead()
 		c.unspent += n
 	}
 }

@@ -59,7 +59,8 @@ func (m *Machine) expireDrain() {
 // output. If a coordinator is connected, it must have seen the drain. These conditions no longer apply once the
 // time is LeaveAfter past the drain's deadline.
 func (m *Machine) hasDrained() bool {
-	d, l := &m.drain, &m.link
+	d := &m.drain
+	l := &m.link
 	known := l.phase < attaching || l.phase == attached && l.answered >= d.beat
 	empty := len(m.leases.held) == 0 && !m.holding
 	return d.on && (empty && known || m.now >= d.deadline.Add(LeaveAfter))

@@ -42,7 +42,8 @@ func (m *Machine) noteWork() {
 // idleExit returns the time at which the worker will leave because of Config.IdleExit, and the reason. It assumes
 // that nothing changes until then.
 func (m *Machine) idleExit() (Time, Reason) {
-	limit, holds := m.config.IdleExit, len(m.leases.held) > 0 || m.holding
+	limit := m.config.IdleExit
+	holds := len(m.leases.held) > 0 || m.holding
 	patience := outcomePatience * min(limit, time.Duration(never)/outcomePatience)
 	switch {
 	case limit == 0, m.drain.on, holds && m.Attached():

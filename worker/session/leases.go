@@ -78,7 +78,8 @@ func (m *Machine) granted(lease Lease) {
 }
 
 func (m *Machine) start(e *entry) {
-	e.phase, e.began = running, m.now
+	e.phase = running
+	e.began = m.now
 	m.leases.running++
 	m.leases.taken += e.lease.Slots
 	m.do(Start{e.lease})
@@ -122,7 +123,9 @@ func (m *Machine) giveBack(e *entry) {
 // report keeps an outcome until it is acknowledged. The outcome is sent now if the worker is
 // attached, and otherwise after the next attach.
 func (m *Machine) report(e *entry, result any, bytes int64) {
-	e.phase, e.result, e.size = finished, result, bytes
+	e.phase = finished
+	e.result = result
+	e.size = bytes
 	m.leases.finished++
 	m.leases.kept += e.bytes()
 	if m.link.phase == attached {

@@ -54,7 +54,8 @@ func (l *link) hear(e Heard) {
 	if e.Session != l.number || l.phase < attaching {
 		return
 	}
-	l.heard, l.heardAny = max(l.heard, e.At), max(l.heardAny, e.At, e.AnyAt)
+	l.heard = max(l.heard, e.At)
+	l.heardAny = max(l.heardAny, e.At, e.AnyAt)
 	if l.phase == attaching {
 		l.next = max(l.next, e.At.Add(attachWithin))
 	}
@@ -77,7 +78,8 @@ func (m *Machine) expireLink() {
 // workers that lose their coordinator together don't reconnect together.
 func (m *Machine) lost() {
 	l := &m.link
-	l.phase, l.beats = disconnected, l.beats[:0]
+	l.phase = disconnected
+	l.beats = l.beats[:0]
 	m.credit.unspent = 0
 	m.message = Message{}
 	longest := min(longestPause, firstPause<<min(l.tries, 16))
@@ -145,11 +147,13 @@ func (m *Machine) opened(n Number) {
 	for _, e := range m.leases.all() {
 		a.Leases = append(a.Leases, Held{e.lease, e.phase != waiting})
 	}
-	m.message.Attach, m.message.Drain = a, m.drain.on
+	m.message.Attach = a
+	m.message.Drain = m.drain.on
 }
 
 func (m *Machine) received(e Received) {
-	l, r := &m.link, &e.Response
+	l := &m.link
+	r := &e.Response
 	if e.Session != l.number || l.phase < attaching {
 		return
 	}
@@ -159,7 +163,8 @@ func (m *Machine) received(e Received) {
 	if l.phase != attached {
 		return
 	}
-	l.heard, l.heardAny = m.now, m.now
+	l.heard = m.now
+	l.heardAny = m.now
 	for _, lease := range r.Grants {
 		m.granted(lease)
 	}
@@ -183,8 +188,12 @@ func (m *Machine) confirmed(a *Attached) {
 	if l.lease == 0 {
 		m.idleSince = m.now
 	}
-	l.phase, l.term, l.refusedSince, l.redirected = attached, a.Term, 0, false
-	l.lease, l.heartbeat = a.Lease, max(min(a.Heartbeat, a.Lease/3), time.Millisecond)
+	l.phase = attached
+	l.term = a.Term
+	l.refusedSince = 0
+	l.redirected = false
+	l.lease = a.Lease
+	l.heartbeat = max(min(a.Heartbeat, a.Lease/3), time.Millisecond)
 	l.nextBeat = m.now.Add(l.heartbeat)
 	keep := make(map[Fence]bool, len(a.Keep))
 	for _, f := range a.Keep {
@@ -209,7 +218,8 @@ const progressWithin = 50 * time.Millisecond
 // beat sends a heartbeat when one is due. While short leases run, it sends extra heartbeats to measure the round
 // trip.
 func (m *Machine) beat() {
-	l, c := &m.link, &m.credit
+	l := &m.link
+	c := &m.credit
 	due := m.now >= l.nextBeat
 	if l.phase != attached || !due && (!c.short || len(l.beats) > 0) {
 		return

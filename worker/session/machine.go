@@ -43,8 +43,10 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	if m.left {
 		return nil
 	}
-	m.now, m.seed = max(m.now, at), seed
-	m.message, m.effects = Message{}, nil
+	m.now = max(m.now, at)
+	m.seed = seed
+	m.message = Message{}
+	m.effects = nil
 	// Apply Heard before checking for expiry, because it reports bytes that arrived earlier.
 	if e, ok := e.(Heard); ok {
 		m.link.hear(e)
@@ -90,7 +92,8 @@ func (m *Machine) take(e Event) {
 	case Progressed:
 		m.link.nextBeat = min(m.link.nextBeat, m.now.Add(progressWithin))
 	case Holding:
-		m.holding, m.idleSince = e.Outputs, m.now
+		m.holding = e.Outputs
+		m.idleSince = m.now
 	case Ticked:
 		// The timer has fired. If it fired early, announce will repeat the WakeAt.
 		m.woken = false
@@ -141,7 +144,8 @@ func (m *Machine) announce() {
 	if next == never || m.woken && next == m.announced {
 		return
 	}
-	m.announced, m.woken = next, true
+	m.announced = next
+	m.woken = true
 	m.do(WakeAt{next})
 }
 

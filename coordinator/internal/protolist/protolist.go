@@ -36,7 +36,8 @@ func messageBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft
 		if size < 0 {
 			break
 		}
-		encoded, field := data[:size], message.Fields().ByNumber(number)
+		encoded := data[:size]
+		field := message.Fields().ByNumber(number)
 		data = data[size:]
 		if field == nil {
 			continue

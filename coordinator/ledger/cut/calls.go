@@ -96,7 +96,8 @@ const (
 
 // Learn updates the pace with the timing of a finished batch.
 func (p *CallPace) Learn(t Timing) {
-	size, seconds := float64(t.Positions), max(t.Calling.Seconds(), 1e-6)
+	size := float64(t.Positions)
+	seconds := max(t.Calling.Seconds(), 1e-6)
 	if !t.Outdated {
 		p.window = max(p.window, growth*min(size, max(p.window, p.call())))
 	}
@@ -107,9 +108,11 @@ func (p *CallPace) Learn(t Timing) {
 		return
 	}
 	perCall := seconds / max(min(size/p.call(), float64(t.Records)), 1)
-	p.quickest, p.cheapest = min(cmp.Or(p.quickest, seconds), seconds), min(cmp.Or(p.cheapest, perCall), perCall)
+	p.quickest = min(cmp.Or(p.quickest, seconds), seconds)
+	p.cheapest = min(cmp.Or(p.cheapest, perCall), perCall)
 	if t.HandedBack {
-		p.positions, p.seconds = 0, 0
+		p.positions = 0
+		p.seconds = 0
 		p.handsBack = p.handsBack || seconds < patience*p.quickest
 		// The batch ran far over its time limit, so its last record was very slow. The mean speed would hide that,
 		// so start again with one call per batch.
@@ -117,7 +120,8 @@ func (p *CallPace) Learn(t Timing) {
 			p.window = 0
 		}
 	}
-	p.positions, p.seconds = memory*p.positions+size, memory*p.seconds+seconds
+	p.positions = memory*p.positions + size
+	p.seconds = memory*p.seconds + seconds
 	p.seeking = memory*p.seeking + (1-memory)*t.Seeking.Seconds()
 }
 
@@ -184,7 +188,8 @@ func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
 
 // End returns where the next batch ends. The batch starts at the beginning of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
-	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
+	want := p.wanted(s, a, y.bounds(s).most)
+	f := y.at(from)
 	readsFromStart := y.whole[f] && y.starts[f+1]-y.starts[f] > 1
 	isHasty := p.Haste == EachCall && !y.whole[f]
 	if isSlowRun := p.runDeservesBatch(a) && !readsFromStart; isHasty || isSlowRun {

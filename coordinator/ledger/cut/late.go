@@ -104,14 +104,16 @@ func (y *Layout) share(a Ask) plan.Position {
 	if repeated <= 0 {
 		return 0
 	}
-	total, slots := float64(y.Total()), float64(max(a.Slots, 1))
+	total := float64(y.Total())
+	slots := float64(max(a.Slots, 1))
 	batches := slots * max(math.Floor(y.assumedBytes()/repeated/slots), 1)
 	left := max(math.Round(batches*float64(a.Left)/total), 1)
 	return plan.Position(math.Ceil(float64(a.Left) / left))
 }
 
 func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
-	left, slots := float64(a.Left), float64(max(a.Slots, 1))
+	left := float64(a.Left)
+	slots := float64(max(a.Slots, 1))
 	if a.Speed == 0 {
 		return plan.Position(min(max(min(b.first, math.Ceil(left/(4*slots))), b.least), b.most))
 	}
@@ -170,7 +172,8 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 // cutNear returns the allowed cut in fragment f that is nearest to the position want. A fragment whose unit is
 // rows can be cut anywhere, so cutNear returns want itself if no listed cut is close.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
-	cuts, start := y.cutsOf(f), y.starts[f]
+	cuts := y.cutsOf(f)
+	start := y.starts[f]
 	i, _ := slices.BinarySearch(cuts, int64(want-start))
 	nearest := last
 	if i < len(cuts) {

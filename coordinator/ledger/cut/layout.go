@@ -124,7 +124,8 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 		return y.Next(p - 1)
 	}
 	f := y.at(p)
-	cuts, offset := y.cutsOf(f), int64(p-y.starts[f])
+	cuts := y.cutsOf(f)
+	offset := int64(p - y.starts[f])
 	switch i := sort.Search(len(cuts), func(i int) bool { return cuts[i] >= offset }); {
 	case offset == 0 || len(cuts) == 0 && !y.whole[f]:
 		return p
@@ -164,7 +165,8 @@ func (y *Layout) Next(p plan.Position) plan.Position {
 // piece returns the end of the fixed batch that contains an offset in fragment f. The result is an offset in the
 // same fragment.
 func (y *Layout) piece(f int, offset int64) int64 {
-	cuts, extent := y.cutsOf(f), y.extent(f)
+	cuts := y.cutsOf(f)
+	extent := y.extent(f)
 	k := int64(y.pieces[f])
 	switch n := int64(len(cuts)) + 1; {
 	case y.stride > 0 && n == 1:
@@ -228,7 +230,8 @@ func (y *Layout) fixRecords() {
 		y.stride = max(y.cut.GetSize(), 1)
 	}
 	for f := range y.pieces {
-		cuts, extent := y.cutsOf(f), y.extent(f)
+		cuts := y.cutsOf(f)
+		extent := y.extent(f)
 		switch {
 		case y.whole[f]:
 			y.pieces[f] = 1
@@ -250,11 +253,16 @@ func (y *Layout) fixBytes(fragments iter.Seq2[int, *workpb.Fragment]) {
 		switch {
 		case bytes > size:
 			y.pieces[f] = int32(min((bytes-1)/size+1, y.most(f)))
-			packed, files = size, 0 // the next fragment begins a new batch
+			// the next fragment begins a new batch
+			packed = size
+			files = 0
 		case f > 0 && packed+bytes <= size && files < y.maxFiles():
-			packed, files = packed+bytes, files+1
+			packed += bytes
+			files++
 		default:
-			y.pieces[f], packed, files = 1, bytes, 1
+			y.pieces[f] = 1
+			packed = bytes
+			files = 1
 		}
 	}
 }
@@ -278,7 +286,8 @@ func (y *Layout) fixGroups() {
 		wanted := group < n && (due || scarce)
 		if f == 0 || files == y.maxFiles() || wanted {
 			y.pieces[f] = 1
-			group, files = group+1, 0
+			group++
+			files = 0
 		}
 		files++
 	}

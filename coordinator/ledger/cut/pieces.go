@@ -53,14 +53,17 @@ func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 // bounds
 // from the outputs, so a new leader must not merge outputs after an earlier leader has started their consumers.
 func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [][2]plan.Position {
-	consumers, cost := x.Cut.GetSize(), s.MergeCost
+	consumers := x.Cut.GetSize()
+	cost := s.MergeCost
 	if x.Cut.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
-		consumers, cost = x.batches(s, 0, s.side(float64(x.Divided))), cost*guessMargin
+		consumers = x.batches(s, 0, s.side(float64(x.Divided)))
+		cost *= guessMargin
 	}
 	consumers = min(consumers, int64(x.Width))
 	var count, bytes int64
 	for _, o := range outputs {
-		count, bytes = count+o.Value.GetCount(), bytes+OutputBytes(o.Value)
+		count += o.Value.GetCount()
+		bytes += OutputBytes(o.Value)
 	}
 	pieces := count * consumers
 	if tooMany := pieces > manyPieces || bytes < pieces*s.Piece/pieceRange; !tooMany || consumers < 2 {
@@ -85,11 +88,13 @@ func runsOf(list []Span[*workpb.Output], apart *Set, target, fanIn int64) (runs 
 		var count, bytes int64
 		n := i
 		for full := false; !full && n < len(list) && joins(i, n); n++ {
-			count, bytes = count+list[n].Value.GetCount(), bytes+OutputBytes(list[n].Value)
+			count = count + list[n].Value.GetCount()
+			bytes += OutputBytes(list[n].Value)
 			full = count >= fanIn || bytes >= target
 		}
 		if count >= 2 {
-			runs, fewer = append(runs, [2]plan.Position{list[i].From, list[n-1].To}), fewer+count-1
+			runs = append(runs, [2]plan.Position{list[i].From, list[n-1].To})
+			fewer = fewer + count - 1
 		}
 		i = max(n, i+1)
 	}

@@ -88,12 +88,14 @@ func (s *Set) Add(from, to plan.Position) {
 	if from >= to {
 		return
 	}
-	i, j := s.After(from-1), s.After(to)
+	i := s.After(from - 1)
+	j := s.After(to)
 	if j < len(s.List) && s.List[j].From <= to {
 		j++
 	}
 	if i < j {
-		from, to = min(from, s.List[i].From), max(to, s.List[j-1].To)
+		from = min(from, s.List[i].From)
+		to = max(to, s.List[j-1].To)
 	}
 	s.Remove(i, j)
 	s.Put(from, to, struct{}{})

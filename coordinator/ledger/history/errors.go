@@ -47,7 +47,9 @@ func (list *errorCounts) of(message string, at plan.Time) *errorCount {
 		e = slices.MinFunc(*list, func(a, b *errorCount) int { return cmp.Compare(a.rank(), b.rank()) })
 		*e = errorCount{inherited: e.rank()}
 	}
-	e.kind, e.message, e.newest = kind, message, at
+	e.kind = kind
+	e.message = message
+	e.newest = at
 	return e
 }
 
@@ -59,7 +61,8 @@ func kindOf(message string) string {
 	quote := "" // the opening quotation mark, while inside quotes
 	for word := range strings.FieldsSeq(message) {
 		if quote == "" && (word[0] == '"' || word[0] == '\'') {
-			quote, word = word[:1], word[1:]
+			quote = word[:1]
+			word = word[1:]
 		}
 		switch {
 		case quote == "" && (!strings.ContainsAny(word, "0123456789/") || isCode(previous, word)):
@@ -107,7 +110,8 @@ func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time)
 // badRecords returns the number of a job's bad records, and how many of them have made a stage fail.
 func badRecords(j *state.Job) (all, broken int64) {
 	for _, g := range j.Stages {
-		all, broken = all+g.Total().Sum.GetRecordsSkipped(), broken+g.Total().AsideSum.GetRecordsSkipped()
+		all += g.Total().Sum.GetRecordsSkipped()
+		broken += g.Total().AsideSum.GetRecordsSkipped()
 	}
 	return all, broken
 }

@@ -48,7 +48,10 @@ func (a *Attempt) Begun() bool { return a.row != nil }
 
 // ReadEarlier notes how many records an attempt has already read, when it is not known when it read them. These
 // records don't count toward the rates in the timeline.
-func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counted = records, at }
+func (a *Attempt) ReadEarlier(records int64, at plan.Time) {
+	a.earlier = records
+	a.counted = at
+}
 
 // New returns a history that starts from the job's durable state. The argument columns is the maximum number of
 // columns in the timeline.
@@ -60,14 +63,20 @@ func New(j *state.Job, columns int) *History {
 }
 
 // Restart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
-func (c *History) Restart() { c.stages, c.errors, c.ended = nil, nil, ended{} }
+func (c *History) Restart() {
+	c.stages = nil
+	c.errors = nil
+	c.ended = ended{}
+}
 
 // Begin notes that a lease has started to run on a worker, and returns the new attempt.
 func (c *History) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
 	c.line.advance(at)
 	c.line.busy += slots
 	if s := c.stage(stage); !s.begun {
-		s.begun, s.first, s.last = true, at, at
+		s.begun = true
+		s.first = at
+		s.last = at
 	}
 	return Attempt{row: c.line.rows.take(worker), stage: stage, slots: slots, began: at, counted: at}
 }
@@ -78,7 +87,8 @@ func (c *History) Read(a *Attempt, records int64, at plan.Time) {
 	records -= a.earlier
 	if records > a.records {
 		c.line.spread(float64(records-a.records), a.counted)
-		a.records, a.counted = records, at
+		a.records = records
+		a.counted = at
 	}
 }
 
@@ -89,8 +99,10 @@ func (c *History) Stream(a *Attempt, s *pb.StreamStatus, at plan.Time) {
 	// If the stream has reported no new records, it was idle until now. Don't spread later records over that time.
 	a.counted = at
 	g := &c.line.gauges
-	g.lag, g.epochRecords = seconds(s.Lag.AsDuration()), s.EpochRecords
-	g.epochSeconds, g.epochDelay = seconds(s.EpochTime.AsDuration()), seconds(s.EpochDelay.AsDuration())
+	g.lag = seconds(s.Lag.AsDuration())
+	g.epochRecords = s.EpochRecords
+	g.epochSeconds = seconds(s.EpochTime.AsDuration())
+	g.epochDelay = seconds(s.EpochDelay.AsDuration())
 }
 
 // Want notes how many slots the job wants from now on.
@@ -107,7 +119,8 @@ func (c *History) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 	r.running--
 	c.line.drawAttempt(r, a, how)
 	s := c.stage(a.stage)
-	s.slotTime, s.last = s.slotTime+at.Sub(a.began)*time.Duration(a.slots), at
+	s.slotTime = s.slotTime + at.Sub(a.began)*time.Duration(a.slots)
+	s.last = at
 }
 
 // Done notes the outcome of a batch that the ledger has accepted.
@@ -146,7 +159,8 @@ func (c *History) Retried(o *workpb.Outcome, at plan.Time) {
 func (c *History) MostFailures() (message string, failures int64) {
 	for _, e := range c.errors {
 		if e.failures > failures {
-			message, failures = e.message, e.failures
+			message = e.message
+			failures = e.failures
 		}
 	}
 	return message, failures
@@ -168,7 +182,9 @@ type Running struct {
 func (c *History) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {
-		d.Strip, d.Stages, d.StageCount = c.strip(running, at), c.stageStats(running, at), uint32(len(p.Stages))
+		d.Strip = c.strip(running, at)
+		d.Stages = c.stageStats(running, at)
+		d.StageCount = uint32(len(p.Stages))
 		d.Items = c.itemTable(running, at)
 	}
 	return d

@@ -69,15 +69,18 @@ func (it item) then(later item) item {
 	if later.isRecord || !it.isRecord && later.name != "" {
 		it.label = later.label
 	}
-	it.attempts, it.took = it.attempts+later.attempts, it.took+later.took
-	it.err, it.badData = cmp.Or(later.err, it.err), later.badData
+	it.attempts += later.attempts
+	it.took += later.took
+	it.err = cmp.Or(later.err, it.err)
+	it.badData = later.badData
 	return it
 }
 
 // part returns the item that applies to only a part of the original batch. It clears the duration, because the
 // time spent on that part is unknown.
 func (it item) part() item {
-	it.took, it.isPart = 0, true
+	it.took = 0
+	it.isPart = true
 	return it
 }
 
@@ -140,7 +143,8 @@ func (e *ended) addFailed(it item) {
 		e.retried = slices.Delete(e.retried, n-1, n)
 	}
 	if e.hasRoom(it) {
-		e.failed, e.bytes = append(e.failed, it), e.bytes+it.bytes()
+		e.failed = append(e.failed, it)
+		e.bytes += it.bytes()
 	}
 }
 
@@ -148,7 +152,8 @@ func (e *ended) addSucceeded(it item) {
 	switch {
 	case it.attempts > 1:
 		if e.hasRoom(it) {
-			e.retried, e.bytes = append(e.retried, it), e.bytes+it.bytes()
+			e.retried = append(e.retried, it)
+			e.bytes += it.bytes()
 		}
 	case len(e.slowest) < maxSlowest || it.took > e.slowest[maxSlowest-1].took:
 		at, _ := slices.BinarySearchFunc(e.slowest, it, func(a, b item) int { return cmp.Compare(b.took, a.took) })
@@ -157,7 +162,11 @@ func (e *ended) addSucceeded(it item) {
 }
 
 // Report notes the input and the call that a running attempt is currently processing.
-func (a *Attempt) Report(p *workpb.Progress) { a.reported, a.input, a.call = true, p.Input, p.Call }
+func (a *Attempt) Report(p *workpb.Progress) {
+	a.reported = true
+	a.input = p.Input
+	a.call = p.Call
+}
 
 // Input returns the name of the attempt's input, or "" before its worker has reported it.
 func (a *Attempt) Input() string { return a.input }
@@ -221,8 +230,10 @@ func (c *History) itemsSetAside(o *workpb.Outcome) {
 
 // itemsDone turns the history of a successful batch into finished items.
 func (c *History) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
-	r, e := plan.RangeOf(o.Range), &c.ended
-	p, history := c.job.StagePlan(r.Stage), c.stage(r.Stage).histories.take(r, worker)
+	r := plan.RangeOf(o.Range)
+	e := &c.ended
+	p := c.job.StagePlan(r.Stage)
+	history := c.stage(r.Stage).histories.take(r, worker)
 	fresh := item{stage: r.Stage, worker: worker}
 	for _, bad := range o.Failure.GetBadRecords() {
 		if failedCall(o, bad) == nil {
@@ -256,7 +267,8 @@ func (e *ended) addCalls(o *workpb.Outcome, history item) {
 	if history.attempts > 0 {
 		retried = good
 	}
-	e.allRetried, e.allDone = e.allRetried+retried, e.allDone+good-retried
+	e.allRetried += retried
+	e.allDone = e.allDone + good - retried
 	if o.Counters.GetRecordsIn() > 1 {
 		history = history.part()
 	} else if history.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported, so add its item here

@@ -110,7 +110,9 @@ func (list *rows) add(worker plan.WorkerID, own int) *row {
 // shrink makes room for a new row. It finds the worker with the most rows, and merges two of that worker's rows.
 // It does nothing if no worker has more rows than the argument keep.
 func (list *rows) shrink(keep int) {
-	all, last, run := *list, 0, 1
+	all := *list
+	last := 0
+	run := 1
 	// Workers share the last row only if no worker has two rows, so there is nothing to merge.
 	if all[len(all)-1].worker == "" {
 		return
@@ -121,7 +123,8 @@ func (list *rows) shrink(keep int) {
 			run = 1
 		}
 		if run > keep {
-			keep, last = run, i
+			keep = run
+			last = i
 		}
 	}
 	if last > 0 {
@@ -142,7 +145,8 @@ func (r *row) absorb(other *row) {
 	for i, c := range other.cells {
 		r.cells[i] = r.cells[i].plus(c)
 	}
-	r.running, r.shared = r.running+other.running, true
+	r.running += other.running
+	r.shared = true
 	*other = row{into: r}
 }
 
@@ -168,7 +172,8 @@ func (r *row) spans() (list []*pb.Span) {
 		switch {
 		case c.outcome == 0:
 		case r.continues(i):
-			last.To, last.Attempts = last.To+1, last.Attempts+c.starts
+			last.To++
+			last.Attempts += c.starts
 		default:
 			// This cell continues an attempt from the previous span. Count that attempt only in the new span.
 			if c.starts == 0 && last.GetAttempts() > 1 {
@@ -186,7 +191,8 @@ func (r *row) continues(i int) bool {
 	if i == 0 {
 		return false
 	}
-	c, before := r.cells[i], r.cells[i-1]
+	c := r.cells[i]
+	before := r.cells[i-1]
 	if c.stage != before.stage || c.outcome != before.outcome {
 		return false
 	}

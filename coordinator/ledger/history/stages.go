@@ -74,15 +74,19 @@ func (c *History) stageStats(running []Running, at plan.Time) (list []*pb.StageS
 		m := &pb.StageStats{Index: uint32(n), Name: stageName(c.job.Plan, n), Reads: readStages(c.job.Plan, n), Done: g.Complete(), Batches: g.Total().Batches}
 		m.Counters = plan.Add(nil, g.Total().Sum)
 		if m.Counters != nil {
-			m.Counters.Custom, m.Counters.Notes = nil, nil // the job's status already has their totals
+			// the job's status already has their totals
+			m.Counters.Custom = nil
+			m.Counters.Notes = nil
 		}
 		for _, x := range running {
 			if x.stage == n {
 				m.Running++
-				s.slotTime, s.last = s.slotTime+at.Sub(x.began)*time.Duration(x.slots), at
+				s.slotTime = s.slotTime + at.Sub(x.began)*time.Duration(x.slots)
+				s.last = at
 			}
 		}
-		m.SlotTime, m.Elapsed = durationpb.New(s.slotTime), plan.Limit(s.last.Sub(s.first))
+		m.SlotTime = durationpb.New(s.slotTime)
+		m.Elapsed = plan.Limit(s.last.Sub(s.first))
 		steps := c.job.StagePlan(n).Steps
 		for i, step := range steps[:min(len(steps), maxSteps)] {
 			m.Steps = append(m.Steps, &pb.StepStats{Name: shortName(stepName(step))})

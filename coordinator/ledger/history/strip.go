@@ -40,7 +40,8 @@ type section struct {
 // covered.
 func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32] {
 	return func(yield func(*pb.StripCell, float32) bool) {
-		left, right := s.offset+float64(from)*s.scale, s.offset+float64(to)*s.scale
+		left := s.offset + float64(from)*s.scale
+		right := s.offset + float64(to)*s.scale
 		for i := min(int(left+rounding), len(s.cells)-1); i < len(s.cells); i++ {
 			end := float64(i + 1)
 			if !yield(s.cells[i], float32(max(min(right, end)-max(left, end-1), 0))) || right <= end+rounding {
@@ -55,7 +56,8 @@ func (s section) cover(from, to plan.Position) iter.Seq2[*pb.StripCell, float32]
 func (c *History) strip(running []Running, at plan.Time) []*pb.StripCell {
 	var weight, positions float64
 	for _, g := range c.job.Scans() {
-		weight, positions = weight+float64(g.Weight), positions+float64(g.Width)
+		weight += float64(g.Weight)
+		positions += float64(g.Width)
 	}
 	if weight == 0 || c.job.Plan.Stages[0].Cut.GetSerial() {
 		return nil
@@ -101,7 +103,8 @@ func (s section) drawRunning(x Running, at plan.Time) {
 	for cell, share := range s.cover(x.Range.From, x.Range.To) {
 		cell.Running = min(cell.Running+share, 1-cell.Done) // capped, since speculative attempts overlap
 		if age := at.Sub(x.began); cell.Age == nil || age > cell.Age.AsDuration() {
-			cell.Worker, cell.Age = string(x.Worker), durationpb.New(age)
+			cell.Worker = string(x.Worker)
+			cell.Age = durationpb.New(age)
 		}
 	}
 }
@@ -130,7 +133,8 @@ func (c *History) drawBad(s section, stage int) {
 // drawFiles labels each cell with the name of a file that lies in it. Some cells of a large job get no label,
 // because its plan keeps only some of the names.
 func (c *History) drawFiles(s section, stage int) {
-	kept, from := c.job.Plan.Fragments, plan.Position(0)
+	kept := c.job.Plan.Fragments
+	from := plan.Position(0)
 	first, end := plan.ScanOf(c.job.StagePlan(stage), len(kept))
 	for _, f := range kept[min(first, len(kept)):min(end, len(kept))] {
 		to := from + plan.Position(f.Extent)

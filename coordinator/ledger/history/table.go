@@ -51,9 +51,11 @@ func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 	// The job's latest retry failed and was undone. Show the durable state instead of this history, because the
 	// records that the retry recovered are set aside again.
 	if c.job.HasEarlierResult() {
-		c, fatal = New(c.job, 0), nil
+		c = New(c.job, 0)
+		fatal = nil
 	}
-	table, bytes := &pb.ItemTable{LacksHistory: c.lacksHistory}, 0
+	table := &pb.ItemTable{LacksHistory: c.lacksHistory}
+	bytes := 0
 	files := map[string]*workpb.Fragment{}
 	for _, f := range c.job.Plan.Fragments[:min(len(c.job.Plan.Fragments), maxItems)] {
 		files[f.Path] = f
@@ -68,7 +70,8 @@ func (c *History) itemTable(running []Running, at plan.Time) *pb.ItemTable {
 			if len(table.Rows) == maxItems || bytes > maxItemBytes {
 				break
 			}
-			table.Rows, all = append(table.Rows, c.row(it, state)), all-1
+			table.Rows = append(table.Rows, c.row(it, state))
+			all--
 		}
 		if all > 0 {
 			table.Unlisted = append(table.Unlisted, &pb.ItemCount{State: state, Items: all})
@@ -93,7 +96,8 @@ func (c *History) fatalItems() (items []item) {
 	if r.Stage == 0 || r.Stage >= len(c.job.Stages) {
 		return nil
 	}
-	history, bad := c.peek(r.Stage).histories.of(r), fault.Detail.GetBadRecords()
+	history := c.peek(r.Stage).histories.of(r)
+	bad := fault.Detail.GetBadRecords()
 	for _, b := range bad {
 		items = append(items, history.then(ofBadRecord(b)))
 	}
@@ -150,7 +154,8 @@ func (c *History) row(it item, state pb.ItemState) *pb.Item {
 		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) {
 			it.name = it.file
 		}
-		it.file, it.offset = "", 0
+		it.file = ""
+		it.offset = 0
 	case it.isRecord:
 	case it.name == "":
 		it.name = "a batch of stage " + stageName(c.job.Plan, it.stage)

@@ -83,7 +83,11 @@ func (t *timeline) overlap(column int, from plan.Time) time.Duration {
 // it passes.
 func (t *timeline) advance(to plan.Time) {
 	if t.width == 0 {
-		t.start, t.now, t.lastDone, t.width, t.samples = to, to, to, firstWidth, make([]sample, 1)
+		t.start = to
+		t.now = to
+		t.lastDone = to
+		t.width = firstWidth
+		t.samples = make([]sample, 1)
 	}
 	if to <= t.now {
 		return
@@ -139,7 +143,8 @@ func (t *timeline) drawAttempt(r *row, a *Attempt, how pb.SpanOutcome) {
 	r.extend(to)
 	for i := from; i < to; i++ {
 		c := &r.cells[i]
-		c.stage, c.outcome = uint16(a.stage), worse(c.outcome, uint8(how))
+		c.stage = uint16(a.stage)
+		c.outcome = worse(c.outcome, uint8(how))
 	}
 	r.cells[from].starts++
 }
@@ -151,7 +156,9 @@ func (c *History) timeline(running []Running, wanted int, at plan.Time, skew tim
 	if len(t.rows) == 0 {
 		return nil
 	}
-	t.samples, t.rows, t.gauges.wanted = slices.Clone(t.samples), t.rows.clone(), float32(wanted)
+	t.samples = slices.Clone(t.samples)
+	t.rows = t.rows.clone()
+	t.gauges.wanted = float32(wanted)
 	t.advance(at)
 	for _, x := range running {
 		t.drawAttempt(t.rows[slices.Index(c.line.rows, x.row.current())], x.Attempt, pb.SpanOutcome_SPAN_OUTCOME_RUNNING)
@@ -163,8 +170,11 @@ func (c *History) timeline(running []Running, wanted int, at plan.Time, skew tim
 	}
 	// The last column is still too short for meaningful rates, so reuse the rates of the previous column.
 	if n := len(m.Samples) - 1; n > 0 && t.overlap(n, t.start) < t.width/2 {
-		last, before := m.Samples[n], m.Samples[n-1]
-		last.RecordsPerSecond, last.BusySlots, last.WantedSlots = before.RecordsPerSecond, before.BusySlots, max(float32(wanted), before.BusySlots)
+		last := m.Samples[n]
+		before := m.Samples[n-1]
+		last.RecordsPerSecond = before.RecordsPerSecond
+		last.BusySlots = before.BusySlots
+		last.WantedSlots = max(float32(wanted), before.BusySlots)
 	}
 	for _, r := range t.rows {
 		m.Rows = append(m.Rows, &pb.TimelineRow{Worker: string(r.worker), Spans: r.spans()})
@@ -179,10 +189,13 @@ const stalledAfter = 5 * time.Second
 // unreported estimates the records that an attempt has read since its last report. Without this estimate, every
 // running job would seem to have just slowed down.
 func (c *History) unreported(a *Attempt, at plan.Time) float64 {
-	records, took, since := a.records, at.Sub(a.began), at.Sub(a.counted)
+	records := a.records
+	took := at.Sub(a.began)
+	since := at.Sub(a.counted)
 	// The attempt has reported nothing yet, so use the stage's average speed.
 	if g := c.job.Stages[a.stage]; a.counted == a.began {
-		records, took = g.Sum.GetRecordsIn(), g.Elapsed
+		records = g.Sum.GetRecordsIn()
+		took = g.Elapsed
 	}
 	if took <= 0 || since > stalledAfter {
 		return 0
@@ -193,10 +206,13 @@ func (c *History) unreported(a *Attempt, at plan.Time) float64 {
 func (s sample) proto(length time.Duration) *pb.JobSample {
 	m := &pb.JobSample{Batches: s.batches, LagSeconds: s.lag, BatchRecords: s.epochRecords, BatchSeconds: s.epochSeconds, DelaySeconds: s.epochDelay}
 	if n := float32(s.batches); n > 0 {
-		m.BatchRecords, m.BatchSeconds, m.DelaySeconds = float32(s.batchRecords)/n, seconds(s.batchTime)/n, seconds(s.delay)/n
+		m.BatchRecords = float32(s.batchRecords) / n
+		m.BatchSeconds = seconds(s.batchTime) / n
+		m.DelaySeconds = seconds(s.delay) / n
 	}
 	if length > 0 {
-		m.RecordsPerSecond, m.BusySlots = float32(s.records)/seconds(length), seconds(s.slotTime)/seconds(length)
+		m.RecordsPerSecond = float32(s.records) / seconds(length)
+		m.BusySlots = seconds(s.slotTime) / seconds(length)
 	}
 	// A short job may use more slots than it asks a pool for, if they are free. Never show fewer wanted slots than
 	// busy slots.

@@ -46,7 +46,8 @@ func checkFragments(p *workpb.Plan) error {
 	var total int64
 	var count, cuts int
 	for i, f := range Fragments(p) {
-		count, cuts = i+1, cuts+len(f.Cuts)
+		count = i + 1
+		cuts += len(f.Cuts)
 		if p.FileList != nil && cuts > jobspec.MaxBatches {
 			return fmt.Errorf("the fragments have more than %d cuts", jobspec.MaxBatches)
 		}

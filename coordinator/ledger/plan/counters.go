@@ -19,9 +19,12 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	if sum == nil {
 		sum = &pb.Counters{}
 	}
-	sum.RecordsIn, sum.BytesIn = sum.RecordsIn+c.RecordsIn, sum.BytesIn+c.BytesIn
-	sum.RecordsOut, sum.BytesOut = sum.RecordsOut+c.RecordsOut, sum.BytesOut+c.BytesOut
-	sum.RecordsSkipped, sum.RecordsRepeated = sum.RecordsSkipped+c.RecordsSkipped, sum.RecordsRepeated+c.RecordsRepeated
+	sum.RecordsIn += c.RecordsIn
+	sum.BytesIn += c.BytesIn
+	sum.RecordsOut += c.RecordsOut
+	sum.BytesOut += c.BytesOut
+	sum.RecordsSkipped += c.RecordsSkipped
+	sum.RecordsRepeated += c.RecordsRepeated
 	sum.FilesOut += c.FilesOut
 	AddCustom(sum, c.Custom)
 	sum.Notes = note.Gather(sum.Notes, c.Notes...)

@@ -102,7 +102,8 @@ func WithTail(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
 func AsPlanned(p *workpb.Plan) *workpb.Plan {
 	if p.Original != nil {
 		p = Copy(p)
-		p.Stages, p.Original = p.Original, nil
+		p.Stages = p.Original
+		p.Original = nil
 	}
 	return p
 }

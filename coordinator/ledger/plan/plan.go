@@ -59,17 +59,20 @@ func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 		return slices.All(p.Fragments)
 	}
 	return func(yield func(int, *workpb.Fragment) bool) {
-		rest, valid := p.FileList.Layout, true
+		rest := p.FileList.Layout
+		valid := true
 		next := func() int64 {
 			value, n := binary.Uvarint(rest)
-			rest, valid = rest[max(n, 0):], valid && n > 0
+			rest = rest[max(n, 0):]
+			valid = valid && n > 0
 			return int64(value)
 		}
 		f := &workpb.Fragment{Unit: p.FileList.Unit}
 		for i := 0; len(rest) > 0; i++ {
 			f.Extent, f.SizeBytes = next(), next()
 			flags := next()
-			f.Whole, f.Cuts = flags&1 != 0, f.Cuts[:0]
+			f.Whole = flags&1 != 0
+			f.Cuts = f.Cuts[:0]
 			for at := int64(0); valid && int64(len(f.Cuts)) < flags>>1; {
 				at += next()
 				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < jobspec.MaxBatches

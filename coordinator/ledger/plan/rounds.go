@@ -34,7 +34,8 @@ func checkRepeat(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	if r == nil {
 		return nil
 	}
-	first, last := int64(r.First), int64(r.Last)
+	first := int64(r.First)
+	last := int64(r.Last)
 	switch inOrder := within(int64(r.Before), 1, first-1) && within(int64(r.After), first, last-1); {
 	case !inOrder || last != int64(n):
 		return errors.New("ends a round whose stages are out of order")

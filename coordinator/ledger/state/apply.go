@@ -52,7 +52,8 @@ func (s *State) apply(f Fact) error {
 	case *facts.KeysDropped:
 		s.keysDropped(f)
 	case *facts.SkewSet:
-		s.Skew, s.SkewedAt = plan.Duration(f.Skew), plan.Time(f.At)
+		s.Skew = plan.Duration(f.Skew)
+		s.SkewedAt = plan.Time(f.At)
 	default:
 		return s.applyToJob(f)
 	}
@@ -110,7 +111,11 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.ResultRead:
 		return s.updateJob(f.Range.GetJob(), func(job *Job) error { return job.resultRead(f) })
 	case *facts.ReadingSet:
-		return s.updateJob(f.Job, func(job *Job) error { job.Reading, job.LastRead = f.Reading, plan.Time(f.At); return nil })
+		return s.updateJob(f.Job, func(job *Job) error {
+			job.Reading = f.Reading
+			job.LastRead = plan.Time(f.At)
+			return nil
+		})
 	case *facts.JobForgotten:
 		return s.updateJob(f.Job, func(job *Job) error { return s.forget(job, plan.Time(f.At)) })
 	}
@@ -208,7 +213,8 @@ func (job *Job) planned(p *workpb.Plan) error {
 	// The job is retrying its dead letters, so it keeps the fragments of its earlier plan.
 	if job.Before != nil {
 		again := plan.Copy(p)
-		again.Fragments, again.FileList = slices.Clone(job.Plan.Fragments), job.Plan.FileList
+		again.Fragments = slices.Clone(job.Plan.Fragments)
+		again.FileList = job.Plan.FileList
 		// Take the new paths, because a file may have been renamed. See sameFile.
 		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] {
 			again.Fragments[i] = plan.Copy(again.Fragments[i])
@@ -241,7 +247,9 @@ func (job *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 		job.notRepeated(plan.RangeOf(why.Range))
 	}
 	job.setPaused(false, at)
-	job.Phase, job.Ended, job.Fault = p, max(at, job.Submitted), why
+	job.Phase = p
+	job.Ended = max(at, job.Submitted)
+	job.Fault = why
 	for _, stage := range job.Stages {
 		stage.Failed, stage.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
 	}
@@ -269,7 +277,8 @@ func (job *Job) freeEnded() {
 		}
 	}
 	if !again {
-		job.Uploads, job.Uploading = nil, false
+		job.Uploads = nil
+		job.Uploading = false
 	}
 	job.setPlan(job.Plan) // trims the plan if the job can't run again
 }
@@ -278,7 +287,8 @@ func (job *Job) freeEnded() {
 // cut batches and to retry the job.
 func forDisplay(p *workpb.Plan) *workpb.Plan {
 	p = plan.Copy(p)
-	p.Fragments, p.Original = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)]), nil
+	p.Fragments = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)])
+	p.Original = nil
 	for i, f := range p.Fragments {
 		p.Fragments[i] = plan.WithoutCuts(f)
 	}
@@ -294,7 +304,8 @@ const keptFragments = 100
 
 func (job *Job) ended(f *facts.JobEnded) error {
 	job.Time.Add(plan.SlotTimeOf(f.Time))
-	job.Resumable, job.Numbered = f.Resumable, f.Numbered
+	job.Resumable = f.Resumable
+	job.Numbered = f.Numbered
 	if f.Suspends {
 		job.Suspended = job.progress()
 	}

@@ -98,7 +98,8 @@ func (job *Job) canAdd() bool {
 	for n := 1; n < len(job.Stages); n++ {
 		restarts := job.runsOnlyAside(n, from)
 		isReplaced := job.Plan.Original != nil && n > job.firstVarying()
-		losesRecords, rereadsAll := job.Stages[n].hasAside() && !restarts && !job.readsTotals(n), restarts && isReplaced
+		losesRecords := job.Stages[n].hasAside() && !restarts && !job.readsTotals(n)
+		rereadsAll := restarts && isReplaced
 		if losesRecords || rereadsAll || plan.RepeatOf(job.StagePlan(n)) != nil {
 			return false
 		}
@@ -145,7 +146,8 @@ func (stage *Stage) onlyAside() *Stage {
 	}
 	// Rebuild Done from scratch, because its ranges may have been merged with ranges that were set aside.
 	bare := *stage
-	bare.Done, bare.Dropped = cut.Spans[*workpb.Output]{}, false
+	bare.Done = cut.Spans[*workpb.Output]{}
+	bare.Dropped = false
 	for _, x := range others.List {
 		bare.Done.Put(x.From, x.To, nil)
 	}

@@ -13,21 +13,26 @@ func (job *Job) ForgetBatches(keepsResult bool) {
 	if !job.Phase.Over() {
 		job.end(PhaseCancelled, job.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
-	job.Before, job.Suspended = nil, nil
+	job.Before = nil
+	job.Suspended = nil
 	// All dead letters have been retried. Drop them, because their error messages may contain the values of
 	// variables.
 	if job.Gone.Size == job.Letters.Width {
-		job.Letters, job.Broken, job.Gone = Stage{}, cut.Set{}, cut.Set{}
+		job.Letters = Stage{}
+		job.Broken = cut.Set{}
+		job.Gone = cut.Set{}
 	}
 	for i, stage := range job.Stages {
-		stage.Aside, stage.PastRounds.AsideSum = cut.Set{}, nil
+		stage.Aside = cut.Set{}
+		stage.PastRounds.AsideSum = nil
 		if !job.AwaitsClient(i) || !keepsResult {
 			stage.dropOutputs()
 		}
 	}
 	if stage := job.Result(); stage != nil && !keepsResult {
 		// Mark the result as already read, so that a reader gets an error instead of an empty result.
-		job.Read, job.ReadOutputs = stage.Front, max(job.ReadOutputs, 1)
+		job.Read = stage.Front
+		job.ReadOutputs = max(job.ReadOutputs, 1)
 	}
 	job.setPlan(job.Plan)
 }

@@ -25,7 +25,8 @@ const maxWeight = 1 << 52
 func (job *Job) addStages() {
 	var sums []fragmentSum
 	for n := len(job.Stages); n <= len(job.Plan.Stages); n++ {
-		s, stage := job.StagePlan(n), &Stage{Width: 1, HandedOut: 1}
+		s := job.StagePlan(n)
+		stage := &Stage{Width: 1, HandedOut: 1}
 		switch {
 		case plan.Scans(s):
 			if sums == nil {
@@ -41,7 +42,8 @@ func (job *Job) addStages() {
 			width := plan.Position(s.Partitions)
 			stage = &Stage{Width: width, HandedOut: width, Weight: job.exchangeWeight(n)}
 		}
-		job.Stages, stage.Apart = append(job.Stages, stage), s.Feeds
+		job.Stages = append(job.Stages, stage)
+		stage.Apart = s.Feeds
 		if limit := s.PrefixLimit; limit != nil && *limit == 0 {
 			stage.Weight = 0
 			job.cutOff(n)
@@ -70,7 +72,8 @@ func (job *Job) countRecords() {
 			records += RecordsOf(x.Value)
 		}
 	}
-	stage.Width, stage.HandedOut = max(records, 1), max(records, 1)
+	stage.Width = max(records, 1)
+	stage.HandedOut = max(records, 1)
 }
 
 // numbersStored reports whether a stage's positions are the records that earlier, complete stages have stored. It
@@ -101,7 +104,8 @@ func fragmentSums(p *workpb.Plan) []fragmentSum {
 }
 
 func newScan(from, to fragmentSum) *Stage {
-	width, bytes := to.positions-from.positions, to.bytes-from.bytes
+	width := to.positions - from.positions
+	bytes := to.bytes - from.bytes
 	stage := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
 	if bytes > smallSource {
 		stage.HandedOut = stage.Step()
@@ -223,9 +227,11 @@ func (job *Job) Dropped() []DroppedOutputs { return job.dropped }
 // dropOutputs drops the outputs that no remaining stage will read. It looks only at the stages before the index
 // current. It keeps the outputs of the last stage, and the outputs that a retry of dead letters may reuse.
 func (job *Job) dropOutputs(current int) {
-	read, again := make([]bool, len(job.Stages)), current
+	read := make([]bool, len(job.Stages))
+	again := current
 	if from := job.retryFrom(job.Stages); from > 1 && job.Retriable() {
-		again, read[from] = min(from, current), true
+		again = min(from, current)
+		read[from] = true
 	}
 	for n := again; n < len(job.Stages); n++ {
 		for _, r := range plan.Reads(job.Plan, n) {

@@ -45,7 +45,8 @@ func (job *Job) flow(r plan.Range, front plan.Position) {
 
 // enqueue moves the producer's outputs for the positions [from, to) into the consumer's queue.
 func (job *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
-	first, end := producer.Done.After(from), producer.Done.After(to)
+	first := producer.Done.After(from)
+	end := producer.Done.After(to)
 	for i := first; i < end; i++ {
 		x := &producer.Done.List[i]
 		if n := RecordsOf(x.Value); n > 0 {

@@ -123,7 +123,8 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 
 // tiles reports whether [from, to) starts at the start of a done range, and ends at the end of a done range.
 func (stage *Stage) tiles(from, to plan.Position) bool {
-	i, j := stage.Done.After(from), stage.Done.After(to-1)
+	i := stage.Done.After(from)
+	j := stage.Done.After(to - 1)
 	return j < len(stage.Done.List) && stage.Done.List[i].From == from && stage.Done.List[j].To == to
 }
 
@@ -141,7 +142,8 @@ func (job *Job) rangeDone(f *facts.RangeDone, requiredFacts uint64) error {
 	if err != nil {
 		return err
 	}
-	job.dropped, job.spent = nil, nil
+	job.dropped = nil
+	job.spent = nil
 	if f.Kind == plan.KindMerge {
 		return stage.merged(r, f.Output)
 	}
@@ -268,7 +270,8 @@ func (stage *Stage) join(i int) {
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
 		return
 	}
-	a, b := list[i].Value, list[i+1].Value
+	a := list[i].Value
+	b := list[i+1].Value
 	switch {
 	case stage.Aside.Overlaps(list[i].From, list[i+1].To): // keep set-aside ranges separate, because a retry may undo them
 		return
@@ -304,12 +307,14 @@ func (stage *Stage) cutOff() {
 	stage.Done.Remove(i, len(stage.Done.List))
 	stage.Failed.RemoveOverlapping(stage.Front, stage.Width)
 	stage.Aside.Cut(stage.Front, stage.Width)
-	stage.Width, stage.Growing = stage.Front, false
+	stage.Width = stage.Front
+	stage.Growing = false
 }
 
 // dropOutputs forgets a stage's outputs and its queue. Its ranges stay done.
 func (stage *Stage) dropOutputs() {
-	stage.Queue, stage.Held = cut.Spans[*workpb.Output]{}, false
+	stage.Queue = cut.Spans[*workpb.Output]{}
+	stage.Held = false
 	if stage.Bytes == 0 && len(stage.Done.List) <= 1 {
 		return
 	}
@@ -322,7 +327,8 @@ func (stage *Stage) dropOutputs() {
 		}
 		done.Put(x.From, x.To, nil)
 	}
-	stage.Done, stage.Bytes = done, 0
+	stage.Done = done
+	stage.Bytes = 0
 }
 
 // merged replaces the outputs of the neighbouring ranges in r with a single output.
@@ -330,7 +336,8 @@ func (stage *Stage) merged(r plan.Range, out *workpb.Output) error {
 	if !stage.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}
-	i, j := stage.Done.After(r.From), stage.Done.After(r.To-1)
+	i := stage.Done.After(r.From)
+	j := stage.Done.After(r.To - 1)
 	for _, x := range stage.Done.List[i : j+1] {
 		stage.Bytes -= x.Value.GetBytes()
 	}
@@ -363,7 +370,8 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 	if err != nil {
 		return err
 	}
-	from, to := r.From, r.To
+	from := r.From
+	to := r.To
 	if f.Spends {
 		known.Spent++
 		if !f.Call || job.StagePlan(r.Stage).GetCalls().GetRetries() > 0 {
@@ -374,7 +382,8 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 		}
 	}
 	if f.Postponed != nil {
-		known.Postponed, known.Reported = f.Postponed, append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
+		known.Postponed = f.Postponed
+		known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 	}
 	job.Repeats += int64(f.CallRetries)
 	if f.Call {
@@ -383,7 +392,8 @@ func (job *Job) rangeFailed(f *facts.RangeFailed) error {
 		job.Repeats++
 	}
 	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
-		known.Class, known.Detail = f.Class, f.Detail
+		known.Class = f.Class
+		known.Detail = f.Detail
 	}
 	// The range must still run alone only if its lease expired. Any other kind of failure shows that the worker
 	// didn't crash.
@@ -447,7 +457,8 @@ func (job *Job) split(f *facts.RangeSplit) error {
 	if err != nil {
 		return err
 	}
-	from, to := f.Range.From, f.Range.To
+	from := f.Range.From
+	to := f.Range.To
 	for _, at := range append(slices.Clone(f.Cuts), to) {
 		if at <= from || at > to {
 			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, job.ID, f.Cuts)
@@ -465,7 +476,9 @@ func (job *Job) spilled(f *facts.RangePacked) error {
 	x, err := job.inlineGroup(plan.RangeOf(f.Range))
 	if x != nil {
 		o := plan.Copy(x.Value)
-		o.Object, o.ObjectBytes, o.Data = f.Object, int64(len(o.Data)), nil
+		o.Object = f.Object
+		o.ObjectBytes = int64(len(o.Data))
+		o.Data = nil
 		x.Value = o
 	}
 	return err
@@ -482,7 +495,8 @@ func (job *Job) Inline(r plan.Range) []byte {
 // inlineGroup returns the done span that holds a range's inline output, or nil. The span may be wider than the range,
 // because neighbouring ranges without output may have been joined to it.
 func (job *Job) inlineGroup(r plan.Range) (*Span, error) {
-	stage, err := &job.Letters, error(nil)
+	stage := &job.Letters
+	err := error(nil)
 	if r.Stage != LetterStage {
 		stage, err = job.stage(r)
 	}

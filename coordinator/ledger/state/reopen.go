@@ -143,29 +143,42 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 		return fmt.Errorf("job %d is revised without settings", job.ID)
 	}
 	job.revise(f.Revision)
-	committed, interrupted := false, job.Fault.GetInterrupted()
+	committed := false
+	interrupted := job.Fault.GetInterrupted()
 	// Evaluate both now, because they depend on job.Fault, which is cleared below.
-	hasProgress, sending := job.HasProgress(), job.Sending()
+	hasProgress := job.HasProgress()
+	sending := job.Sending()
 	switch retry := job.Suspended; {
 	case retry != nil && !f.DiscardFailedRetry: // resume the failed retry, with the same staging area and RetryNumber
 		job.Before = job.progress()
-		job.Plan, job.Stages, job.Gone, job.Breaks = retry.Plan, retry.Stages, retry.Gone, retry.Breaks
+		job.Plan = retry.Plan
+		job.Stages = retry.Stages
+		job.Gone = retry.Gone
+		job.Breaks = retry.Breaks
 	case job.Phase == PhaseDone:
 		job.Again++
-		job.Before, committed = job.progress(), len(job.Commits) > 0
+		job.Before = job.progress()
+		committed = len(job.Commits) > 0
 	}
 	job.Suspended = nil
 	at := plan.Time(f.At)
 	job.Rested += at.Sub(job.Ended)
-	job.Phase, job.Reopened, job.Ended, job.Fault, job.Resumable = PhaseRunning, at, 0, nil, false
-	job.EarlierRetries, job.Crashes = job.Retries, 0
+	job.Phase = PhaseRunning
+	job.Reopened = at
+	job.Ended = 0
+	job.Fault = nil
+	job.Resumable = false
+	job.EarlierRetries = job.Retries
+	job.Crashes = 0
 	// Only finish sending the result. The result must not change now, so the dead letters wait for the next retry.
 	if sending {
 		job.Phase = PhaseCommitting
 		return nil
 	}
 	if !hasProgress && job.Before == nil {
-		job.Skips, job.Breaks, job.Gone = nil, nil, cut.Set{}
+		job.Skips = nil
+		job.Breaks = nil
+		job.Gone = cut.Set{}
 		// Mark the old dead letters as gone, because the new run reports its bad records again.
 		job.Gone.Add(0, job.Letters.Width)
 		// Raising Replanned gives the new run a new staging area. An interrupted job reuses its old area, which
@@ -174,7 +187,9 @@ func (job *Job) reopen(f *facts.JobReopened) error {
 			job.Replanned++
 		}
 		job.setPlan(nil)
-		job.Phase, job.Fragments, job.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
+		job.Phase = PhasePlanning
+		job.Fragments = 0
+		job.Stages = []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
 	// Skip this for an unfinished retry of an incremental job. That retry only adds rows, so it must not rerun a
@@ -197,7 +212,10 @@ func (job *Job) revise(r *facts.Revision) {
 	if r == nil {
 		return
 	}
-	job.Settings, job.Spec, job.Uploads, job.Uploading = r.Settings, r.Spec, r.Uploads, r.Uploading
+	job.Settings = r.Settings
+	job.Spec = r.Spec
+	job.Uploads = r.Uploads
+	job.Uploading = r.Uploading
 	job.setPlan(job.withCallRetries(job.Plan, r.Retries))
 	if job.Suspended != nil {
 		job.Suspended.Plan = job.withCallRetries(job.Suspended.Plan, r.Retries)
@@ -289,9 +307,11 @@ func redoes(p *workpb.Plan, index, from int) bool {
 // the next one. The result onlyGrows is true if that stage gets the same records as before, plus the records that
 // the retry recovers.
 func (job *Job) RedoneCalls() (index int, onlyGrows bool) {
-	p, stages := job.Plan, job.Stages
+	p := job.Plan
+	stages := job.Stages
 	if job.Before != nil {
-		p, stages = job.Before.Plan, job.Before.Stages
+		p = job.Before.Plan
+		stages = job.Before.Stages
 	}
 	if job.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasAside) {
 		return 0, false
@@ -308,7 +328,9 @@ func (job *Job) RedoneCalls() (index int, onlyGrows bool) {
 // done. Stages that depend on other stages are reset, and run again in full. If the job has committed, it is also
 // planned again, so that it gets a new staging area.
 func (job *Job) undoSetAside(committed bool) {
-	old, whole, gone := slices.Clone(job.Stages), job.Combines(), slices.Clone(job.Broken.List)
+	old := slices.Clone(job.Stages)
+	whole := job.Combines()
+	gone := slices.Clone(job.Broken.List)
 	from := job.retryFrom(old)
 	job.setPlan(plan.AsPlanned(job.Plan))
 	job.Stages = []*Stage{old[0]}
@@ -317,14 +339,18 @@ func (job *Job) undoSetAside(committed bool) {
 	for n, end := 1, job.firstVarying(); n < min(len(old), len(job.Stages)); n++ {
 		switch s := job.StagePlan(n); {
 		case job.RetryAdds() && job.runsOnlyAside(n, from):
-			job.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
+			job.Stages[n] = old[n].onlyAside()
+			old[n] = &Stage{}
 		case n < from:
-			job.Stages[n], old[n] = old[n].undo(false), &Stage{}
+			job.Stages[n] = old[n].undo(false)
+			old[n] = &Stage{}
 		// The retry doesn't read this stage's bad records again, so keep their count and their dead letters.
 		case job.RetryAdds() && plan.OverRecords(s) && !job.readsTotals(n):
 			stage := job.Stages[n]
-			stage.Sum, stage.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
-			stage.Letters.List, old[n] = slices.Clone(stage.Letters.List), &Stage{}
+			stage.Sum = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}
+			stage.Letters = old[n].Letters
+			stage.Letters.List = slices.Clone(stage.Letters.List)
+			old[n] = &Stage{}
 		case n >= end, old[n].Dropped:
 		case reusable(s), n == from, job.IsFed(n) && continued == n-1:
 			continued = n
@@ -341,7 +367,8 @@ func (job *Job) undoSetAside(committed bool) {
 	if committed {
 		job.Stages[0] = &Stage{Width: 1, HandedOut: 1}
 	}
-	job.Breaks, job.Gone.List = nil, slices.Clone(job.Gone.List)
+	job.Breaks = nil
+	job.Gone.List = slices.Clone(job.Gone.List)
 	for _, x := range gone {
 		job.Gone.Add(x.From, x.To)
 	}
@@ -351,9 +378,13 @@ func (job *Job) undoSetAside(committed bool) {
 // the copy also omits the outputs of the other ranges.
 func (stage *Stage) undo(committed bool) *Stage {
 	again := *stage
-	again.Done, again.Aside, again.AsideSum = cut.Spans[*workpb.Output]{}, cut.Set{}, nil
+	again.Done = cut.Spans[*workpb.Output]{}
+	again.Aside = cut.Set{}
+	again.AsideSum = nil
 	again.Letters.List, again.Queue.List = slices.Clone(stage.Letters.List), slices.Clone(stage.Queue.List)
-	again.Front, again.Records, again.Bytes = 0, 0, 0
+	again.Front = 0
+	again.Records = 0
+	again.Bytes = 0
 	again.Sum = plan.Minus(stage.Sum, stage.AsideSum)
 	if again.Sum != nil {
 		// Remove the hints about the failed program runs, because these runs are now retried.
@@ -362,7 +393,8 @@ func (stage *Stage) undo(committed bool) *Stage {
 	}
 	// Reset the output counts, so that the retry reports only the files that it writes itself.
 	if committed && again.Sum.GetFilesOut() > 0 {
-		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0
+		again.Sum.FilesOut = 0
+		again.Sum.BytesOut = 0
 	}
 	for _, x := range stage.Done.List {
 		switch {
@@ -380,8 +412,12 @@ func (stage *Stage) undo(committed bool) *Stage {
 // error and the end time of the retry.
 func (job *Job) restore() {
 	b := job.Before
-	job.Phase, job.Plan, job.Gone, job.Breaks = PhaseDone, b.Plan, b.Gone, b.Breaks
-	job.Rested, job.Pauses = b.Rested+job.Ended.Sub(b.Ended), b.Pauses
+	job.Phase = PhaseDone
+	job.Plan = b.Plan
+	job.Gone = b.Gone
+	job.Breaks = b.Breaks
+	job.Rested = b.Rested + job.Ended.Sub(b.Ended)
+	job.Pauses = b.Pauses
 	job.Stages = b.Stages
 	job.Gone.List = slices.Clone(job.Gone.List)
 	job.Gone.Add(b.Width, job.Letters.Width) // discard the dead letters that the failed retry has added
@@ -458,10 +494,14 @@ func (job *Job) LettersDropped() bool {
 // on their way to the store.
 func (job *Job) dropLetters() error {
 	n := job.Letters.Width
-	job.Letters, job.Broken, job.Gone, job.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil
+	job.Letters = Stage{Width: n, Front: n}
+	job.Broken = cut.Set{}
+	job.Gone = cut.Set{}
+	job.Suspended = nil
 	if job.Phase.Over() && !job.Resumable && job.Plan != nil {
 		for i, stage := range job.Stages {
-			stage.Aside, stage.PastRounds.AsideSum = cut.Set{}, nil
+			stage.Aside = cut.Set{}
+			stage.PastRounds.AsideSum = nil
 			if !job.AwaitsClient(i) || job.Phase != PhaseDone {
 				stage.dropOutputs()
 			}

@@ -30,13 +30,16 @@ func (job *Job) MayRestart() bool {
 // the submission key, the uploads, and the clients that watch or read it. The argument requiredFacts becomes Job.RequiredFacts,
 // which voids all earlier leases.
 func (job *Job) restart(f *facts.JobRestarted, requiredFacts uint64) error {
-	widens, hasLost := f.Cause != nil && job.MayRestart(), f.LostHolder != "" && job.HasHolders()
+	widens := f.Cause != nil && job.MayRestart()
+	hasLost := f.LostHolder != "" && job.HasHolders()
 	if widens == hasLost {
 		return fmt.Errorf("job %d starts again, and may not", job.ID)
 	}
 	spent := job.Time
 	spent.Add(plan.SlotTimeOf(f.Time))
-	spent.Useful, spent.Link, spent.Refused = 0, 0, spent.Refused+spent.Useful+spent.Link
+	spent.Refused += spent.Useful + spent.Link
+	spent.Useful = 0
+	spent.Link = 0
 	*job = Job{
 		ID: job.ID, Key: job.Key, Settings: job.Settings, Spec: job.Spec, Uploads: job.Uploads, Paused: job.Paused,
 		Submitted: job.Submitted, Reopened: job.Reopened, Rested: job.Rested, Pauses: job.Pauses, Replanned: job.Replanned,

@@ -18,11 +18,17 @@ func Restore(snapshot []byte) (*State, error) {
 	}
 	var r restorer
 	s := New()
-	s.Facts, s.LastJob = m.Facts, plan.JobID(m.LastJob)
-	s.Terms, s.Jobs, s.Keys = convert(m.Terms, termFrom), convert(m.Jobs, r.job), convert(m.Keys, keyFrom)
-	s.Cordoned, s.Workers, s.Banned = names[plan.WorkerID](m.Cordoned), names[plan.WorkerID](m.Workers), m.Banned
+	s.Facts = m.Facts
+	s.LastJob = plan.JobID(m.LastJob)
+	s.Terms = convert(m.Terms, termFrom)
+	s.Jobs = convert(m.Jobs, r.job)
+	s.Keys = convert(m.Keys, keyFrom)
+	s.Cordoned = names[plan.WorkerID](m.Cordoned)
+	s.Workers = names[plan.WorkerID](m.Workers)
+	s.Banned = m.Banned
 	s.Certified = convert(m.Certified, certifiedFrom)
-	s.Skew, s.SkewedAt = plan.Duration(m.Skew), plan.Time(m.SkewedAt)
+	s.Skew = plan.Duration(m.Skew)
+	s.SkewedAt = plan.Time(m.SkewedAt)
 	if r.err != nil {
 		return nil, fmt.Errorf("read a snapshot: %w", r.err)
 	}
@@ -164,14 +170,16 @@ func countsFrom(m *facts.Stage) Counts {
 var errColumns = errors.New("the lists that describe its ranges differ in length")
 
 func (r *restorer) done(m *facts.DoneRanges) cut.Spans[*workpb.Output] {
-	done, outputs := spansFrom[*workpb.Output](r, m.GetBounds()), m.GetOutputs()
+	done := spansFrom[*workpb.Output](r, m.GetBounds())
+	outputs := m.GetOutputs()
 	if len(m.GetHasOutput()) != len(done.List) || count(m.GetHasOutput()) != len(outputs) {
 		r.err = errColumns
 		return done
 	}
 	for i, has := range m.GetHasOutput() {
 		if has {
-			done.List[i].Value, outputs = outputs[0], outputs[1:]
+			done.List[i].Value = outputs[0]
+			outputs = outputs[1:]
 		}
 	}
 	return done
@@ -198,7 +206,8 @@ func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
 	s.List = make([]cut.Span[T], len(bounds)/2)
 	for i := range s.List {
 		x := &s.List[i]
-		x.From, x.To = plan.Position(bounds[2*i]), plan.Position(bounds[2*i+1])
+		x.From = plan.Position(bounds[2*i])
+		x.To = plan.Position(bounds[2*i+1])
 		s.Size += x.To - x.From
 	}
 	return s

@@ -22,16 +22,25 @@ func (job *Job) Round(step *workpb.RepeatStep) uint32 {
 // the round's stages are reset.
 func (job *Job) nextRound(step *workpb.RepeatStep, requiredFacts uint64) {
 	old := job.Stages
-	before, after := old[step.Before], old[step.After]
+	before := old[step.Before]
+	after := old[step.After]
 	job.dropped = append(job.dropped, DroppedOutputs{int(step.Before), before.Done.List})
-	before.Width, before.HandedOut, before.Front = after.Width, after.Width, after.Front
-	before.Done, before.Records, before.Bytes, before.Dropped = after.Done, after.Records, after.Bytes, false
+	before.Width = after.Width
+	before.HandedOut = after.Width
+	before.Front = after.Front
+	before.Done = after.Done
+	before.Records = after.Records
+	before.Bytes = after.Bytes
+	before.Dropped = false
 
-	job.Stages, job.RequiredFacts = slices.Clone(old[:step.First]), requiredFacts
+	job.Stages = slices.Clone(old[:step.First])
+	job.RequiredFacts = requiredFacts
 	job.addStages()
 	for n := step.First; n <= step.Last; n++ {
 		stage := job.Stages[n]
-		stage.PastRounds, stage.Letters, stage.Most = old[n].Total(), old[n].Letters, old[n].Most
+		stage.PastRounds = old[n].Total()
+		stage.Letters = old[n].Letters
+		stage.Most = old[n].Most
 		if n != step.After {
 			job.dropped = append(job.dropped, DroppedOutputs{int(n), old[n].Done.List})
 		}

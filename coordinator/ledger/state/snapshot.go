@@ -158,7 +158,8 @@ func storedDone(done cut.Spans[*workpb.Output]) *facts.DoneRanges {
 	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*workpb.Output, 0, n)}
 	for i, x := range done.List {
 		if x.Value != nil {
-			m.HasOutput[i], m.Outputs = true, append(m.Outputs, x.Value)
+			m.HasOutput[i] = true
+			m.Outputs = append(m.Outputs, x.Value)
 		}
 	}
 	return m

@@ -312,7 +312,8 @@ func (job *Job) setPlan(p *workpb.Plan) {
 	encoded := plan.Marshal(p)
 	// The error can be ignored: the plan was just encoded, and the encoder writes each field only once.
 	lists, _ := protolist.Bytes(encoded, p.ProtoReflect().Descriptor())
-	job.Plan, job.planBytes = p, int64(len(encoded))+lists
+	job.Plan = p
+	job.planBytes = int64(len(encoded)) + lists
 	if list := p.GetFileList(); list.GetLayout() != nil {
 		job.planBytes += list.Files * cut.BytesPerFragment
 	}

@@ -22,16 +22,19 @@ func (v *Job) CountItems(layout *cut.Layout) Items {
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
 		return items
 	}
-	s, g := v.Plan.Stages[0], v.Stages[1]
+	s := v.Plan.Stages[0]
+	g := v.Stages[1]
 	runsEach := len(s.Steps) > 0 && s.Steps[0].GetCommand().GetEach()
 	runsProgram := slices.ContainsFunc(s.Steps, func(step *workpb.Step) bool { return step.GetCommand() != nil })
 	switch {
 	case v.RecordsAreFiles():
-		items.Unit, items.Total = protocol.UnitFile, int64(v.Fragments)
+		items.Unit = protocol.UnitFile
+		items.Total = int64(v.Fragments)
 	case runsProgram && s.Cut.GetWholeFiles() && !runsEach:
 		items = Items{protocol.UnitFile, v.filesDone(layout), int64(v.Fragments)}
 	case runsEach:
-		items.Unit, items.Total = protocol.UnitRun, v.records()
+		items.Unit = protocol.UnitRun
+		items.Total = v.records()
 	default:
 		items.Total = v.records()
 	}
@@ -48,7 +51,8 @@ func (v *Job) RecordsAreFiles() bool { return v.Plan.GetFormat() == pb.Format_FO
 // filesDone counts the files that the job's first stage has finished. The batches of that stage must consist of
 // whole files.
 func (v *Job) filesDone(layout *cut.Layout) (n int64) {
-	s, g := v.Plan.Stages[0], v.Stages[1]
+	s := v.Plan.Stages[0]
+	g := v.Stages[1]
 	switch {
 	case g.Complete() && s.PrefixLimit == nil:
 		return int64(v.Fragments)

@@ -110,11 +110,15 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		plan.AddCustom(s.Counters, g.Sum.GetCustom())
 		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(g.Sum.GetNotes())...)
 	}
-	c, last := s.Counters, written(j, stages)
-	c.RecordsOut, c.BytesOut, c.FilesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut(), last.Sum.GetFilesOut()
+	c := s.Counters
+	last := written(j, stages)
+	c.RecordsOut = last.Sum.GetRecordsOut()
+	c.BytesOut = last.Sum.GetBytesOut()
+	c.FilesOut = last.Sum.GetFilesOut()
 	for _, stage := range j.Scans() {
 		g := stage.Total()
-		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.GetRecordsIn(), c.BytesIn+g.Sum.GetBytesIn()
+		c.RecordsIn += g.Sum.GetRecordsIn()
+		c.BytesIn += g.Sum.GetBytesIn()
 		s.BatchTime += g.Elapsed
 	}
 	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream has no total, so it has no progress or remaining time

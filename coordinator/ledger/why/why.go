@@ -176,7 +176,8 @@ func Sentence(reasons []Reason) string {
 
 // phrases returns the singular and the plural phrase for a reason that applies to workers.
 func (r Reason) phrases() (one, many string) {
-	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
+	one = workerPhrases[r.Kind][0]
+	many = workerPhrases[r.Kind][1]
 	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {
 		phrase := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
 		switch program {
@@ -192,7 +193,8 @@ func (r Reason) phrases() (one, many string) {
 		return "has" + phrase, "have" + phrase
 	}
 	if r.Name != "" {
-		one, many = fmt.Sprintf(one, r.Name), fmt.Sprintf(many, r.Name)
+		one = fmt.Sprintf(one, r.Name)
+		many = fmt.Sprintf(many, r.Name)
 	}
 	return one, many
 }

@@ -45,7 +45,8 @@ func (worker *Worker) Ready() bool { return worker.State() == pb.WorkerState_WOR
 // it to the back of the list for the new demand. An idle worker goes to the front instead if its last batch
 // succeeded, because it is awake and its caches are warm.
 func (f *Fleet) reindex(worker *Worker) {
-	able, free := worker.Ready(), 0
+	able := worker.Ready()
+	free := 0
 	if able {
 		free = worker.Free()
 	}
@@ -53,7 +54,8 @@ func (f *Fleet) reindex(worker *Worker) {
 		worker.ready = able
 		f.Version++
 	}
-	f.Free, worker.free = f.Free+free-worker.free, free
+	f.Free = f.Free + free - worker.free
+	worker.free = free
 	h := worker.Demand()
 	if worker.place != nil {
 		if worker.listed == h {

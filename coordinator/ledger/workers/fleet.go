@@ -158,7 +158,8 @@ func (f *Fleet) add(id plan.WorkerID) *Worker {
 // Expect adds a worker that was attached to the previous leader, and that may reconnect.
 func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 	worker := f.add(id)
-	worker.Expected, worker.AwaySince = true, at
+	worker.Expected = true
+	worker.AwaySince = at
 }
 
 // Attach opens a worker's session. If it refuses the session, it returns the reason as a code and as text.
@@ -179,23 +180,33 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if worker.Incarnation != h.Incarnation {
-		worker.opinion, worker.disagreement = worker.unattachedOpinion.of(h.Incarnation), disagreement{}
+		worker.opinion = worker.unattachedOpinion.of(h.Incarnation)
+		worker.disagreement = disagreement{}
 	}
 	worker.disagreement.since = 0
 	// A new process starts with a clean record. But a restart after a crash doesn't end a quarantine or an
 	// operator's drain.
 	if worker.Incarnation != h.Incarnation && !restarted {
-		worker.health, worker.DrainBy = health{}, 0
+		worker.health = health{}
+		worker.DrainBy = 0
 	}
 	if worker.unattachedOpinion.incarnation <= h.Incarnation {
 		worker.unattachedOpinion = unattachedOpinion{}
 	}
 	worker.setEnd(h, at)
-	worker.Hello, worker.Cordoned = h, cordoned
+	worker.Hello = h
+	worker.Cordoned = cordoned
 	worker.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
-	worker.Attached, worker.Expected, worker.Draining, worker.silent, worker.portClosed = true, true, worker.DrainBy > 0, false, false
-	worker.AttachedAt, worker.Heard, worker.Renewed = at, at, at
-	worker.Credit, worker.Heartbeat = 0, f.heartbeat()
+	worker.Attached = true
+	worker.Expected = true
+	worker.Draining = worker.DrainBy > 0
+	worker.silent = false
+	worker.portClosed = false
+	worker.AttachedAt = at
+	worker.Heard = at
+	worker.Renewed = at
+	worker.Credit = 0
+	worker.Heartbeat = f.heartbeat()
 	f.Version++
 	f.reindex(worker)
 	return worker, Accepted, ""
@@ -205,7 +216,8 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 // Life.
 func (worker *Worker) setEnd(h Hello, at plan.Time) {
 	if h.TimeLeft == 0 {
-		worker.Until, worker.Life = 0, 0
+		worker.Until = 0
+		worker.Life = 0
 		return
 	}
 	worker.Until = at.Add(h.TimeLeft)
@@ -247,7 +259,9 @@ func (f *Fleet) heartbeat() time.Duration {
 
 // Detach ends a worker's session.
 func (f *Fleet) Detach(worker *Worker, at plan.Time) {
-	worker.Attached, worker.AwaySince, worker.Credit = false, at, 0
+	worker.Attached = false
+	worker.AwaySince = at
+	worker.Credit = 0
 	f.attached--
 	f.reindex(worker)
 }

@@ -166,7 +166,8 @@ func (f *Fleet) weighDisagreement(worker *Worker) {
 	case worker.disagreement.since == 0:
 		worker.disagreement.since = worker.Heard
 	case worker.Heard >= worker.disagreement.since.Add(f.cfg.Lease):
-		worker.opinion, worker.disagreement.overruled = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED, true
+		worker.opinion = pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
+		worker.disagreement.overruled = true
 		f.reindex(worker)
 	}
 }
@@ -195,19 +196,22 @@ func (f *Fleet) Drain(worker *Worker) {
 // AddCredit lets a worker take more leases. It also sets Worker.Ahead, which limits the duration of the leases
 // that may be queued at the worker.
 func (f *Fleet) AddCredit(worker *Worker, more int, ahead time.Duration) {
-	worker.Credit, worker.Ahead = min(worker.Credit+more, f.cfg.MaxCredit), ahead
+	worker.Credit = min(worker.Credit+more, f.cfg.MaxCredit)
+	worker.Ahead = ahead
 	f.reindex(worker)
 }
 
 // Take records that a worker has a new lease, which needs the given number of slots.
 func (f *Fleet) Take(worker *Worker, slots int) {
-	worker.Leases, worker.Taken = worker.Leases+1, worker.Taken+slots
+	worker.Leases++
+	worker.Taken += slots
 	f.reindex(worker)
 }
 
 // Return undoes Take.
 func (f *Fleet) Return(worker *Worker, slots int) {
-	worker.Leases, worker.Taken = worker.Leases-1, worker.Taken-slots
+	worker.Leases--
+	worker.Taken -= slots
 	if worker.Leases < 0 || worker.Taken < 0 {
 		panic("workers: a lease ended twice")
 	}
@@ -295,7 +299,9 @@ func (f *Fleet) Fail(worker *Worker, batch any, othersSucceed bool, at plan.Time
 	default:
 		t.wait = f.cfg.PauseMin
 	}
-	t.quarantined, t.trial, t.until = true, false, at.Add(t.wait)
+	t.quarantined = true
+	t.trial = false
+	t.until = at.Add(t.wait)
 	f.reindex(worker)
 	return true
 }

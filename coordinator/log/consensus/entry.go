@@ -98,7 +98,8 @@ func DecodeEntry(data []byte) (*Entry, error) {
 	e := &Entry{digest: Sum(data[len(data)-len(Sum{}):])}
 	e.Kind = Kind(r.take(1)[0])
 	copy(e.Log[:], r.take(16))
-	e.Number, e.Term = Number(r.u64()), Term(r.u64())
+	e.Number = Number(r.u64())
+	e.Term = Term(r.u64())
 	copy(e.Nonce[:], r.take(16))
 	copy(e.Before[:], r.take(16))
 	e.Writer = r.text()
@@ -183,7 +184,8 @@ func open(data []byte, magic string) (*reader, error) {
 
 func (r *reader) take(n int) []byte {
 	if n < 0 || n > len(r.rest) {
-		r.short, r.rest = true, nil
+		r.short = true
+		r.rest = nil
 		return make([]byte, min(max(n, 0), 16)) // enough zeros for any fixed-size field
 	}
 	field := r.rest[:n:n]
@@ -198,7 +200,8 @@ func (r *reader) text() string { return string(r.take(int(r.take(1)[0]))) }
 func (r *reader) uvarint() uint64 {
 	v, n := binary.Uvarint(r.rest)
 	if n <= 0 {
-		r.short, r.rest = true, nil
+		r.short = true
+		r.rest = nil
 		return 0
 	}
 	r.rest = r.rest[n:]

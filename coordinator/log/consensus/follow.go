@@ -111,7 +111,9 @@ func (m *Machine) loaded(a Loaded) {
 // restore continues from a snapshot.
 func (m *Machine) restore(s *Snapshot) {
 	m.place = s.Place
-	m.phase, m.reading.window, m.reading.marks = following, 1, nil
+	m.phase = following
+	m.reading.window = 1
+	m.reading.marks = nil
 	m.keeping = keeping{last: s.Ref(), size: len(s.State)}
 	m.unblock()
 	m.emit(Restored{s.State})
@@ -180,7 +182,8 @@ func (m *Machine) mark() {
 	r := &m.reading
 	r.marks = append(r.marks, m.place.Ref())
 	r.marks = r.marks[max(0, len(r.marks)-keptMarks):]
-	m.keeping.grown, m.keeping.entries = 0, 0
+	m.keeping.grown = 0
+	m.keeping.entries = 0
 }
 
 // doubt handles an entry that is not a valid successor of the previous entry. The first time, doubt restarts the

@@ -80,7 +80,8 @@ func (m *Machine) WantsSnapshot() bool {
 func (m *Machine) save(state func() []byte) {
 	k := &m.keeping
 	k.saving = m.place.Ref()
-	k.covered.grown, k.covered.entries = k.grown, k.entries
+	k.covered.grown = k.grown
+	k.covered.entries = k.entries
 	m.orders = append(m.orders, Save{m.place, state})
 }
 
@@ -92,9 +93,14 @@ func (m *Machine) saved(a Saved) {
 	if a.Snapshot != k.saving {
 		return // ignore a snapshot that was ordered in an earlier term
 	}
-	k.busy, k.saving, k.tried, k.after, k.size = false, Ref{}, m.now, 0, a.Bytes
+	k.busy = false
+	k.saving = Ref{}
+	k.tried = m.now
+	k.after = 0
+	k.size = a.Bytes
 	if a.Err != nil {
-		k.after, k.repeats = m.now+snapshotPause, 0
+		k.after = m.now + snapshotPause
+		k.repeats = 0
 		return
 	}
 	k.grown -= k.covered.grown

@@ -23,7 +23,8 @@ type writing struct {
 // on success, or Deposed if another coordinator was faster.
 func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
-		m.wantsLead, m.wantedTerm = true, term
+		m.wantsLead = true
+		m.wantedTerm = term
 		m.Wake()
 	}
 }
@@ -68,7 +69,8 @@ func (m *Machine) Snapshot(state func() []byte) {
 		return
 	}
 	d := m.draft(0)
-	d.state, d.closed = state, true
+	d.state = state
+	d.closed = true
 	m.keeping.busy = true
 	m.keeping.repeats++
 }
@@ -108,7 +110,8 @@ func (m *Machine) header(d *draft, k Kind, t Term) *Entry {
 func (m *Machine) write() {
 	w := &m.writing
 	if w.sent == nil && len(w.drafts) > 0 {
-		w.sent, w.since = w.drafts[0], m.now
+		w.sent = w.drafts[0]
+		w.since = m.now
 		w.drafts = slices.Delete(w.drafts, 0, 1)
 		m.finish(w.sent)
 	}
@@ -137,7 +140,8 @@ func (m *Machine) created(a Created) {
 		m.made()
 		return
 	}
-	m.err, m.writing.unsure = a.Err, true
+	m.err = a.Err
+	m.writing.unsure = true
 }
 
 // settle handles an entry that was read back after a write with an unknown result. It compares the bytes to find
@@ -190,7 +194,9 @@ func (m *Machine) giveUp() {
 	if m.wantsLead || m.phase == leading {
 		m.emit(Deposed{})
 	}
-	m.wantsLead, m.writing, m.reading.term = false, writing{}, 0
+	m.wantsLead = false
+	m.writing = writing{}
+	m.reading.term = 0
 	m.keeping.busy = false
 }
 
@@ -199,7 +205,8 @@ func (m *Machine) giveUp() {
 // machine then gives up. If the entry is valid but the replica has diverged, the machine restores the newest
 // snapshot and leads from there.
 func (m *Machine) verify(a Looked) {
-	own, newest := m.writing.sent, a.lastSnapshot()
+	own := m.writing.sent
+	newest := a.lastSnapshot()
 	switch {
 	case newest.Number >= own.number:
 		m.giveUp()
@@ -220,7 +227,9 @@ func (m *Machine) verify(a Looked) {
 // lead makes this machine the leader. It is called once the machine has read all entries up to the first entry of
 // its own term.
 func (m *Machine) lead() {
-	m.phase, m.wantsLead, m.reading.term = leading, false, 0
+	m.phase = leading
+	m.wantsLead = false
+	m.reading.term = 0
 	m.writing = writing{drafted: m.place.Number}
 	m.emit(Leading{m.place.Log, m.place.Term})
 }

@@ -98,7 +98,8 @@ func New(c Config) *Machine { return &Machine{config: c} }
 // Step returns new orders for the store, and events for the caller. Both slices are valid until the next step.
 func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
 	m.now = max(m.now, at)
-	m.orders, m.news = m.orders[:0], m.news[:0]
+	m.orders = m.orders[:0]
+	m.news = m.news[:0]
 	m.take(a)
 	m.checkStall()
 	m.next()
@@ -151,7 +152,8 @@ func (m *Machine) ask(o Order) {
 	m.asked = true
 	m.orders = append(m.orders, o)
 	if !m.awaiting {
-		m.awaiting, m.since = true, m.now
+		m.awaiting = true
+		m.since = m.now
 	}
 }
 
@@ -171,7 +173,8 @@ func (m *Machine) checkStall() {
 
 // served records that the store has delivered a result.
 func (m *Machine) served() {
-	m.awaiting, m.err = false, nil
+	m.awaiting = false
+	m.err = nil
 	if m.stalled {
 		m.stalled = false
 		// The Resumed event below also cancels any earlier Damaged event. Reset blocked, so that remaining damage
@@ -191,7 +194,8 @@ func (m *Machine) rest(err error) {
 // Wake signals that another coordinator may have written. A leader checks by writing an empty
 // entry, and a follower reads at once.
 func (m *Machine) Wake() {
-	m.pause, m.until = 0, 0
+	m.pause = 0
+	m.until = 0
 	if m.phase == leading {
 		m.draft(0)
 	}

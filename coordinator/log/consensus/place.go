@@ -34,7 +34,8 @@ func (p *Place) Follow(e *Entry) error {
 	}
 	if begins {
 		p.Log = Name(e.Facts[0])
-		p.Term, p.Leader = e.Term, e.Writer
+		p.Term = e.Term
+		p.Leader = e.Writer
 		p.Terms = append(p.Terms, e.Number)
 	}
 	p.pass(e.Number, e.digest)

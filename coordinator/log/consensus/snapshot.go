@@ -81,7 +81,8 @@ func DecodeSnapshot(data []byte) (*Snapshot, error) {
 	}
 	s := &Snapshot{}
 	copy(s.Log[:], r.take(16))
-	s.Number, s.Term = Number(r.u64()), Term(r.u64())
+	s.Number = Number(r.u64())
+	s.Term = Term(r.u64())
 	copy(s.Sum[:], r.take(16))
 	s.Leader = r.text()
 	last := Number(0)

@@ -40,7 +40,8 @@ func (l *LogLimit) Allow(key string, now time.Time) (suppressed int, ok bool) {
 		return 0, false
 	}
 	if now.Sub(l.since) >= logEvery {
-		l.since, l.lines = now, 0
+		l.since = now
+		l.lines = 0
 	}
 	l.lines++
 	if l.lines > maxLogLines {

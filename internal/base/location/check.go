@@ -55,7 +55,8 @@ func Check(path string) error {
 }
 
 func checkScheme(scheme string) error {
-	known, lower := []string{S3, Google, Azure, HTTPS, HTTP}, strings.ToLower(scheme)
+	known := []string{S3, Google, Azure, HTTPS, HTTP}
+	lower := strings.ToLower(scheme)
 	switch {
 	case slices.Contains(known, scheme):
 		return nil

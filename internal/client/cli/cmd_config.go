@@ -106,10 +106,14 @@ func (a *app) configurableCommands() []configured {
 	of := func(name, what string) *cobra.Command {
 		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
 	}
-	coordinator, worker := of(coordinatorName, "a coordinator"), of(workerName, "a worker")
-	submit, run := of(submitName, "submit and the other client commands"), of(runName, "a job on this machine")
-	forCoordinator, forWorker := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
-	forSubmit, forRun := addSubmitFlags(submit), addRunFlags(run)
+	coordinator := of(coordinatorName, "a coordinator")
+	worker := of(workerName, "a worker")
+	submit := of(submitName, "submit and the other client commands")
+	run := of(runName, "a job on this machine")
+	forCoordinator := addCoordinatorFlags(coordinator)
+	forWorker := addWorkerFlags(worker)
+	forSubmit := addSubmitFlags(submit)
+	forRun := addRunFlags(run)
 	return []configured{
 		{coordinator, forCoordinator.finish},
 		{worker, func() error { return a.workerConfig(forWorker) }},

@@ -112,8 +112,12 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 
 func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or az://…")
-	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
-	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, defaults.KeepJobs, defaults.MaxJobs, coordinator.DefaultMaxUpload
+	defaults := ledger.DefaultConfig()
+	c := &o.config.Coordinator
+	c.KeepFor = time.Hour
+	c.KeepJobs = defaults.KeepJobs
+	c.MaxJobs = defaults.MaxJobs
+	c.MaxUpload = coordinator.DefaultMaxUpload
 	c.WaitForWorker = defaults.WaitForWorker
 	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep or is a failed stream")
 	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
@@ -133,8 +137,11 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 }
 
 func (o *coordinatorOptions) workerFlags(f settings.Flags) {
-	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
-	c.Lease, c.TargetLease, c.MaxSessions = defaults.Fleet.Lease, defaults.Sizes.Target, defaults.Fleet.MaxWorkers
+	defaults := ledger.DefaultConfig()
+	c := &o.config.Coordinator
+	c.Lease = defaults.Fleet.Lease
+	c.TargetLease = defaults.Sizes.Target
+	c.MaxSessions = defaults.Fleet.MaxWorkers
 	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
 	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
 	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
@@ -222,7 +229,9 @@ func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
 	if err := o.finish(); err != nil {
 		return err
 	}
-	o.config.Version, o.config.Logger, o.config.OpenStore = Version, logger, open.Store
+	o.config.Version = Version
+	o.config.Logger = logger
+	o.config.OpenStore = open.Store
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
 	}

@@ -227,7 +227,8 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 	if err != nil {
 		return failed(err)
 	}
-	header, missing := layout.header(), 0
+	header := layout.header()
+	missing := 0
 	err = conn.eachLetter(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if view.IsTruncated(letter) {
 			missing++
@@ -267,7 +268,8 @@ func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inpu
 		return l, conn.callError(ctx, err)
 	}
 	plan := explained.GetPlan()
-	l.encoding, l.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
+	l.encoding = plan.GetEncoding()
+	l.skip = int(plan.GetCsv().GetSkip())
 	l.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
 		return l, failed(err)

@@ -47,7 +47,8 @@ func (a *app) describeCommand() *cobra.Command {
 		Long: describeLong, Example: describeExample,
 		Args: oneOrMore("which files? Name files, folders or patterns, or - for standard input"),
 	}
-	job, o := &newJob{flags: jobflags.AddInput(cmd)}, addResourceFlags(cmd)
+	job := &newJob{flags: jobflags.AddInput(cmd)}
+	o := addResourceFlags(cmd)
 	addOutcomeFlags(cmd, &job.report)
 	groupFlags(cmd, allRunGroups())
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {

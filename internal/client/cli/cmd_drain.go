@@ -26,7 +26,8 @@ read its whole log from the same store.`,
 			workers, err := conn.Drain(ctx, selector, within)
 			return &pb.DrainWorkersResponse{Workers: workers}, err
 		})
-	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
+	workers := cmd.RunE
+	coordinator := cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if !*coordinator {
 			return workers(cmd, names)

@@ -31,7 +31,8 @@ func (a *app) listCommand() *cobra.Command {
 		Args:    noSubcommand,
 	}
 	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
-	filter, flags := &pb.ListJobsRequest{}, cmd.Flags()
+	filter := &pb.ListJobsRequest{}
+	flags := cmd.Flags()
 	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
 	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
 	flags.BoolVar(&filter.Ended, "ended", false, "list only jobs that have ended")
@@ -134,12 +135,14 @@ func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int
 	if p.records == nil || p.namedServer {
 		return nil, nil
 	}
-	seen, user := map[string]bool{}, loginName()
+	seen := map[string]bool{}
+	user := loginName()
 	add := func(found *record.Record) {
 		job := marked(found.GetJob(), found)
 		job.User = cmp.Or(job.User, user)
 		if isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
-			jobs, seen[job.GetId()] = append(jobs, job), true
+			jobs = append(jobs, job)
+			seen[job.GetId()] = true
 		}
 	}
 	running, err := p.records.Running(ctx)
@@ -172,7 +175,9 @@ func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n 
 	}
 	request := proto.CloneOf(filter)
 	for isCut = true; isCut && len(jobs) < n; {
-		request.Skip, request.Limit, request.AllLive = uint32(len(jobs)), uint32(min(n-len(jobs), maxListed)), filter.Skip == 0
+		request.Skip = uint32(len(jobs))
+		request.Limit = uint32(min(n-len(jobs), maxListed))
+		request.AllLive = filter.Skip == 0
 		page, err := conn.Page(ctx, request)
 		if err != nil {
 			return nil, false, conn.callError(ctx, err)

@@ -156,7 +156,9 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	if folder, server, err := findOwnCluster(o.server); err != nil {
 		return err
 	} else if folder != "" {
-		o.server, o.tls, o.isOwn = server, folder.operator(), true
+		o.server = server
+		o.tls = folder.operator()
+		o.isOwn = true
 		return nil
 	}
 	saved, err := os.ReadFile(filepath.Join(dir, loginServer))

@@ -216,7 +216,8 @@ func (a *app) checkDefinition(h *recordpb.Header) error {
 		if len(now) == 0 || now[0].Version == before.Version {
 			continue
 		}
-		path, id := view.Plain(before.Path), h.Job.GetId()
+		path := view.Plain(before.Path)
+		id := h.Job.GetId()
 		if !jobflags.IsJobFile(before.Path) {
 			return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
 		}
@@ -288,7 +289,9 @@ func (o *reportOptions) restore(rec *record.Record) error {
 	if version != "" && version != rec.Output.GetReplaces() && !adds {
 		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
 	}
-	o.file, o.overwrite, o.restores = file, version != "", rec.Output
+	o.file = file
+	o.overwrite = version != ""
+	o.restores = rec.Output
 	return nil
 }
 
@@ -327,7 +330,8 @@ func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.Clus
 // printRetryStarted prints the output of `retry --no-wait`, which confirms that the retry has
 // started.
 func (a *app) printRetryStarted(summary *pb.Summary) error {
-	id, records := summary.GetJob().GetId(), summary.GetRetry().GetRecords()
+	id := summary.GetJob().GetId()
+	records := summary.GetRetry().GetRecords()
 	switch {
 	case a.json:
 		return a.printJSONLine(summary)
@@ -340,7 +344,8 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 // printRetried prints the outcome of `millrace retry` after the job has ended. For example, it says
 // how many bad records succeeded this time.
 func (a *app) printRetried(r *reporter) error {
-	job, retry := r.summary.GetJob(), r.summary.GetRetry()
+	job := r.summary.GetJob()
+	retry := r.summary.GetRetry()
 	switch {
 	case r.out != nil && r.options.file == "": // the job's result went to standard output, so print nothing else there
 		return r.printOutcome()

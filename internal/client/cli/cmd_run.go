@@ -85,7 +85,8 @@ func (a *app) runCommand() *cobra.Command {
 		Use: runName + " " + jobArgs, Short: "Run a job on this machine",
 		Long: runLong, Example: runExample,
 	}
-	job, o := a.addJobFlags(cmd), addRunFlags(cmd)
+	job := a.addJobFlags(cmd)
+	o := addRunFlags(cmd)
 	groupFlags(cmd, runGroups, topicList())
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := job.parse(args); err != nil {
@@ -94,7 +95,8 @@ func (a *app) runCommand() *cobra.Command {
 		if err := checkUntil(cmd.Flags(), job.Spec); err != nil {
 			return err
 		}
-		o.Key, o.IfChanged = job.TakeKey(o.Key, o.TemporaryKey), job.IfChanged
+		o.Key = job.TakeKey(o.Key, o.TemporaryKey)
+		o.IfChanged = job.IfChanged
 		if o.dryRun {
 			if err := makeDryRun(job, o); err != nil {
 				return err
@@ -128,7 +130,8 @@ type runOptions struct {
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
-	o, f := addMachineFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	o := addMachineFlags(cmd)
+	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.BoolVar(&o.dryRun, "dry-run", false, "only print the command for each file, line or value, a webhook's requests, or a stream's results for the existing data")
 	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL, and not in your state folder")
 	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete"+keyOfBookmark)
@@ -142,7 +145,8 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 // addMachineFlags adds the flags that say where a local run executes and which resources it may use, such as --ssh
 // and --slots. Both `run` and `retry` have these flags.
 func addMachineFlags(cmd *cobra.Command) *runOptions {
-	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	o := addResourceFlags(cmd)
+	f := settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
 	o.hostsFlag = f.Lookup("ssh")
@@ -153,7 +157,8 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 
 // addResourceFlags adds --slots and --max-memory, which limit a job that runs in this process.
 func addResourceFlags(cmd *cobra.Command) *runOptions {
-	o, f := &runOptions{}, settings.Flags{FlagSet: cmd.Flags()}
+	o := &runOptions{}
+	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Count(&o.Slots, "slots", "all cores, or as many as -j needs", 1, "run this many batches at once")
 	f.Bytes(&o.MemoryBytes, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
 	return o
@@ -195,13 +200,16 @@ func (j *newJob) parse(args []string) (err error) {
 	if err != nil {
 		return &exitError{statusUsage, err}
 	}
-	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
+	j.report.file = j.OutputFile
+	j.report.overwrite = j.Overwrite
+	j.report.queries = j.Queries
 	// An incremental job may find its own earlier output file, so allow an existing file here. The job's bookmark
 	// later shows whether the file belongs to the job.
 	if j.Spec.GetIncremental() {
 		j.report.overwrite = true
 	}
-	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
+	j.report.format = cmp.Or(j.report.format, j.Format)
+	j.report.csv = j.CSV
 	j.bashFunction = useBashFunctions(j.Spec)
 	return j.applyExplain()
 }
@@ -239,8 +247,11 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
 	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, ExchangePort: o.exchangePort, Files: o.Files}
-	o.OutputFile, o.FilledTimeZone, o.Definitions = job.report.file, job.LocalTimeZone, runner.DefinitionsIn(job.Files...)
-	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
+	o.OutputFile = job.report.file
+	o.FilledTimeZone = job.LocalTimeZone
+	o.Definitions = runner.DefinitionsIn(job.Files...)
+	job.report.onHosts = len(o.Hosts) > 0
+	job.report.store = location.Redacted(o.Store)
 	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
 	ctx, stop := untilHangup(ctx)
 	defer stop()
@@ -260,7 +271,9 @@ func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptio
 	if err := o.finish(); err != nil {
 		return err
 	}
-	o.Functions, o.Version, o.Logger = a.functions, Version, a.logger(r.bar)
+	o.Functions = a.functions
+	o.Version = Version
+	o.Logger = a.logger(r.bar)
 	bucket.SetLogger(o.Logger)
 	limitProcessMemory(job.Spec, o.MemoryBytes)
 	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())

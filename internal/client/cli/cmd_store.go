@@ -52,10 +52,14 @@ func (a *app) storeCommand() *cobra.Command {
 	}
 	var force bool
 	restored := storeSubcommand(open.Store, func(ctx context.Context, s store.Store) error { return a.prepareRestored(ctx, s, force) })
-	restored.Use, restored.Short, restored.Long = "restored URL", "Prepare a restored backup for use", storeRestoredLong
+	restored.Use = "restored URL"
+	restored.Short = "Prepare a restored backup for use"
+	restored.Long = storeRestoredLong
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
 	check := storeSubcommand(open.View, a.checkStore)
-	check.Use, check.Short, check.Long = "check URL", "Look for damaged and missing objects in a store", storeCheckLong
+	check.Use = "check URL"
+	check.Short = "Look for damaged and missing objects in a store"
+	check.Long = storeCheckLong
 	cmd.AddCommand(check, restored)
 	return cmd
 }
@@ -130,7 +134,8 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 			for _, f := range report.Findings {
 				findings = append(findings, log.Finding{Object: store.RunsPrefix + run + "/" + f.Object, Problem: f.Problem})
 			}
-			runs, checked = runs+1, run
+			runs++
+			checked = run
 		}
 	}
 	return runs, findings, nil

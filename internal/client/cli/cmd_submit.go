@@ -128,7 +128,8 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {
 		keep, err := settings.Time(0)(s)
-		o.Request, o.hasKeep = append(o.Request, api.KeepFor(keep)), true
+		o.Request = append(o.Request, api.KeepFor(keep))
+		o.hasKeep = true
 		return err
 	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for, usually 1h)")
 	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for, usually 1h")

@@ -77,7 +77,8 @@ type tokenJSON struct {
 }
 
 func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
-	isWorker, isNamed := slices.Contains(o.roles, identity.Worker), o.name != ""
+	isWorker := slices.Contains(o.roles, identity.Worker)
+	isNamed := o.name != ""
 	switch {
 	case len(o.roles) == 0:
 		return usage("--role is missing: use one or more of worker, client, operator")

@@ -77,7 +77,9 @@ func (a *app) upInPod(ctx context.Context, o *upOptions, name string) error {
 		}
 	}
 	c := &o.coordinator.config
-	c.Listen, c.Watch.Metrics, c.Advertise = sharedListen, ":7402", cmp.Or(c.Advertise, launcher.ServiceHost())
+	c.Listen = sharedListen
+	c.Watch.Metrics = ":7402"
+	c.Advertise = cmp.Or(c.Advertise, launcher.ServiceHost())
 	o.keepsWorkers = true
 	return a.up(ctx, o, func(poolSite) (pool.Launcher, pool.TokenPlace, error) { return launcher, launcher, nil })
 }
@@ -91,7 +93,8 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	resources := map[string]string{"cpu": "2", "memory": "4Gi"}
 	maps.Copy(resources, m.Resources)
 	w := o.worker
-	m.Resources, m.Drain = resources, w.DrainWithin
+	m.Resources = resources
+	m.Drain = w.DrainWithin
 	w.Slots = cmp.Or(w.Slots, wholeCores(resources["cpu"]))
 	// A pod that requests no devices may still see its node's GPUs. Keep the worker from using them by default.
 	if len(m.Devices()) == 0 {
@@ -103,7 +106,8 @@ func (a *app) printManifests(o *upOptions, m kubernetes.Manifests) error {
 	clusterFlags := []string{"server"}
 	m.Coordinator = !o.joins()
 	if m.Coordinator {
-		clusterFlags, m.BucketStore = upCoordinatorFlags, o.coordinator.config.Store != ""
+		clusterFlags = upCoordinatorFlags
+		m.BucketStore = o.coordinator.config.Store != ""
 		o.trust(o.owner())
 	}
 	m.Args = append([]string{upName, o.cmd.Name(), "--in-pod"}, o.args(upPoolFlags, upWorkerFlags, clusterFlags)...)

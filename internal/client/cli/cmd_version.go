@@ -82,7 +82,8 @@ type versionInfo struct {
 }
 
 func (v versionInfo) String() string {
-	source, sql := "commit "+cmp.Or(v.Commit, "unknown"), "DuckDB "+v.DuckDB
+	source := "commit " + cmp.Or(v.Commit, "unknown")
+	sql := "DuckDB " + v.DuckDB
 	if v.Commit == "" && v.Module != "" {
 		source = "module " + v.Module
 	}

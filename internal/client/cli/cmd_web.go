@@ -69,7 +69,8 @@ func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string)
 
 func (conn *connection) webSource(ctx context.Context, id string) web.Source {
 	source := web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
-	source.First, source.Local = id, isRun(conn.record)
+	source.First = id
+	source.Local = isRun(conn.record)
 	return source
 }
 

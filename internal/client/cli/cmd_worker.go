@@ -166,7 +166,8 @@ func (a *app) workerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
 		c.Join = []string{defaultGossip}
 	}
-	c.Slots, c.TempDir = cmp.Or(c.Slots, embedded.Cores()), cmp.Or(c.TempDir, os.TempDir())
+	c.Slots = cmp.Or(c.Slots, embedded.Cores())
+	c.TempDir = cmp.Or(c.TempDir, os.TempDir())
 	if c.MemoryBytes == 0 {
 		c.MemoryBytes = embedded.FreeMemory()
 	}

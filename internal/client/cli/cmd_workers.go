@@ -40,7 +40,8 @@ A second table lists the pools of millrace up, and why their workers wait.`,
 		Args: noSubcommand,
 	}
 	cmd.AddCommand(a.cordonCommand(), a.uncordonCommand(), a.drainCommand())
-	kind, flags := &pb.WorkerKind{}, cmd.Flags()
+	kind := &pb.WorkerKind{}
+	flags := cmd.Flags()
 	wanted := flags.Bool("wanted", false, "print only the number of workers that the jobs could use now")
 	flags.StringToStringVarP(&kind.Labels, "label", "l", nil, "with --wanted: count workers that have this label, `name=value` (repeatable)")
 	cmd.Flag("label").DefValue = ""

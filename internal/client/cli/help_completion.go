@@ -62,7 +62,8 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	case name == "NAME", name == "NAME|HOST":
 		source = ofCluster(workerNames)
 	}
-	repeats, takesFiles := strings.Contains(first, "…"), strings.Contains(arguments, "file")
+	repeats := strings.Contains(first, "…")
+	takesFiles := strings.Contains(arguments, "file")
 	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		switch {
 		case source != nil && (len(args) == 0 || repeats):

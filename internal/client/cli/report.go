@@ -184,7 +184,8 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 		r.out.Restore(earlier)
 		return nil
 	}
-	r.out.Format, r.out.CSV = r.options.format, r.options.csv
+	r.out.Format = r.options.format
+	r.out.CSV = r.options.csv
 	if r.spec == nil {
 		return nil
 	}
@@ -243,7 +244,8 @@ func (r *reporter) handle(event *pb.Event) {
 	r.app.events.write(event)
 	switch e := event.GetKind().(type) {
 	case *pb.Event_Progress:
-		r.first, r.latest = cmp.Or(r.first, e.Progress), e.Progress
+		r.first = cmp.Or(r.first, e.Progress)
+		r.latest = e.Progress
 		r.bar.setJob(e.Progress)
 		r.showGuesses(e.Progress)
 		r.showAwaitedChild(e.Progress.GetStats())
@@ -486,7 +488,8 @@ func lacksDoneInput(job *pb.Job) bool {
 // retryHints returns hints on how to continue a local run. A job that failed before its first batch needs no
 // retry: the user simply starts it again.
 func (r *reporter) retryHints() (hints []*pb.Note) {
-	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
+	job := r.summary.GetJob()
+	id := r.summary.GetLocal().GetRecord()
 	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet
 	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job, r.spec) == nil
 	if id == "" || !job.GetRetriable() || isAccepted || failedAtOnce {
@@ -526,7 +529,8 @@ func (r *reporter) printHints(hints []*pb.Note) {
 
 // printProblems prints the job's failure and its bad records, with advice.
 func (r *reporter) printProblems() {
-	job, stderr := r.summary.GetJob(), r.app.stderr
+	job := r.summary.GetJob()
+	stderr := r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string {
 			// Remove the advice to run the job again, because failureHints gives different advice for this case.

@@ -140,7 +140,8 @@ func withError(summary *pb.Summary, err error) *pb.Summary {
 	case err == nil:
 		// The command succeeded, so clear the summary's error. It can only be a harmless error, such as a closed
 		// pipe.
-		summary.Error, summary.ErrorCode = "", ""
+		summary.Error = ""
+		summary.ErrorCode = ""
 	case hasStatus && exit.err == nil:
 	case !hasStatus && summary.GetJob() == nil, hasStatus && exit.status == statusUsage:
 		// The command line, the job file or a setting was invalid. This case includes Cobra's errors, such as an

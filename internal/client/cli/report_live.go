@@ -103,7 +103,8 @@ func (r *reporter) showTrouble(stats *pb.JobStats) {
 // withoutShown shortens a failure's detail text to its last lines if the user has just seen that text in the
 // output of the job's programs.
 func (l *liveText) withoutShown(f *pb.Failure) *pb.Failure {
-	lines, recent := strings.Split(strings.TrimSpace(f.GetDetail()), "\n"), string(l.recent)
+	lines := strings.Split(strings.TrimSpace(f.GetDetail()), "\n")
+	recent := string(l.recent)
 	if len(lines) <= repeatedLines {
 		return f
 	}

@@ -72,7 +72,9 @@ func newProgressBar(to *os.File, wanted bool) *progressBar {
 
 func (p *progressBar) setJob(job *pb.Job) {
 	p.update(func(s *barStatus) {
-		s.job, s.activity, s.since = job, nil, time.Now()
+		s.job = job
+		s.activity = nil
+		s.since = time.Now()
 		if job.GetStats().GetBatchesRunning() > 0 {
 			s.waiting = ""
 		}
@@ -174,7 +176,8 @@ func (p *progressBar) hide() {
 	if p.bars != nil {
 		p.bar.Abort(true)
 		p.bars.Wait()
-		p.bars, p.bar = nil, nil
+		p.bars = nil
+		p.bar = nil
 	}
 }
 

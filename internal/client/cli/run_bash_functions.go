@@ -32,7 +32,8 @@ func useBashFunctions(spec *pb.JobSpec) (function string) {
 			if stage.CommandOptions == nil {
 				stage.CommandOptions = &pb.CommandOptions{}
 			}
-			function, stage.CommandOptions.Shell = match[1], pb.Shell_SHELL_BASH
+			function = match[1]
+			stage.CommandOptions.Shell = pb.Shell_SHELL_BASH
 		}
 	}
 	return function

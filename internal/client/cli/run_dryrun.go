@@ -44,12 +44,16 @@ func makeDryRun(job *newJob, o *runOptions) error {
 		Reads: stage.GetReads(), Processor: stage.GetProcessor(),
 		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine(), Shell: stage.GetCommandOptions().GetShell()},
 	})
-	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
+	spec.Sink = nil
+	spec.Limits = nil
+	spec.Delay = nil
 	if spec.Batch != nil {
 		spec.Batch.Partitions = 0 // partitions apply only to the sink, which was removed above
 	}
 	job.report = reportOptions{quiet: true, explain: job.report.explain, web: job.report.web}
-	o.Key, o.IfChanged, o.Keep = "", "", 0
+	o.Key = ""
+	o.IfChanged = ""
+	o.Keep = 0
 	return nil
 }
 
@@ -69,12 +73,19 @@ func (a *app) dryRunHere(ctx context.Context, job *newJob) error {
 func printResults(job *newJob, o *runOptions) {
 	spec := job.Spec
 	if spec.GetSink().GetWebhook() == nil {
-		spec.Sink, job.report.file, job.report.overwrite = nil, "", false
+		spec.Sink = nil
+		job.report.file = ""
+		job.report.overwrite = false
 	}
 	if !spec.GetIncremental() {
-		spec.Bookmark, spec.IfChanged, spec.StartOver, o.Store = "", nil, false, ""
+		spec.Bookmark = ""
+		spec.IfChanged = nil
+		spec.StartOver = false
+		o.Store = ""
 	}
-	spec.Delay, o.Key, o.PrintsResults = nil, "", true
+	spec.Delay = nil
+	o.Key = ""
+	o.PrintsResults = true
 	job.report.deadLetters = "" // don't overwrite the real job's --dead-letters file
 }
 

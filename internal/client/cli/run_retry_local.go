@@ -29,12 +29,14 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 		return new(reporter).withStatus(err)
 	}
 	had := rec.Resources
-	o.Slots, o.MemoryBytes = cmp.Or(o.Slots, int(had.GetSlots())), cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
+	o.Slots = cmp.Or(o.Slots, int(had.GetSlots()))
+	o.MemoryBytes = cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
 	// Without --ssh, reuse the previous hosts. An empty --ssh moves the job back to this machine.
 	if !o.hostsFlag.Changed {
 		o.hosts = had.GetHosts()
 	}
-	o.gpuDevices, o.exchangePort = cmp.Or(o.gpuDevices, had.GetGpuDevices()), cmp.Or(o.exchangePort, had.GetExchangePort())
+	o.gpuDevices = cmp.Or(o.gpuDevices, had.GetGpuDevices())
+	o.exchangePort = cmp.Or(o.exchangePort, had.GetExchangePort())
 	o.Files = slices.Concat(had.GetFiles(), o.Files)
 
 	if err := report.restore(rec); err != nil {

@@ -55,7 +55,8 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()
-	crashed, wasStopped := len(served) > 0, ctx.Err() != nil
+	crashed := len(served) > 0
+	wasStopped := ctx.Err() != nil
 	stop()
 	switch failure := <-served; {
 	case failure != nil && (crashed || errors.Is(failure, errStuck)):
@@ -86,10 +87,13 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 	if err := o.coordinator.finish(); err != nil {
 		return nil, at, err
 	}
-	c.Version, c.Logger, c.OpenStore = Version, logger, open.Store
+	c.Version = Version
+	c.Logger = logger
+	c.OpenStore = open.Store
 	// Let workers access the store directly. This exposes nothing new, because workers that share the user's home
 	// folder can read the store anyway.
-	c.Store, c.ShareStore = cmp.Or(c.Store, folder.path("store")), true
+	c.Store = cmp.Or(c.Store, folder.path("store"))
+	c.ShareStore = true
 
 	host, port, _ := net.SplitHostPort(c.Listen) // can't fail: the address is already validated
 	choices := [][2]string{{port, portOf(c.Gossip)}}
@@ -102,7 +106,8 @@ func newOwnCoordinator(o *upOptions, folder clusterFolder, logger *slog.Logger) 
 		choices = append(choices, [2]string{"0", "0"})
 	}
 	for _, ports := range choices {
-		c.Listen, c.Gossip = net.JoinHostPort(host, ports[0]), net.JoinHostPort(host, ports[1])
+		c.Listen = net.JoinHostPort(host, ports[0])
+		c.Gossip = net.JoinHostPort(host, ports[1])
 		if s, err = server.New(*c); !errors.Is(err, syscall.EADDRINUSE) {
 			break
 		}

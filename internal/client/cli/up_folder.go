@@ -128,7 +128,8 @@ func (f clusterFolder) makeKeys(owner string) error {
 	}
 	operator := f.operator()
 	// Remove the old files first. If the owner is named "operator", identity.Issue writes to these same paths.
-	_, _ = os.Remove(operator.Cert), os.Remove(operator.Key)
+	_ = os.Remove(operator.Cert)
+	_ = os.Remove(operator.Key)
 	made, err := identity.Issue(f.keys(), owner, []identity.Role{identity.Operator}, nil, defaultValidity)
 	if err != nil {
 		return err
@@ -200,9 +201,12 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 		case isNamed && folder.isUp():
 			return folder, server, nil
 		case isNamed: // keep looking: another cluster may be running at the same address
-			found, address = folder, server
+			found = folder
+			address = server
 		case server == "" && started.After(latest):
-			found, address, latest = folder, at.nearest(), started
+			found = folder
+			address = at.nearest()
+			latest = started
 		}
 	}
 	if found != "" && !found.isUp() {

@@ -74,7 +74,8 @@ func addUpFlags(cmd *cobra.Command) *upOptions {
 	var own []string
 	f.VisitAll(func(flag *pflag.Flag) { own = append(own, flag.Name) })
 
-	worker, coordinator := &cobra.Command{}, &cobra.Command{}
+	worker := &cobra.Command{}
+	coordinator := &cobra.Command{}
 	o := &upOptions{cmd: cmd, worker: addWorkerFlags(worker), coordinator: addCoordinatorFlags(coordinator), client: addClientFlags(cmd)}
 	f.Count(&o.min, "min", "", 0, "keep this many workers without any job")
 	f.Count(&o.max, "max", "10, or one for each host", 1, "the most workers at once")
@@ -128,9 +129,11 @@ func (o *upOptions) finish() error {
 	case hasPoolLabel:
 		return usage("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
 	}
-	unused, when := clientFlags, "without"
+	unused := clientFlags
+	when := "without"
 	if o.joins() {
-		unused, when = upCoordinatorFlags, "with"
+		unused = upCoordinatorFlags
+		when = "with"
 	}
 	if i := slices.IndexFunc(unused, o.cmd.Flags().Changed); i >= 0 {
 		return usage("--%s has no effect %s --server: leave it out", unused[i], when)

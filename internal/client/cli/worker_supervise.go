@@ -108,7 +108,10 @@ func (a *app) childMain(ctx context.Context) int {
 	if err != nil {
 		return a.report(failed(err))
 	}
-	a.command, a.level, a.logFormat, a.json = s.Command, s.Level, s.LogFormat, s.JSON
+	a.command = s.Command
+	a.level = s.Level
+	a.logFormat = s.LogFormat
+	a.json = s.JSON
 	a.drains.Store(true)
 	if err = a.sendTraces(); err == nil {
 		err = a.runChild(ctx, child, s)
@@ -126,7 +129,10 @@ func (a *app) runChild(ctx context.Context, child *supervisor.Child, s childSett
 	log := telemetry.NewLogQueue(a.stderr, a.logHandler)
 	defer log.Close()
 	c := s.Worker
-	c.Logger, c.Functions, c.OpenStore, c.Supervisor = log.Logger(), a.functions, open.Store, child
+	c.Logger = log.Logger()
+	c.Functions = a.functions
+	c.OpenStore = open.Store
+	c.Supervisor = child
 	bucket.SetLogger(c.Logger)
 	// Make the path absolute, because a worker of `run --ssh` changes its working directory.
 	c.TempDir, err = filepath.Abs(c.TempDir)

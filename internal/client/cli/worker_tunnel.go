@@ -31,9 +31,13 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 	if err != nil {
 		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
 	}
-	c.Tunneled, c.Token, c.TunnelHost = true, tunnel.Token, ssh.LocalHost()
+	c.Tunneled = true
+	c.Token = tunnel.Token
+	c.TunnelHost = ssh.LocalHost()
 	// Discard these settings, because they may come from a config file that this host has for another cluster.
-	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{}
+	c.Join = nil
+	c.TLS = identity.Files{}
+	c.Watch = telemetry.Addresses{}
 	ctx, drain := context.WithCancelCause(ctx)
 	stopNow, stop := context.WithCancelCause(a.stopNow)
 	a.stopNow = stopNow

@@ -72,13 +72,15 @@ func groups(root fs.FS, controller string) (all []group) {
 	mounts, _ := fs.ReadFile(root, "proc/self/mountinfo")
 	for line := range strings.Lines(string(mounts)) {
 		before, after, _ := strings.Cut(line, " - ")
-		mount, source := strings.Fields(before), strings.Fields(after)
+		mount := strings.Fields(before)
+		source := strings.Fields(after)
 		if len(mount) < 5 || len(source) < 3 || source[0] != kind {
 			continue
 		}
 		// A container may mount only a subtree of the cgroup hierarchy, so get both the subtree's root and its
 		// mount point.
-		top, point := mount[3], mount[4]
+		top := mount[3]
+		point := mount[4]
 		below, visible := strings.CutPrefix(own+"/", strings.TrimSuffix(top, "/")+"/")
 		if !visible || kind == "cgroup" && !listed(source[2], controller) {
 			continue
@@ -101,7 +103,8 @@ func ownGroup(root fs.FS, controller string) (own, kind string) {
 		case listed(parts[1], controller):
 			return parts[2], "cgroup"
 		case parts[1] == "":
-			own, kind = parts[2], "cgroup2"
+			own = parts[2]
+			kind = "cgroup2"
 		}
 	}
 	return own, kind

@@ -174,7 +174,8 @@ func Start(config Config) (*Cluster, error) {
 		Address: cmp.Or(config.JobID, "run-"+rand.Text()),
 	}
 	if config.Origin != nil {
-		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
+		coordinatorConfig.Planner = workerName
+		coordinatorConfig.Lease = hostLease
 		// Protect the leases with a random key. Otherwise a remote host could forge the outcome of the job's
 		// commit.
 		keys := [][]byte{[]byte(rand.Text())}
@@ -198,7 +199,8 @@ func Start(config Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.coordinator, c.store = coord, config.Store
+	c.coordinator = coord
+	c.store = config.Store
 	c.server = grpc.NewServer(coord.ServerOptions()...)
 	coord.Register(c.server)
 	c.start("coordinator", func() error { return coord.Run(c.alive) })

@@ -49,7 +49,8 @@ func (p *packer) Write(data []byte) (int, error) {
 	p.frames.Compress = p.ofRun.Add(int64(len(data))) < runStartBytes || p.written < streamStartBytes || p.credit > 0
 	began := time.Now()
 	n, err := p.frames.Write(data)
-	p.written, p.credit = p.written+int64(n), p.credit-time.Since(began)
+	p.written += int64(n)
+	p.credit -= time.Since(began)
 	return n, err
 }
 

@@ -70,7 +70,8 @@ func (s *Server) StatFile(_ context.Context, r *originpb.StatFileRequest) (*orig
 // ReadFile implements OriginService. It sends at least one chunk. It checks the version after each read, so a
 // host never gets bytes of two versions.
 func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginService_ReadFileServer) error {
-	wanted, at := r.GetFile(), r.GetOffset()
+	wanted := r.GetFile()
+	at := r.GetOffset()
 	file, err := s.open(wanted.GetPath())
 	if err != nil {
 		return err
@@ -89,7 +90,8 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 		if _, err := to.Write(chunk); err != nil {
 			return err
 		}
-		at, left = at+int64(len(chunk)), left-int64(len(chunk))
+		at += int64(len(chunk))
+		left -= int64(len(chunk))
 		if left == 0 {
 			return to.Close()
 		}

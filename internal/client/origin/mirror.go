@@ -199,7 +199,8 @@ func (c *Client) CheckWritten(ctx context.Context) {
 		return
 	}
 	path := c.findWritten()
-	c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began))
+	c.written = path != ""
+	c.nextCheck = began.Add(checkShare * time.Since(began))
 	if c.written {
 		// Rel can't fail, because both paths are absolute.
 		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path)

@@ -21,7 +21,10 @@ const (
 func Call(ctx context.Context, env []string, program string, args ...string) (text, message string, err error) {
 	var stdout, stderr output
 	cmd := exec.CommandContext(ctx, program, args...)
-	cmd.Env, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = env, &stdout, &stderr, outputWait
+	cmd.Env = env
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
+	cmd.WaitDelay = outputWait
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // shield the program from Ctrl-C, which the pool handles
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	if err = cmd.Run(); err != nil {

@@ -122,7 +122,8 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 			s.changedAt = now
 		}
 	}
-	s.wanted, s.attached = wanted, attached
+	s.wanted = wanted
+	s.attached = attached
 	if s.supply(now) <= wanted {
 		s.neededAt = now
 	}
@@ -179,7 +180,9 @@ func (s *state) excuse(worker string) {
 // seen records that a worker is attached. Once the worker has stayed attached for the trial period, its site's
 // pause is reset, provided that the worker was started after the site's last failure.
 func (s *state) seen(now time.Time, m *member) {
-	m.State, m.firstSeen, m.lastSeen = Running, cmp.Or(m.firstSeen, now), now
+	m.State = Running
+	m.firstSeen = cmp.Or(m.firstSeen, now)
+	m.lastSeen = now
 	m.site.revoked = 0
 	if now.Sub(m.firstSeen) < s.trial {
 		return
@@ -221,7 +224,8 @@ func (s *state) listed(now time.Time, list []Allocation) {
 		if a, ok := unknown[m.Worker]; ok {
 			m.Allocation = a
 		} else if m.ID != "" || now.Sub(m.startedAt) >= listLag {
-			m.State, m.Reason = Ended, ""
+			m.State = Ended
+			m.Reason = ""
 		}
 		delete(unknown, m.Worker)
 		if m.State == Running {
@@ -252,7 +256,8 @@ func (m *member) judgeEnd(now time.Time) {
 	}
 	// Count allocations that were revoked together only once, because one scancel may end many of them.
 	if m.Revoked && !m.startedAt.Before(m.site.revokedAt) {
-		m.site.revoked, m.site.revokedAt = m.site.revoked+1, now
+		m.site.revoked++
+		m.site.revokedAt = now
 	}
 	if !m.Revoked || m.site.revoked > maxRevoked {
 		m.site.failed(now, m.startedAt, cmp.Or(m.Reason, "it ended without a message"))
@@ -272,7 +277,8 @@ func (s *state) siteOfAdopted() *site {
 func (t *site) failed(now, startedAt time.Time, reason string) {
 	t.failure = reason
 	if startedAt.After(t.failedAt) {
-		t.failedAt, t.pause = now, min(max(2*t.pause, firstPause), longestPause)
+		t.failedAt = now
+		t.pause = min(max(2*t.pause, firstPause), longestPause)
 	}
 }
 

@@ -115,7 +115,8 @@ func (p *Pool) step(ctx context.Context) string {
 	if !time.Now().Before(p.retryAt) {
 		p.trouble = ""
 		if err := p.act(ctx); err != nil {
-			p.trouble, p.retryAt = err.Error(), time.Now().Add(retryAfter)
+			p.trouble = err.Error()
+			p.retryAt = time.Now().Add(retryAfter)
 		}
 	}
 	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wanted, len(s.attached), s.pending(), p.reason()), ": ")

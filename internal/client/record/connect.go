@@ -102,7 +102,8 @@ func (v *viewer) Invoke(ctx context.Context, method string, request, reply any, 
 	switch reply := reply.(type) {
 	case *pb.GetJobResponse:
 		if request.(*pb.GetJobRequest).GetId() == id {
-			reply.Job, err = v.status(reply.Job), nil
+			reply.Job = v.status(reply.Job)
+			err = nil
 		}
 	case *pb.InspectResponse:
 		for i, detail := range reply.Jobs {
@@ -140,7 +141,8 @@ func (v *viewer) errNoLog() error {
 func (v *viewer) status(logged *pb.Job) *pb.Job {
 	job := proto.CloneOf(v.record.Job)
 	if logged != nil && (v.record.killed || job.Stats == nil) {
-		job.Stats, job.Notes = logged.Stats, note.Add(job.Notes, note.Select(logged.Notes, note.Warning)...)
+		job.Stats = logged.Stats
+		job.Notes = note.Add(job.Notes, note.Select(logged.Notes, note.Warning)...)
 	}
 	return job
 }
@@ -148,11 +150,13 @@ func (v *viewer) status(logged *pb.Job) *pb.Job {
 // detail returns the job's last saved JobDetail, or else the detail from the log. Only the saved detail includes
 // the job's history.
 func (v *viewer) detail(ctx context.Context, logged *pb.JobDetail) *pb.JobDetail {
-	r, detail := v.record, &pb.JobDetail{}
+	r := v.record
+	detail := &pb.JobDetail{}
 	if r.killed || r.runs() || r.store.get(ctx, r.detailName(), detail) != nil {
 		detail = logged
 	}
-	detail.Job, detail.Changeable = v.status(logged.Job), false
+	detail.Job = v.status(logged.Job)
+	detail.Changeable = false
 	return detail
 }
 

@@ -132,7 +132,8 @@ func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), er
 	if err := checkLeases(ctx, s, prefix, own); err != nil {
 		return nil, errors.Join(err, s.Delete(lasting, own))
 	}
-	stop, stopped := make(chan struct{}), make(chan struct{})
+	stop := make(chan struct{})
+	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
 		for ticks := time.Tick(leaseTime / 4); ; {

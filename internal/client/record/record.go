@@ -149,13 +149,17 @@ func (r *Record) reread(ctx context.Context) error {
 	}
 	*r = *now
 	if r.runs() {
-		r.killed, r.Socket, r.SizeBytes = true, "", 0
+		r.killed = true
+		r.Socket = ""
+		r.SizeBytes = 0
 		for o := range r.Objects().List(ctx, "log/", "") { // the retention period starts at the run's last log write
 			if o.Changed.After(r.Updated.AsTime()) {
 				r.Updated = timestamppb.New(o.Changed)
 			}
 		}
-		r.Job.State, r.Job.Ended, r.Job.Retriable = pb.JobState_JOB_STATE_CANCELLED, r.Updated, r.HasBatches
+		r.Job.State = pb.JobState_JOB_STATE_CANCELLED
+		r.Job.Ended = r.Updated
+		r.Job.Retriable = r.HasBatches
 		r.Job.Notes = append(r.Job.Notes, note.Cancelled.New("reason", "interrupted"))
 	}
 	return nil
@@ -163,7 +167,8 @@ func (r *Record) reread(ctx context.Context) error {
 
 // Save writes the header after the job has begun or ended. It restarts the record's retention period.
 func (r *Record) Save(ctx context.Context) error {
-	r.Updated, r.killed = timestamppb.Now(), false
+	r.Updated = timestamppb.Now()
+	r.killed = false
 	if r.Server == "" && !r.runs() && r.AwaitedBy == "" {
 		r.Job.Expires = timestamppb.New(r.expires())
 	}
@@ -205,7 +210,8 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 		err = r.release(ctx, e.Stored, false)
 	case !hasLog:
 		if err = e.Stored.Write(ctx, r.Objects()); err != nil {
-			r.Job.Retriable, r.Obstacle = false, "its finished batches could not be saved"
+			r.Job.Retriable = false
+			r.Obstacle = "its finished batches could not be saved"
 			err = errors.Join(err, r.discardOutput(ctx, e.Stored), store.DeleteAll(ctx, r.Objects(), ""))
 		}
 		r.HasBatches = err == nil
@@ -214,7 +220,8 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy)
 	r.AwaitedBy = ""
 	if r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
-		r.AwaitedBy, r.Job.Expires = bookmarkID, nil
+		r.AwaitedBy = bookmarkID
+		r.Job.Expires = nil
 		// Remove the job from the index of incomplete jobs, so that later runs with the same output needn't read
 		// its record.
 		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry()))

@@ -116,7 +116,9 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	} else if err != nil {
 		return err
 	}
-	r.Job.Retriable, r.Obstacle, r.AwaitedBy = false, obstacle, ""
+	r.Job.Retriable = false
+	r.Obstacle = obstacle
+	r.AwaitedBy = ""
 	if err := r.write(ctx); err != nil {
 		return err
 	}

@@ -82,7 +82,8 @@ func (r *run) closeSummary() {
 	} else {
 		r.hintf("the earlier job can't be finished, so this run reads its input again")
 	}
-	r.told, r.summary = nil, &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
+	r.told = nil
+	r.summary = &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
 }
 
 // confirmsResult reports whether this client must commit the job's bookmark after it has written the result.

@@ -315,7 +315,8 @@ func (r *run) followOnCluster(ctx context.Context, job *pb.Job, cancelOnInterrup
 		logs.Go(func() { r.followLogs(calls, job.GetId()) })
 	}
 	err := r.follow(ctx, calls)
-	detached, ended := calls.Err() != nil, api.Ended(r.latest.Load().GetState())
+	detached := calls.Err() != nil
+	ended := api.Ended(r.latest.Load().GetState())
 	if !ended {
 		endCalls()
 	}

@@ -89,11 +89,15 @@ func enterWorkDir(ctx context.Context, client *origin.Client) error {
 
 // hostConfig configures a host's worker like the worker of a local run, except that it uses the origin's files.
 func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agent.Config {
-	setup, spec := client.Setup, client.Setup.GetSpec()
+	setup := client.Setup
+	spec := client.Setup.GetSpec()
 	local := Local{Slots: c.Slots, AddSlots: setup.GetAddSlots(), GPUs: c.GPUs}
 	slots, _ := slotsForConcurrency(spec, local)
 	c.Slots, c.Cores = max(slots, slotsForNeeds(spec, local)), c.Slots
-	c.SingleUser, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
+	c.SingleUser = true
+	c.AllowCommands = command.Allowed{command.Any}
+	c.Roots = roots.OfHost(client)
+	c.Labels = spec.GetLabels()
 	c.ReadsEdited = setup.GetReadsEdited()
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
 	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {

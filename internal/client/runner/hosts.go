@@ -96,7 +96,8 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 		paths = append(paths, filesOf(stage, folders).sent...)
 	}
 	for _, path := range attachments(spec) {
-		paths, folders = append(paths, path), append(folders, filepath.Dir(path))
+		paths = append(paths, path)
+		folders = append(folders, filepath.Dir(path))
 	}
 	for _, folder := range folders {
 		setup.PythonPath = append(setup.PythonPath, absolute(workDir, folder))
@@ -111,7 +112,8 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 		if !utf8.ValidString(path) {
 			return nil, nil, invalid("can't send %q to the hosts, because its name is not UTF-8 text: rename the file", path)
 		}
-		programs[path], setup.Programs = spelling, append(setup.Programs, origin.Describe(path, info))
+		programs[path] = spelling
+		setup.Programs = append(setup.Programs, origin.Describe(path, info))
 	}
 	return setup, programs, nil
 }

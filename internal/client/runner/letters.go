@@ -66,7 +66,8 @@ func (r *run) emitNewLetters(calls context.Context, job *pb.Job) error {
 func (r *run) emitLetter(letter *pb.DeadLetter) {
 	letter.File = cmp.Or(r.copies[letter.GetFile()], letter.GetFile())
 	if f := letter.GetFailure(); f != nil {
-		f.Message, f.Input = r.withNames(f.Message), r.withNames(f.Input)
+		f.Message = r.withNames(f.Message)
+		f.Input = r.withNames(f.Input)
 		note.Rename(r.withNames, f.Notes...)
 	}
 	r.emit(&pb.Event{Kind: &pb.Event_DeadLetter{DeadLetter: letter}})

@@ -186,7 +186,9 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 		return r.runOnHosts(ctx, local, config, runOn)
 	}
 	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
-		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
+		config.Slots = slots
+		config.Cores = local.Slots
+		r.summary.Local.Slots = int32(slots)
 	}
 	return runOn(ctx, config)
 }
@@ -256,11 +258,13 @@ func (r *run) hasBegun(calls context.Context) bool {
 // runRevised plans the job, lets the caller revise it, and then runs it.
 func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.ExplainJobResponse) error) error {
 	var explained *workpb.ExplainJobResponse
-	r.Explain, r.Explained = true, func(e *workpb.ExplainJobResponse) { explained = e }
+	r.Explain = true
+	r.Explained = func(e *workpb.ExplainJobResponse) { explained = e }
 	if err := r.runOnce(ctx, calls); err != nil {
 		return err
 	}
-	r.Explain, r.summary = false, &pb.Summary{Local: r.summary.Local}
+	r.Explain = false
+	r.summary = &pb.Summary{Local: r.summary.Local}
 	if err := revise(explained); err != nil {
 		return err
 	}

@@ -13,7 +13,8 @@ import (
 // getrusage reports for a child includes the memory of this process. So the second result is 0 (unknown) unless a
 // child used more memory than this process.
 func peakMemory() (own, child int64) {
-	own, child = maxResident(unix.RUSAGE_SELF), maxResident(unix.RUSAGE_CHILDREN)
+	own = maxResident(unix.RUSAGE_SELF)
+	child = maxResident(unix.RUSAGE_CHILDREN)
 	if child <= own {
 		child = 0
 	}

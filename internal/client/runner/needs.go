@@ -13,7 +13,9 @@ func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 	if !local.AddSlots {
 		return local.Slots
 	}
-	cpus, leases, concurrency := 0, 1, 0
+	cpus := 0
+	leases := 1
+	concurrency := 0
 	for _, stage := range jobspec.Stages(spec) {
 		cpus += int(stage.GetCpus()) // add up the cores, because the stages may run together in one lease
 		if stage.GetCpus() > 0 {

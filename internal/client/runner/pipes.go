@@ -55,7 +55,8 @@ func pipeInputs(spec *pb.JobSpec) map[string]string {
 // copyPipes copies the job's standard input and pipes to files in folder, and changes r.spec to read
 // these files. A streaming job is the exception: it reads standard input directly.
 func (r *run) copyPipes(ctx context.Context, folder string) error {
-	s, pipes := ensureSource(r.spec), pipeInputs(r.spec)
+	s := ensureSource(r.spec)
+	pipes := pipeInputs(r.spec)
 	isStream := r.spec.GetFollow() != nil
 	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
 	case piped && isStream:
@@ -66,13 +67,17 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 	switch {
 	case !ReadsStdin(r.spec):
 	case isStream:
-		s.Stdin, s.Files = true, nil
+		s.Stdin = true
+		s.Files = nil
 	case s.GetStdin():
-		s.Stdin, s.Files, pipes[StdinName] = false, []string{StdinName}, stdinArg
+		s.Stdin = false
+		s.Files = []string{StdinName}
+		pipes[StdinName] = stdinArg
 	default:
 		for i, name := range s.GetFiles() {
 			if name == stdinArg {
-				s.Files[i], pipes[StdinName] = StdinName, stdinArg
+				s.Files[i] = StdinName
+				pipes[StdinName] = stdinArg
 			}
 		}
 	}
@@ -165,7 +170,9 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 	f := job.GetFailure()
 	if f != nil {
-		f.Message, f.Detail, f.Input = r.withNames(f.Message), r.withNames(f.Detail), r.withNames(f.Input)
+		f.Message = r.withNames(f.Message)
+		f.Detail = r.withNames(f.Detail)
+		f.Input = r.withNames(f.Input)
 		note.Rename(r.withNames, f.Notes...)
 	}
 	if stats := job.GetStats(); stats != nil {
@@ -184,7 +191,8 @@ func (r *run) restoreNames(job *pb.Job) {
 		}
 	}
 	for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
-		bad.File, bad.Reason = cmp.Or(r.copies[bad.File], bad.File), r.withNames(bad.Reason)
+		bad.File = cmp.Or(r.copies[bad.File], bad.File)
+		bad.Reason = r.withNames(bad.Reason)
 		if bad.FailedRun {
 			bad.Record = r.withNames(bad.Record)
 		}
@@ -262,7 +270,9 @@ func (r *run) inlineStdin(ctx context.Context) error {
 			return cantInline("it looks like CSV with a header (--format lines sends it as lines)")
 		}
 	}
-	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
+	s.Files = nil
+	s.Stdin = false
+	s.Records = strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
 	if jobspec.HasRuns(r.spec, jobspec.RunsPerRecord) {
 		return nil
 	}

@@ -35,9 +35,12 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 		return
 	}
 	h := s.Receipt
-	h.WorkDir, h.Key, h.Modules = workDir, s.Key, pythonFiles(r.spec, workDir)
+	h.WorkDir = workDir
+	h.Key = s.Key
+	h.Modules = pythonFiles(r.spec, workDir)
 	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) && s.Key != "" {
-		h.Output, h.Obstacle = nil, fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
+		h.Output = nil
+		h.Obstacle = fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
 	}
 	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), StartsOver: r.spec.GetStartOver()}
 	h.Code = sharedScripts(r.spec)
@@ -47,7 +50,8 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 			h.Programs = append(h.Programs, file)
 		}
 	}
-	r.receipt, h.Job = h, &pb.Job{Id: r.latest.Load().GetId()}
+	r.receipt = h
+	h.Job = &pb.Job{Id: r.latest.Load().GetId()}
 	if s.Key != "" {
 		keepFirstPaths(ctx, h, r.latest.Load())
 	}
@@ -105,7 +109,8 @@ func editedScripts(h *recordpb.Header) []string {
 // saveReceipt updates the job's receipt, if it has one. The parameter succeeded says that the client has
 // followed the job to its end, without an error.
 func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
-	h, job := r.receipt, r.latest.Load()
+	h := r.receipt
+	job := r.latest.Load()
 	if h == nil {
 		return
 	}

@@ -205,15 +205,22 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 	if h.Identity.GetBookmark() != 0 {
 		config.Bookmarks = c.store.Objects()
 	}
-	h.Job.State, h.Job.Ended, h.Job.Expires, h.Job.Failure, h.Job.Retriable = pb.JobState_JOB_STATE_RUNNING, nil, nil, nil, false
-	h.Job.Notes, h.Resources, h.Socket = nil, c.local.Resources, filepath.Join(config.Folder, socketName)
+	h.Job.State = pb.JobState_JOB_STATE_RUNNING
+	h.Job.Ended = nil
+	h.Job.Expires = nil
+	h.Job.Failure = nil
+	h.Job.Retriable = false
+	h.Job.Notes = nil
+	h.Resources = c.local.Resources
+	h.Socket = filepath.Join(config.Folder, socketName)
 	if c.retry != nil {
 		err = c.record.Save(ctx)
 	} else {
 		config.RetainBytes, err = c.create(ctx)
 	}
 	if c.record != nil {
-		config.Socket, config.Outlives = h.Socket, true
+		config.Socket = h.Socket
+		config.Outlives = true
 		config.Logged = h.HasBatches
 		if config.Logged {
 			config.Store = c.record.Objects()
@@ -243,9 +250,11 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	case h.Job.Follows:
 		retainBytes = maxQueryResult
 	case c.local.Store != "":
-		h.HasBatches, retainBytes = true, math.MaxInt64
+		h.HasBatches = true
+		retainBytes = math.MaxInt64
 	case h.Durable, isCostly && spare > minSpareBytes:
-		h.HasBatches, retainBytes = true, min(maxKeptBytes, spare/2)
+		h.HasBatches = true
+		retainBytes = min(maxKeptBytes, spare/2)
 	default:
 		retainBytes = maxQueryResult
 	}
@@ -291,7 +300,9 @@ func (c *recording) inspect(calls context.Context) *pb.JobDetail {
 
 // end records the outcome, after the cluster has stopped.
 func (c *recording) end(ctx context.Context, e record.Ending) error {
-	h, job, interrupted := c.header, c.latest.Load(), ctx.Err() != nil
+	h := c.header
+	job := c.latest.Load()
+	interrupted := ctx.Err() != nil
 	ctx = context.WithoutCancel(ctx)
 	if interrupted && job.GetStats().GetBatchesDone() > 0 && !api.Finished(job.GetState()) && c.sendsAtEnd() {
 		c.notef("%s may have a part of the result, and a new job sends all records again", jobspec.Destination(c.spec.GetSink()))
@@ -325,9 +336,11 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	err := c.record.End(ctx, e)
 
 	job = proto.CloneOf(job)
-	job.Retriable, job.Expires = h.Job.Retriable, h.Job.Expires
+	job.Retriable = h.Job.Retriable
+	job.Expires = h.Job.Expires
 	c.latest.Store(job)
-	c.summary.Local.Record, c.summary.Local.Resumable = job.GetId(), job.Retriable && h.Key != ""
+	c.summary.Local.Record = job.GetId()
+	c.summary.Local.Resumable = job.Retriable && h.Key != ""
 	if losesWork := !h.Complete && !job.Retriable && job.GetStats().GetBatchesDone() > 0; losesWork && !job.GetFollows() && !c.pipeIsClosed() {
 		c.hintf("this run can't be retried, because %s", h.Obstacle)
 	}

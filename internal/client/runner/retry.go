@@ -34,7 +34,8 @@ func (c ClusterRetry) LacksOnlyOutput() bool {
 // Retry runs the failed or unfinished work of an ended job again.
 func Retry(ctx context.Context, client *api.Client, c ClusterRetry, o Options) error {
 	r := newRun(client, nil, o)
-	r.started, r.receipt = time.Now(), c.Receipt
+	r.started = time.Now()
+	r.receipt = c.Receipt
 	if c.Wait && r.WantProgramOutput {
 		r.earlierOutput = logEntries(ctx, client, c.Job.GetId())
 	}

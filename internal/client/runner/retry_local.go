@@ -80,7 +80,8 @@ func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) 
 }
 
 func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
-	changes.Id, changes.User = rec.Job.GetId(), ""
+	changes.Id = rec.Job.GetId()
+	changes.User = ""
 	spec, faults := jobspec.Retried(spec, changes)
 	return &Reopened{spec, rec, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
 }
@@ -90,7 +91,8 @@ var errNeverBegan = errors.New("the run was killed before its job began: run its
 
 // specToRetry returns the spec of a record's job, if that job can be continued.
 func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
-	id, wayOut := rec.Job.GetId(), "start a new job"
+	id := rec.Job.GetId()
+	wayOut := "start a new job"
 	if rec.Key != "" {
 		wayOut += " with another --key"
 	}
@@ -160,7 +162,10 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 
 // adopt makes this run continue an earlier run. It changes the process's working directory to the earlier run's.
 func (c *recording) adopt(o *Reopened) error {
-	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
+	c.spec = o.Spec
+	c.record = o.record
+	c.header = o.record.Header
+	c.retry = o.request
 	// Compare the paths as text, because the paths in the job's plan use exactly this spelling.
 	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir {
 		return nil
@@ -216,7 +221,9 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	if err = c.adoptLike(ctx, old); errors.Is(err, errNeverBegan) {
 		return false, c.erase(ctx)
 	}
-	old.Keep, old.Definitions, old.TemporaryKey = h.Keep, h.Definitions, old.TemporaryKey && h.TemporaryKey
+	old.Keep = h.Keep
+	old.Definitions = h.Definitions
+	old.TemporaryKey = old.TemporaryKey && h.TemporaryKey
 	return false, err
 }
 

@@ -129,7 +129,8 @@ func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
 		setAsideAgain := recordsSetAside(last) - recordsSetAside(retry.GetJob())
 		outcome.Succeeded = max(outcome.Records-setAsideAgain, 0)
 	case api.Ended(last.GetState()):
-		outcome.Folder, outcome.Whole = "", false
+		outcome.Folder = ""
+		outcome.Whole = false
 	}
 }
 
@@ -227,7 +228,8 @@ func (r *run) end(ctx context.Context, err error) error {
 
 // SetError records an error in a summary.
 func SetError(summary *pb.Summary, code api.Code, err error) {
-	summary.Error, summary.ErrorCode = protocol.Clip(err.Error(), maxTextBytes), code.String()
+	summary.Error = protocol.Clip(err.Error(), maxTextBytes)
+	summary.ErrorCode = code.String()
 	summary.Refusal = api.AsError(err).Note
 }
 

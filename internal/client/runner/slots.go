@@ -42,12 +42,15 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 	if max(wanted, overlapping) <= local.Slots {
 		return local.Slots, ""
 	}
-	most, cause := embedded.MaxSlots, "one machine"
+	most := embedded.MaxSlots
+	cause := "one machine"
 	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * max(len(stages), 1)); fit < most {
-		most, cause = max(fit, local.Slots), "the limit of open files (ulimit -n)"
+		most = max(fit, local.Slots)
+		cause = "the limit of open files (ulimit -n)"
 	}
 	if !local.AddSlots {
-		most, cause = local.Slots, "--slots"
+		most = local.Slots
+		cause = "--slots"
 	}
 	if wanted > most {
 		return most, cause
@@ -58,7 +61,8 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 // pipelineSlots returns the number of slots that lets all of a job's Python functions run at their full
 // concurrency at once. Functions without a concurrency setting share the cores.
 func pipelineSlots(spec *pb.JobSpec, cores int) int {
-	own, common := 0, 0
+	own := 0
+	common := 0
 	for _, s := range jobspec.Stages(spec) {
 		switch limit := int(jobspec.LimitsOf(spec, s).GetConcurrency()); {
 		case s.GetPython() == "" || spec.GetFollow() != nil:
@@ -78,7 +82,8 @@ func pipelineSlots(spec *pb.JobSpec, cores int) int {
 func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
 	for _, s := range jobspec.Stages(spec) {
 		if jobspec.RunsUsersCode(s) && !sharesProcess(s) {
-			stages, concurrency = append(stages, s), max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
+			stages = append(stages, s)
+			concurrency = max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
 		}
 	}
 	return stages, concurrency

@@ -120,8 +120,10 @@ func (r *run) withStablePaths(files []*pb.Upload, folder string) ([]*pb.Upload, 
 			}
 			stable := proto.CloneOf(file)
 			stable.Path = source.CopyPath(fmt.Sprintf("/%x", sum), file.GetName())
-			stable.Sha256, stable.ModifiedUnixNanos = sum, 0
-			declared[i], r.copies[stable.GetPath()] = stable, name
+			stable.Sha256 = sum
+			stable.ModifiedUnixNanos = 0
+			declared[i] = stable
+			r.copies[stable.GetPath()] = name
 		}
 		replaceInput(r.spec, copyPath, declared[i].GetPath())
 	}
@@ -233,7 +235,8 @@ func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, list
 		}
 		for _, f := range files {
 			file := uploadOf(f)
-			file.Table, file.TableName = true, table.GetName()
+			file.Table = true
+			file.TableName = table.GetName()
 			u.add(file)
 		}
 	}

@@ -40,7 +40,8 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 	if _, err := fmt.Fprintf(to, "%s\n\n", c.LoadLine()); err != nil {
 		return err
 	}
-	jobs, workers := c.Jobs, c.Workers.GetWorkers()
+	jobs := c.Jobs
+	workers := c.Workers.GetWorkers()
 	slow := slowJobs(jobs, width)
 	if height > 0 {
 		// Each table gets half of the lines. If one table needs fewer, the other gets the rest.
@@ -61,7 +62,9 @@ func (c Cluster) Write(to io.Writer, now time.Time, width, height int) error {
 
 // LoadLine returns one line that says how busy the cluster is: its jobs, ready workers and busy slots.
 func (c Cluster) LoadLine() string {
-	ready, slots, running := 0, uint32(0), uint32(0)
+	ready := 0
+	slots := uint32(0)
+	running := uint32(0)
 	for _, w := range c.Workers.GetWorkers() {
 		if w.GetState() == pb.WorkerState_WORKER_STATE_READY {
 			ready++
@@ -95,9 +98,11 @@ func (c Coordinator) MarshalJSON() ([]byte, error) {
 func CoordinatorTable(coordinators []Coordinator) *Table {
 	t := &Table{Columns: []Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", Right: true}, {Title: "VERSION"}, {Title: "WHY"}}}
 	for _, c := range coordinators {
-		role, why := "standby", c.State.GetReason()
+		role := "standby"
+		why := c.State.GetReason()
 		if c.State == nil {
-			role, why = "unknown", c.Error
+			role = "unknown"
+			why = c.Error
 		} else if c.State.GetLeads() {
 			role = "leader"
 		}

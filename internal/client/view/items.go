@@ -41,10 +41,12 @@ func repeated(stats *pb.JobStats) string {
 
 // Speed formats a number of items per second. Slow work is shown per minute or per hour.
 func Speed(perSecond float64, unit string) string {
-	n, per := perSecond, "s"
+	n := perSecond
+	per := "s"
 	for _, longer := range []string{"min", "h"} {
 		if n < 1 {
-			n, per = 60*n, longer
+			n = 60 * n
+			per = longer
 		}
 	}
 	return Compact(n) + " " + Plain(unit) + "s/" + per

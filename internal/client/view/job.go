@@ -59,10 +59,16 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		{Title: "RETRIES", Optional: 7, Right: true}, {Title: "TIME", Optional: 3, Right: true}, {Title: "SUBMITTED", Optional: 8},
 	}}
 	for _, job := range jobs {
-		batches, records, retries, elapsed := "-", "-", "-", "-" // another user's job may have no statistics
+		// another user's job may have no statistics
+		batches := "-"
+		records := "-"
+		retries := "-"
+		elapsed := "-"
 		stats := job.GetStats()
 		if stats != nil {
-			batches, records, retries = Grouped(stats.GetBatchesDone()), Grouped(stats.GetCounters().GetRecordsIn()), Grouped(stats.GetRetries())
+			batches = Grouped(stats.GetBatchesDone())
+			records = Grouped(stats.GetCounters().GetRecordsIn())
+			retries = Grouped(stats.GetRetries())
 			elapsed = Duration(stats.GetElapsed().AsDuration())
 		}
 		t.Add(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,

@@ -103,10 +103,12 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 // streamLine describes a stream by its format and the names of its inputs. If the stream has more inputs
 // than len(listed), the line ends with "and N more".
 func streamLine(plan *workpb.Plan, listed []*workpb.Fragment, total int64) string {
-	line, before := jobspec.ShortName(plan.GetFormat()), " from "
+	line := jobspec.ShortName(plan.GetFormat())
+	before := " from "
 	for _, input := range listed {
 		if input.GetName() != "" {
-			line, before = line+before+Plain(input.GetName()), ", "
+			line = line + before + Plain(input.GetName())
+			before = ", "
 		}
 	}
 	if more := total - int64(len(listed)); more > 0 {

@@ -82,9 +82,11 @@ func (t tree) draw(n int, firstPrefix, indent string) {
 	}
 	branches := t.branches(n, stage)
 	for i, b := range branches {
-		fork, below := "├─ ", "│  "
+		fork := "├─ "
+		below := "│  "
 		if i == len(branches)-1 {
-			fork, below = "└─ ", "   "
+			fork = "└─ "
+			below = "   "
 		}
 		if lead := indent + fork + b.how + " ← "; b.stage > 0 {
 			t.draw(b.stage, lead, indent+below)
@@ -112,9 +114,11 @@ func batchesLine(stage *workpb.StagePlan) string {
 }
 
 func (t tree) branches(n int, stage *workpb.StagePlan) (branches []branch) {
-	scanned, whole := "split", "read whole by each batch"
+	scanned := "split"
+	whole := "read whole by each batch"
 	if isOneBatch(stage) {
-		scanned, whole = "read whole", "read whole"
+		scanned = "read whole"
+		whole = "read whole"
 	}
 	reads := stage.GetReads()
 	if scans(stage) {

@@ -22,7 +22,8 @@ func StageTable(detail *pb.JobDetail) *Table {
 	add := func(cells ...string) { t.Add(append(cells, make([]string, len(t.Columns)-len(cells))...)...) }
 	share := func(d time.Duration) string { return fmt.Sprintf("%.0f%%", 100*float64(d)/float64(max(total, 1))) }
 	for _, stage := range detail.GetStages() {
-		took, c := stage.GetSlotTime().AsDuration(), stage.GetCounters()
+		took := stage.GetSlotTime().AsDuration()
+		c := stage.GetCounters()
 		add(number(stage.GetIndex())+" "+stage.GetName(), Duration(took), share(took), Duration(stage.GetElapsed().AsDuration()),
 			Grouped(stage.GetBatches()), Grouped(c.GetRecordsIn()), Grouped(c.GetRecordsOut()), Size(c.GetBytesIn()), Size(c.GetBytesOut()))
 		for _, step := range stage.GetSteps() {

@@ -17,7 +17,8 @@ import (
 // wall time, the input size and the number of retries.
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
-	job, stats := summary.GetJob(), summary.GetJob().GetStats()
+	job := summary.GetJob()
+	stats := summary.GetJob().GetStats()
 	for _, n := range note.Select(job.GetNotes(), note.Warning) {
 		fmt.Fprintln(&b, Warning(n))
 	}

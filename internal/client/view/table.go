@@ -76,7 +76,8 @@ func (t *Table) fit(width int) (shown []int, widths []int) {
 			least = min(least, len(gap)+maxReserved)
 		}
 		if width == 0 || t.Columns[i].Optional == 0 || least <= room+len(gap) {
-			shown, room = append(shown, i), room-least
+			shown = append(shown, i)
+			room -= least
 		}
 	}
 	slices.Sort(shown)

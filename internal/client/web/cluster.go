@@ -151,7 +151,8 @@ func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page
 // need not be read again.
 func (c *Cluster) readOutput(ctx context.Context, id string, complete bool) (_ []*pb.LogEntry, final bool) {
 	var end tail
-	pages, bytes := 0, 0
+	pages := 0
+	bytes := 0
 	for logPage, err := range c.client.Logs(ctx, id, false) {
 		if err != nil {
 			return append(end.entries, remark("the output can't be read: %v", err)), api.CodeOf(err) == api.Forbidden
@@ -159,7 +160,8 @@ func (c *Cluster) readOutput(ctx context.Context, id string, complete bool) (_ [
 		if pages >= maxLogPages || bytes >= maxLogBytes {
 			return append(end.entries, remark("the output continues; millrace logs %s prints all of it", id)), true
 		}
-		pages, bytes = pages+1, bytes+proto.Size(logPage)
+		pages++
+		bytes += proto.Size(logPage)
 		for _, entry := range withoutOwnKeys(logPage).GetEntries() {
 			end.add(entry)
 		}

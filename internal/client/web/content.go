@@ -42,9 +42,12 @@ type tail struct {
 }
 
 func (t *tail) add(entry *pb.LogEntry) {
-	t.entries, t.bytes = append(t.entries, entry), t.bytes+proto.Size(entry)
+	t.entries = append(t.entries, entry)
+	t.bytes += proto.Size(entry)
 	for t.bytes > maxTailBytes && len(t.entries) > 1 {
-		t.entries, t.bytes, t.cut = t.entries[1:], t.bytes-proto.Size(t.entries[0]), true
+		t.bytes -= proto.Size(t.entries[0])
+		t.entries = t.entries[1:]
+		t.cut = true
 	}
 }
 

@@ -84,7 +84,8 @@ func (p *poller) forget() {
 // refresh asks the coordinator for a new answer to the question first. It adds as many of the other questions as
 // fit into the same call.
 func (p *poller) refresh(first *question, others []*question) {
-	all, asked := proto.CloneOf(first.request), []*question{first}
+	all := proto.CloneOf(first.request)
+	asked := []*question{first}
 	for _, q := range slices.SortedFunc(slices.Values(others), oldestFirst) {
 		if q != first && fit(all, q.request) {
 			proto.Merge(all, q.request)
@@ -96,7 +97,9 @@ func (p *poller) refresh(first *question, others []*question) {
 	defer cancel()
 	rest, err := inspectAll(ctx, p.inspect, all)
 	for _, q := range asked {
-		q.answered, q.answer, q.err = p.now(), nil, err
+		q.answered = p.now()
+		q.answer = nil
+		q.err = err
 		if err == nil {
 			q.answer = &pb.InspectResponse{
 				Overview:    rest.Overview,
@@ -116,7 +119,8 @@ func fit(a, b *pb.InspectRequest) bool {
 
 // take removes a list's first n elements, and returns them.
 func take[T any](list *[]T, n int) (first []T) {
-	first, *list = (*list)[:n], (*list)[n:]
+	first = (*list)[:n]
+	*list = (*list)[n:]
 	return first
 }
 

@@ -41,7 +41,9 @@ type Run struct {
 func (r *Run) Attach(client *api.Client, id string) (detach func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.client, r.id, r.letters = client.AllowStale(), id, letters{}
+	r.client = client.AllowStale()
+	r.id = id
+	r.letters = letters{}
 	return sync.OnceFunc(func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -112,7 +114,8 @@ func (r *Run) inspect(ctx context.Context, request *pb.InspectRequest) (*pb.Insp
 	for _, filter := range request.JobLists {
 		list := &pb.ListJobsResponse{}
 		if job := r.last.Jobs[0].GetJob(); view.Selects(filter, job) {
-			list.Jobs, list.Matching = []*pb.Job{job}, 1
+			list.Jobs = []*pb.Job{job}
+			list.Matching = 1
 		}
 		got.JobLists = append(got.JobLists, list)
 	}

@@ -72,7 +72,8 @@ func (s *Site) badRecords(r *http.Request) (page.View, *pb.Overview, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	list, details := got.JobLists[0], &pb.InspectRequest{}
+	list := got.JobLists[0]
+	details := &pb.InspectRequest{}
 	for _, job := range list.GetJobs() {
 		details.Jobs = append(details.Jobs, job.GetId())
 	}

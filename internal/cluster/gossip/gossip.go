@@ -100,16 +100,19 @@ func (g *Gossip) start(ctx context.Context) error {
 			return err
 		}
 	}
-	t, port := newTransport(g.alive, ports, g.config.SameUser, g.log), ports.number()
+	t := newTransport(g.alive, ports, g.config.SameUser, g.log)
+	port := ports.number()
 	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
 	g.own = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
 	c.Name = gossipName(g.config.Name, g.config.Incarnation)
 	c.Label = label
 	c.Transport = t
 	c.BindPort = int(port)
-	c.AdvertiseAddr, c.AdvertisePort = advertised.Addr().String(), int(advertised.Port())
+	c.AdvertiseAddr = advertised.Addr().String()
+	c.AdvertisePort = int(advertised.Port())
 	c.EnableCompression = false // compression costs more than it saves on packets this small
-	c.Delegate, c.Events = delegate{g}, delegate{g}
+	c.Delegate = delegate{g}
+	c.Events = delegate{g}
 	if g.keys != nil {
 		c.Keyring = g.keys.ring
 	}

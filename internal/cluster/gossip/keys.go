@@ -33,7 +33,8 @@ func NewKey() string {
 func parseKeys(text []byte) ([][]byte, error) {
 	var keys [][]byte
 	for i, line := range strings.Split(string(text), "\n") {
-		n, line := i+1, strings.TrimSpace(line)
+		n := i + 1
+		line := strings.TrimSpace(line)
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
@@ -131,7 +132,8 @@ func (f *KeyFile) refresh() {
 func (f *KeyFile) load() (changed bool, err error) {
 	text, err := f.read()
 	read := fmt.Sprint(string(text), err)
-	changed, f.last = read != f.last, read
+	changed = read != f.last
+	f.last = read
 	if !changed || err != nil {
 		return changed, err
 	}

@@ -41,7 +41,9 @@ func newListReader(to *transport, keys *memberlist.Keyring) (*listReader, error)
 	c.Keyring = keys
 	c.Merge = l
 	c.EnableCompression = false
-	c.ProbeInterval, c.GossipInterval, c.PushPullInterval = 0, 0, 0
+	c.ProbeInterval = 0
+	c.GossipInterval = 0
+	c.PushPullInterval = 0
 	c.Logger = log.New(io.Discard, "", 0) // discard the log, because every join fails on purpose with errSeen
 	list, err := memberlist.Create(c)
 	if err != nil {

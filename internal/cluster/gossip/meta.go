@@ -35,7 +35,8 @@ func encodeMeta(m Member) ([]byte, error) {
 	// Always encode the term and the log name, even when they are zero. The size then stays the same when the
 	// coordinator becomes the leader, so the metadata still fits.
 	if m.Role == Coordinator {
-		meta.Term, meta.Log = &m.Term, m.Log[:]
+		meta.Term = &m.Term
+		meta.Log = m.Log[:]
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metaFormat}, meta)
 	if err != nil {
@@ -57,7 +58,12 @@ func decodeMeta(b []byte, m *Member) error {
 	if meta.Role == "" || len(meta.Addresses) > MaxAddresses || slices.Contains(meta.Addresses, "") || meta.Slots > math.MaxInt32 {
 		return errMeta
 	}
-	m.Role, m.Addresses, m.Slots, m.Zone, m.Version, m.Term = Role(meta.Role), meta.Addresses, int(meta.Slots), meta.Zone, meta.Version, meta.GetTerm()
+	m.Role = Role(meta.Role)
+	m.Addresses = meta.Addresses
+	m.Slots = int(meta.Slots)
+	m.Zone = meta.Zone
+	m.Version = meta.Version
+	m.Term = meta.GetTerm()
 	copy(m.Log[:], meta.Log)
 	return nil
 }

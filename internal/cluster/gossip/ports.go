@@ -35,7 +35,9 @@ func Bind(ctx context.Context, c Config) (*Ports, error) {
 
 // bindPorts binds a TCP and a UDP socket to an address. The zero Addr stands for all addresses.
 func bindPorts(at netip.AddrPort) (_ *Ports, err error) {
-	host, ip, tries := "", net.IP(at.Addr().AsSlice()), 1
+	host := ""
+	ip := net.IP(at.Addr().AsSlice())
+	tries := 1
 	if at.Addr().IsValid() {
 		host = at.Addr().String()
 	}

@@ -188,7 +188,8 @@ func (h *Holder) reserve(f *file, n int) bool {
 	most := min(h.config.MaxBytes, h.config.Free())
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	f.bytes, h.bytes = f.bytes+int64(n), h.bytes+int64(n)
+	f.bytes += int64(n)
+	h.bytes += int64(n)
 	return h.bytes <= most
 }
 
@@ -230,7 +231,8 @@ func (h *Holder) Drop(objects ...string) {
 	for _, object := range objects {
 		if f := h.files[object]; f != nil {
 			delete(h.files, object)
-			paths, h.bytes = append(paths, f.path), h.bytes-f.bytes
+			paths = append(paths, f.path)
+			h.bytes -= f.bytes
 		}
 	}
 	if len(h.files) == 0 && h.port != nil {

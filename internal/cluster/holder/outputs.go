@@ -29,7 +29,8 @@ type Outputs struct {
 // For returns the store through which a lease's attempt reads and writes. It also starts to connect to the workers
 // that hold the attempt's inputs. It returns nil if the attempt needs only the cluster's store.
 func (h *Holder) For(lease *workpb.Lease) *Outputs {
-	keeps, inputs := lease.GetMayHold() && h.config.Wanted(), heldInputs(lease)
+	keeps := lease.GetMayHold() && h.config.Wanted()
+	inputs := heldInputs(lease)
 	if !keeps && len(inputs) == 0 {
 		return nil
 	}
@@ -157,7 +158,8 @@ func (r *reader) turnToStore(cause error) error {
 	if r.from != nil {
 		r.from.Close()
 	}
-	r.from, r.inStore = stored, true
+	r.from = stored
+	r.inStore = true
 	return nil
 }
 

@@ -92,7 +92,8 @@ func (h *Holder) openPort() (*port, error) {
 	if err != nil {
 		return nil, err
 	}
-	bound, files := at.Addr().(*net.TCPAddr).AddrPort(), connlimit.MaxFiles()
+	bound := at.Addr().(*net.TCPAddr).AddrPort()
+	files := connlimit.MaxFiles()
 	limited := connlimit.Listen(at, min(files/8, maxHandshakes), files/4, h.config.Logger)
 	p := &port{
 		address: netip.AddrPortFrom(cmp.Or(h.config.Advertise, bound.Addr().Unmap()), bound.Port()).String(), listener: at,

@@ -67,7 +67,9 @@ func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	c.IsCA, c.BasicConstraintsValid, c.MaxPathLenZero = true, true, true
+	c.IsCA = true
+	c.BasicConstraintsValid = true
+	c.MaxPathLenZero = true
 	c.KeyUsage = x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	return der, key, err
@@ -148,7 +150,8 @@ func newCertificate(name string, roles []Role, groups []string, validity time.Du
 // setKeyUsage allows a certificate to authenticate a client. For a worker or a coordinator, it also allows server
 // authentication.
 func setKeyUsage(c *x509.Certificate, roles []Role) {
-	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	c.KeyUsage = x509.KeyUsageDigitalSignature
+	c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if slices.Contains(roles, Worker) || slices.Contains(roles, Coordinator) {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}

@@ -57,5 +57,6 @@ func (m *memory) replace(c Content, keys *mtls.Keys) {
 	}
 	m.reloader.mu.Lock()
 	defer m.reloader.mu.Unlock()
-	m.content, m.reloader.loaded = c, keys
+	m.content = c
+	m.reloader.loaded = keys
 }

@@ -124,7 +124,8 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 	if err != nil {
 		return err
 	}
-	isToken, now := mtls.PeerOf(cert).Has(Newcomer), time.Now()
+	isToken := mtls.PeerOf(cert).Has(Newcomer)
+	now := time.Now()
 	if !isToken && !dueForRenewal(cert, now) {
 		return nil
 	}

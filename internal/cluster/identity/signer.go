@@ -211,7 +211,8 @@ func renewalOf(old *x509.Certificate, name string, valid time.Duration) (*x509.C
 		}
 		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unit)
 	}
-	c.DNSNames, c.IPAddresses = old.DNSNames, old.IPAddresses
+	c.DNSNames = old.DNSNames
+	c.IPAddresses = old.IPAddresses
 	setKeyUsage(c, mtls.PeerOf(c).Roles)
 	return c, nil
 }

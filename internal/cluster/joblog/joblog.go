@@ -191,8 +191,11 @@ func (w *Writer) write(c *jobLog) {
 		return
 	}
 	page, err := proto.Marshal(c.waiting)
-	first, hasText := c.waiting.Entries[0], c.size > 0
-	c.waiting, c.size, c.lost = &pb.LogPage{}, 0, nil
+	first := c.waiting.Entries[0]
+	hasText := c.size > 0
+	c.waiting = &pb.LogPage{}
+	c.size = 0
+	c.lost = nil
 	if err == nil && w.bytes+len(page) > maxWriting {
 		err = errors.New("the store is too slow")
 	}
@@ -224,7 +227,8 @@ func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
 		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 	}
 	if c.lost == nil {
-		c.lost, first.Text = first, lostNotice
+		c.lost = first
+		first.Text = lostNotice
 	}
 	if w.jobs[c.job] == c {
 		w.writeSoon(c)

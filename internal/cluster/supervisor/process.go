@@ -102,7 +102,8 @@ func (p *process) readCrash() {
 func (p *process) collect() (said report, lastWords string) {
 	// Don't wait forever, because a process that the child has started may keep the pipes open.
 	deadline := time.Now().Add(5 * time.Second)
-	_, _ = p.reports.SetReadDeadline(deadline), p.crash.SetReadDeadline(deadline)
+	_ = p.reports.SetReadDeadline(deadline)
+	_ = p.crash.SetReadDeadline(deadline)
 	p.readers.Wait()
 	return p.said, p.lastWords
 }

@@ -104,7 +104,9 @@ func Run(c Config) (status int, err error) {
 		case drains, !started && b.Crash == nil:
 			return 0, e.crash
 		case started:
-			b.Settings, b.Crash, interval = e.settings, e.crash, minInterval
+			b.Settings = e.settings
+			b.Crash = e.crash
+			interval = minInterval
 			lastWorked = time.Now()
 		case c.Patience > 0 && time.Since(lastWorked) > c.Patience:
 			return 0, e.crash
@@ -151,7 +153,10 @@ func (c *Config) runChild(b briefing) ending {
 	measure := time.NewTicker(measureEvery)
 	defer measure.Stop()
 	var killed *Crash
-	for drains, stops, kills := c.Drain, c.Stop, c.Kill; ; {
+	drains := c.Drain
+	stops := c.Stop
+	kills := c.Kill
+	for {
 		select {
 		case <-drains:
 			drains = nil
@@ -160,7 +165,8 @@ func (c *Config) runChild(b briefing) ending {
 			stops = nil
 			p.send(stop)
 		case <-kills:
-			kills, killed = nil, &Crash{Reason: "was killed because it did not stop"}
+			kills = nil
+			killed = &Crash{Reason: "was killed because it did not stop"}
 			_ = p.Kill() // ignore the error, because the child may have just ended
 		case <-measure.C:
 			if killed == nil && memoryOf(p.Pid) > c.MemoryBytes {

@@ -101,10 +101,13 @@ func (q *LogQueue) next() (line []byte, dropped lineCount) {
 	for len(q.lines) == 0 && !q.closed {
 		q.changed.Wait()
 	}
-	dropped, q.reported = lineCount{q.dropped.all - q.reported.all, q.dropped.audit - q.reported.audit}, q.dropped
+	dropped = lineCount{q.dropped.all - q.reported.all, q.dropped.audit - q.reported.audit}
+	q.reported = q.dropped
 	if len(q.lines) > 0 {
-		line, q.lines[0] = q.lines[0], nil
-		q.lines, q.bytes = q.lines[1:], q.bytes-len(line)
+		line = q.lines[0]
+		q.lines[0] = nil
+		q.lines = q.lines[1:]
+		q.bytes -= len(line)
 	}
 	return line, dropped
 }
@@ -133,7 +136,8 @@ func (w queueWriter) Write(line []byte) (int, error) {
 	defer q.mu.Unlock()
 	switch {
 	case q.bytes < maxQueuedBytes, w.audit && q.bytes < maxAuditBytes:
-		q.lines, q.bytes = append(q.lines, append([]byte{}, line...)), q.bytes+len(line)
+		q.lines = append(q.lines, append([]byte{}, line...))
+		q.bytes += len(line)
 		q.changed.Signal()
 	case w.audit:
 		q.dropped.audit++

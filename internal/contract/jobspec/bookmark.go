@@ -52,7 +52,8 @@ func (c *checker) incremental(spec *pb.JobSpec) {
 	if !spec.GetIncremental() {
 		return
 	}
-	s, stages := spec.GetSource(), spec.GetStages()
+	s := spec.GetSource()
+	stages := spec.GetStages()
 	knowsValues := len(stages) > 0 && RunsOf(spec, stages[0]) == RunsPerRecord
 	isInline := len(s.GetRecords()) > 0 || s.GetRange() != nil
 	if isInline || s.GetStdin() && !knowsValues {
@@ -67,7 +68,8 @@ func (c *checker) ifChanged(spec *pb.JobSpec) {
 	const at = "if_changed"
 	choices := spec.GetIfChanged()
 	isUnknown := func(choice pb.IfChanged) bool { return choice == 0 || pb.IfChanged_name[int32(choice)] == "" }
-	adds, skips := slices.Contains(choices, pb.IfChanged_IF_CHANGED_ADD), slices.Contains(choices, pb.IfChanged_IF_CHANGED_SKIP)
+	adds := slices.Contains(choices, pb.IfChanged_IF_CHANGED_ADD)
+	skips := slices.Contains(choices, pb.IfChanged_IF_CHANGED_SKIP)
 	switch {
 	case slices.ContainsFunc(choices, isUnknown):
 		c.add(at, "has an unknown value", "keep, add or skip")

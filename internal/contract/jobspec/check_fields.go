@@ -33,7 +33,8 @@ func (c *checker) addFault(f Fault) {
 // message recursively checks each field that is set in m. The field must apply to this kind of job, and its value
 // must be within bounds.
 func (c *checker) message(path string, m protoreflect.Message) {
-	fields, outer := m.Descriptor().Fields(), c.site
+	fields := m.Descriptor().Fields()
+	outer := c.site
 	for i := range fields.Len() {
 		field := fields.Get(i)
 		if m.Has(field) {

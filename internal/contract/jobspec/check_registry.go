@@ -19,7 +19,8 @@ func (c *checker) registries(s *pb.Source, to *pb.Sink) {
 	}
 	if registry := s.GetKafka().GetRegistry(); registry != "" {
 		c.registry("source.kafka.registry", registry)
-		own, namesFormat := presence{"source.kafka.registry", true}, s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON
+		own := presence{"source.kafka.registry", true}
+		namesFormat := s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED && s.GetFormat() != pb.Format_FORMAT_JSON
 		for _, other := range []presence{{"source.format", namesFormat}, {"source.csv", s.GetCsv() != nil}, {"source.encoding", s.GetEncoding() != ""}} {
 			c.exclusive("keep the registry, whose schemas say how messages are read", own, other)
 		}

@@ -52,7 +52,8 @@ func (c *checker) exclusive(hint string, fields ...presence) {
 const sourceHint = "one of files, stdin, records, range, lists and kafka"
 
 func (c *checker) source(spec *pb.JobSpec) {
-	s, lacking := spec.GetSource(), LacksInput(spec)
+	s := spec.GetSource()
+	lacking := LacksInput(spec)
 	if s == nil && lacking {
 		c.add("source", "is missing", "name the input with "+sourceHint)
 		return
@@ -270,7 +271,8 @@ func (c *checker) sink(s *pb.Sink) {
 
 // streaming checks the sources and sinks of streams.
 func (c *checker) streaming(spec *pb.JobSpec) {
-	s, to := spec.GetSource(), spec.GetSink()
+	s := spec.GetSource()
+	to := spec.GetSink()
 	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)

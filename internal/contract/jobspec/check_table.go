@@ -21,7 +21,9 @@ func TableFormat(to *pb.Sink) pb.Format {
 // TableConflict returns the field of a job that conflicts with an output table of the given format, together with
 // the problem and the remedy. The field is "" if there is no conflict.
 func TableConflict(spec *pb.JobSpec, table pb.Format) (field, problem, remedy string) {
-	to, files, title := spec.GetSink(), spec.GetSink().GetFiles(), formats.Of(table).Title
+	to := spec.GetSink()
+	files := spec.GetSink().GetFiles()
+	title := formats.Of(table).Title
 	replaces := IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE || IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	switch f := to.GetFormat(); {
 	case f != pb.Format_FORMAT_UNSPECIFIED && f != table:

@@ -27,7 +27,8 @@ func (c *checker) csv(s *pb.Source) {
 		{"delimiter", delimiter}, {"quote", csv.GetQuote()}, {"escape", csv.GetEscape()}, {"comment", csv.GetComment()},
 		{"decimal", csv.GetDecimal()}, {"thousands", csv.GetThousands()},
 	} {
-		at, is := "source.csv."+field.name, "is "+quoted(field.value)
+		at := "source.csv." + field.name
+		is := "is " + quoted(field.value)
 		number := field.name == "decimal" || field.name == "thousands"
 		// A quoted number may contain the delimiter: "1,000".
 		quotable := number && (csv.Quote == nil || csv.GetQuote() != "")

@@ -25,7 +25,8 @@ import (
 // retried, so its identity includes all options.
 func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	realPath := func(path string) string { return cmp.Or(r.GetRealPaths()[path], path) }
-	spec, isStream := resolved(r.GetSpec(), realPath), r.GetSpec().GetFollow() != nil
+	spec := resolved(r.GetSpec(), realPath)
+	isStream := r.GetSpec().GetFollow() != nil
 	id := &workpb.JobIdentity{
 		Fields:        map[string]uint64{},
 		Output:        outputOf(spec.GetSink()),
@@ -42,9 +43,12 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 		}
 	}
 	if r.GetPlanOnly() {
-		id.Fields["plan_only"], id.Output = 1, 0
+		id.Fields["plan_only"] = 1
+		id.Output = 0
 	} else if HasBookmark(spec) {
-		id.Bookmark, id.Incremental, id.StartsOver = id.Output, spec.GetIncremental(), StartsOver(spec)
+		id.Bookmark = id.Output
+		id.Incremental = spec.GetIncremental()
+		id.StartsOver = StartsOver(spec)
 		if name := spec.GetBookmark(); name != "" {
 			id.Bookmark = hash(name)
 		}
@@ -55,7 +59,8 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 
 // SetOutputFile adds the client's output file to a job's identity. The path must be absolute.
 func SetOutputFile(id *workpb.JobIdentity, path string) {
-	id.Output, id.Overwrites = hash(realPath(filepath.Clean(path))), true
+	id.Output = hash(realPath(filepath.Clean(path)))
+	id.Overwrites = true
 	id.Fields["output"] = id.Output
 }
 
@@ -245,7 +250,8 @@ const maxRealPaths = 1_000
 // RealPaths maps each of a job's paths that leads through a symbolic link on this machine to its real path. The
 // result is the value for SubmitJobRequest.real_paths.
 func RealPaths(spec *pb.JobSpec) map[string]string {
-	found, left := map[string]string{}, maxRealPaths
+	found := map[string]string{}
+	left := maxRealPaths
 	resolved(spec, func(path string) string {
 		left--
 		if left >= 0 && filepath.IsAbs(path) {

@@ -64,7 +64,8 @@ func (d *decoder) reported() Faults {
 		return faults
 	}
 	last := faults[maxFileFaults-1]
-	last.Path, last.Meant = "", "correct the first ones"
+	last.Path = ""
+	last.Meant = "correct the first ones"
 	last.Problem = fmt.Sprintf("has %d more faults", len(faults)-maxFileFaults+1)
 	return append(faults[:maxFileFaults-1:maxFileFaults-1], last)
 }
@@ -96,7 +97,9 @@ func (d *decoder) check(spec *pb.JobSpec) {
 			continue
 		}
 		at := d.nearest(f.Path)
-		f.File, f.Line, f.Column = d.file, at.line, at.column
+		f.File = d.file
+		f.Line = at.line
+		f.Column = at.column
 		d.faults = append(d.faults, f)
 	}
 }
@@ -167,7 +170,8 @@ const maxNesting = 100
 // many open brackets, and for too many block indicators (- ? :) in a row. To be safe, it counts these characters
 // inside strings too.
 func tooDeep(data []byte) bool {
-	open, indicators := 0, 0
+	open := 0
+	indicators := 0
 	for _, c := range data {
 		switch c {
 		case '[', '{':
@@ -206,7 +210,8 @@ func firstInvalidByte(data []byte) position {
 }
 
 func (d *decoder) syntax(err error) {
-	at, problem := position{1, 1}, err.Error()
+	at := position{1, 1}
+	problem := err.Error()
 	if e, ok := err.(yaml.Error); ok {
 		problem = e.GetMessage()
 		if token := e.GetToken(); token != nil && token.Position != nil {

@@ -111,7 +111,8 @@ func (d *decoder) member(path, name string, m protoreflect.Message, pair *ast.Ma
 // valuePosition returns the position of an entry's value, or of its key if the value starts on
 // another line.
 func (d *decoder) valuePosition(pair *ast.MappingValueNode) position {
-	key, value := positionOf(pair.Key), positionOf(pair.Value)
+	key := positionOf(pair.Key)
+	value := positionOf(pair.Value)
 	if value.line != key.line {
 		return key
 	}

@@ -18,13 +18,15 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	typed := valueTypeOf(field)
 	// A size or a valueType may be written as a bare number, which is then parsed as text.
 	if isPlain && (isBytes(field) || typed != nil && typed.number) {
-		given, isText = plain, true
+		given = plain
+		isText = true
 	}
 	if b, ok := node.(*ast.BoolNode); ok && isShell(field) {
 		if !b.Value {
 			return field.Default(), true
 		}
-		given, isText = "sh", true
+		given = "sh"
+		isText = true
 	}
 	var value protoreflect.Value
 	var valid bool
@@ -34,16 +36,24 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 		return value, false
 	case typed != nil:
 		m, ok := typed.parse(given)
-		value, valid, hint = protoreflect.ValueOfMessage(m.ProtoReflect()), ok, typed.hint
+		value = protoreflect.ValueOfMessage(m.ProtoReflect())
+		valid = ok
+		hint = typed.hint
 	case isDuration(field):
 		v, err := ParseDuration(given)
-		value, valid, hint = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect()), err == nil, durationHint
+		value = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect())
+		valid = err == nil
+		hint = durationHint
 	case isBytes(field):
 		v, err := ParseBytes(given)
-		value, valid, hint = protoreflect.ValueOfInt64(v), err == nil, bytesHint
+		value = protoreflect.ValueOfInt64(v)
+		valid = err == nil
+		hint = bytesHint
 	case field.Enum() != nil:
 		v, known := ParseEnum(field.Enum(), given)
-		value, valid, hint = protoreflect.ValueOfEnum(v), known, enumHint(field.Enum())
+		value = protoreflect.ValueOfEnum(v)
+		valid = known
+		hint = enumHint(field.Enum())
 	case field.Kind() == protoreflect.StringKind:
 		if !isText {
 			d.notText(path, node)

@@ -196,7 +196,8 @@ func (s *schema) reference(m protoreflect.MessageDescriptor) object {
 // enum returns the schema of an enum field, with a description of each value.
 func (s *schema) enum(field protoreflect.FieldDescriptor) object {
 	var values []object
-	enum, choices := field.Enum(), Choices(field)
+	enum := field.Enum()
+	choices := Choices(field)
 	for i := range enum.Values().Len() {
 		value := enum.Values().Get(i)
 		if short := shortName(enum, value.Number()); slices.Contains(choices, short) {

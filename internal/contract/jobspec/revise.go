@@ -16,7 +16,9 @@ import (
 func Changeable(spec *pb.JobSpec) *pb.JobSpec {
 	like := proto.CloneOf(spec)
 	if s := like.Source; s != nil {
-		s.Files, s.Records, s.Lists = nil, nil, nil
+		s.Files = nil
+		s.Records = nil
+		s.Lists = nil
 	}
 	return like
 }
@@ -39,12 +41,14 @@ func takeChangeable(to, from protoreflect.Message) {
 				}
 			}
 		case field.IsList():
-			a, b := to.Get(field).List(), from.Get(field).List()
+			a := to.Get(field).List()
+			b := from.Get(field).List()
 			for n := range min(a.Len(), b.Len()) {
 				takeChangeable(a.Get(n).Message(), b.Get(n).Message())
 			}
 		default:
-			had, group := to.Has(field), to.Mutable(field).Message()
+			had := to.Has(field)
+			group := to.Mutable(field).Message()
 			takeChangeable(group, from.Get(field).Message())
 			if !had && proto.Size(group.Interface()) == 0 {
 				to.Clear(field)
@@ -63,7 +67,8 @@ func take(to, from protoreflect.Message, field protoreflect.FieldDescriptor) {
 // Retried returns a copy of a job with a retry request's changes applied. The caller must still validate the
 // result with Check.
 func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
-	spec, c := proto.CloneOf(spec), &checker{}
+	spec = proto.CloneOf(spec)
+	c := &checker{}
 	if r.GetLike() != nil {
 		takeChangeable(spec.ProtoReflect(), proto.CloneOf(r.GetLike()).ProtoReflect())
 	}
@@ -85,7 +90,8 @@ func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 			break
 		}
 	}
-	hasVariables, modules := false, maps.Clone(r.GetModules())
+	hasVariables := false
+	modules := maps.Clone(r.GetModules())
 	for _, stage := range Stages(spec) {
 		if text, ok := r.GetModules()[stage.GetPython()]; ok && stage.GetPython() != "" {
 			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Module: text}})

@@ -17,7 +17,8 @@ func IfExistsOf(to *pb.Sink) pb.IfExists {
 
 // ifExists refuses values of if_exists that the job or its output doesn't support.
 func (c *checker) ifExists(spec *pb.JobSpec) {
-	to, at := spec.GetSink(), "sink.files.if_exists"
+	to := spec.GetSink()
+	at := "sink.files.if_exists"
 	if to.GetFiles() == nil {
 		at = "sink.postgres.if_exists"
 	}
@@ -52,7 +53,8 @@ func shorthands(m protoreflect.MessageDescriptor) []string {
 
 // ifExists decodes if_exists or one of its shorthands.
 func (d *decoder) ifExists(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
-	field, at := m.Descriptor().Fields().ByName(ifExistsField), join(path, name)
+	field := m.Descriptor().Fields().ByName(ifExistsField)
+	at := join(path, name)
 	before := m.Get(field).Enum()
 	if number, isShorthand := ParseEnum(field.Enum(), name); !isShorthand {
 		d.value(at, m, field, pair.Value)

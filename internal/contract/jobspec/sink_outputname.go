@@ -112,7 +112,9 @@ func (c *checker) outputName(spec *pb.JobSpec, name string) {
 // namedOutputs checks the options for naming output files. With sink.files.name, each output file must come from
 // exactly one input file or one run of a program.
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
-	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
+	files := spec.GetSink().GetFiles()
+	source := spec.GetSource()
+	batch := spec.GetBatch()
 	c.fileTypes(files)
 	if HasFilePerRecord(spec) {
 		c.recordFiles(spec)
@@ -172,7 +174,8 @@ func IsExtension(text string) bool {
 
 // fileTypes checks the options that choose the format and the compression of a folder's files.
 func (c *checker) fileTypes(files *pb.FileSink) {
-	ext, compression := files.GetExtension(), files.GetCompression()
+	ext := files.GetExtension()
+	compression := files.GetCompression()
 	if ext != "" && !IsExtension(ext) {
 		c.add("sink.files.extension", "is "+quoted(ext), "an extension with its dot, such as .csv.gz")
 	}

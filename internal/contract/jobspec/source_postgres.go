@@ -33,7 +33,8 @@ func ResolvePostgres(given *pb.PostgresSink) *pb.PostgresSink {
 		case "key":
 			to.Key = append(to.Key, strings.Split(value, ",")...)
 		default:
-			to.Url, separator = to.Url+separator+parameter, "&"
+			to.Url = to.Url + separator + parameter
+			separator = "&"
 		}
 	}
 	return to
@@ -98,7 +99,8 @@ func ParsePostgresInput(text string) PostgresInput {
 		return isCursor
 	})
 	named := ResolvePostgres(&pb.PostgresSink{Url: database + "?" + strings.Join(parameters, "&")})
-	in.URL, in.Table = named.GetUrl(), named.GetTable()
+	in.URL = named.GetUrl()
+	in.Table = named.GetTable()
 	return in
 }
 
@@ -153,7 +155,8 @@ func (c *checker) postgres(spec *pb.JobSpec) {
 	if given == nil {
 		return
 	}
-	to, inURL := ResolvePostgres(given), ResolvePostgres(&pb.PostgresSink{Url: given.GetUrl()})
+	to := ResolvePostgres(given)
+	inURL := ResolvePostgres(&pb.PostgresSink{Url: given.GetUrl()})
 	switch {
 	case hasPassword(given.GetUrl()):
 		c.add(at+".url", storesPassword, passwordAdvice)

@@ -24,7 +24,8 @@ var StepLimitFields = map[string]string{
 // there, and otherwise from the job. For a nil stage, it returns the job's limits. Limits that the user hasn't set
 // stay unset.
 func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
-	own, job := cmp.Or(s.GetLimits(), &pb.StepLimits{}), cmp.Or(spec, &pb.JobSpec{})
+	own := cmp.Or(s.GetLimits(), &pb.StepLimits{})
+	job := cmp.Or(spec, &pb.JobSpec{})
 	return &pb.StepLimits{
 		Concurrency: cmp.Or(own.Concurrency, job.Limits.GetConcurrency()),
 		Rate:        cmp.Or(own.Rate, job.Limits.GetRate()),

@@ -28,8 +28,10 @@ func CallRecords(o *pb.PythonOptions) uint32 {
 
 // pythonModes checks the options that say what a function gets and returns.
 func (c *checker) pythonModes(at string, stage *pb.Stage) {
-	o, in := stage.GetPythonOptions(), at+".python_options."
-	filter, groups := presence{in + "filter", o.GetFilter()}, presence{in + "group_by", len(o.GetGroupBy()) > 0}
+	o := stage.GetPythonOptions()
+	in := at + ".python_options."
+	filter := presence{in + "filter", o.GetFilter()}
+	groups := presence{in + "group_by", len(o.GetGroupBy()) > 0}
 	c.exclusive("give each its own stage", filter, presence{in + "column", o.GetColumn() != ""}, groups)
 	c.exclusive("a function of splits gets one split, and gives its records", presence{in + "splits", o.GetSplits()},
 		presence{in + "batches, inputs, column or filter", o.GetBatches() || len(o.GetInputs()) > 0 || KeepsRecords(o)})
@@ -44,7 +46,8 @@ func SplitPython(function string) (path, name string, ok bool) {
 	if colon <= 0 {
 		return function, "", false
 	}
-	path, name = function[:colon], function[colon+1:]
+	path = function[:colon]
+	name = function[colon+1:]
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
 }
 

@@ -87,7 +87,8 @@ func Combinations(s *pb.Source) int64 {
 // lists checks the size of source.lists.
 func (c *checker) lists(spec *pb.JobSpec) {
 	const at = "source.lists"
-	s, size := spec.GetSource(), 0
+	s := spec.GetSource()
+	size := 0
 	if len(s.GetLists()) == 0 {
 		return
 	}
@@ -107,7 +108,9 @@ func (c *checker) lists(spec *pb.JobSpec) {
 // runs checks the placeholders in a stage's command. Placeholders that name columns are checked later, by the
 // planner.
 func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
-	runs, options, found := RunsOf(spec, s), s.GetCommandOptions(), placeholder.In(s.GetCommand())
+	runs := RunsOf(spec, s)
+	options := s.GetCommandOptions()
+	found := placeholder.In(s.GetCommand())
 	c.tag(at+".command_options", spec, s)
 	followsOut := FollowsOut(spec, s)
 	if runs != RunsPerRecord && !followsOut && c.addMistake(at+".command", placeholder.Items{Files: true}.CheckCommand(s.GetCommand())) {
@@ -148,7 +151,8 @@ func (c *checker) addMistake(at string, err error) bool {
 
 // readsFiles reports whether a stage can get the paths of the source's files.
 func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
-	files, format := spec.GetSource().GetFiles(), spec.GetSource().GetFormat()
+	files := spec.GetSource().GetFiles()
+	format := spec.GetSource().GetFormat()
 	named := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
 	unread := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_FILES
 	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
@@ -173,7 +177,8 @@ func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 // tag checks the option command_options.tag. The program must print text, and each of its runs must get either one
 // input file or one record's values.
 func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
-	options, files := s.GetCommandOptions(), spec.GetSource().GetFiles()
+	options := s.GetCommandOptions()
+	files := spec.GetSource().GetFiles()
 	hasFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
 	switch {
 	case !options.GetTag():

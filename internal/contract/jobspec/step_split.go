@@ -79,7 +79,8 @@ func (s *splitter) take(c byte) {
 	case s.quote != 0:
 		s.quoted(c)
 	case c == '\'' || c == '"':
-		s.quote, s.inWord = c, true
+		s.quote = c
+		s.inWord = true
 	case strings.IndexByte(" \t\r\n", c) >= 0:
 		s.end()
 	default:
@@ -107,12 +108,14 @@ func (s *splitter) quoted(c byte) {
 }
 
 func (s *splitter) add(c byte) {
-	s.word, s.inWord = append(s.word, c), true
+	s.word = append(s.word, c)
+	s.inWord = true
 }
 
 func (s *splitter) end() {
 	if s.inWord {
 		s.words = append(s.words, string(s.word))
 	}
-	s.word, s.inWord = s.word[:0], false
+	s.word = s.word[:0]
+	s.inWord = false
 }

@@ -93,7 +93,8 @@ func firstStages[T any](stages []T) []T { return stages[:min(len(stages), MaxSta
 
 // stageName checks that a stage's name is not already in use. As in SQL, case doesn't matter.
 func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
-	name, at := all[i].GetName(), all[i].at+".name"
+	name := all[i].GetName()
+	at := all[i].at + ".name"
 	switch first := stageIndex(all, name); {
 	case name == "":
 	case first < i:
@@ -108,8 +109,10 @@ func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 
 // reads checks that a stage reads the source, a table or an earlier stage.
 func (c *checker) reads(spec *pb.JobSpec, all []placedStage, i int) {
-	name, at := all[i].GetReads(), all[i].at+".reads"
-	index, isSource := stageIndex(all, name), sqlname.Equal(name, SourceName)
+	name := all[i].GetReads()
+	at := all[i].at + ".reads"
+	index := stageIndex(all, name)
+	isSource := sqlname.Equal(name, SourceName)
 	switch chained := i == 0 && isSource || i > 0 && index == i-1; {
 	case name == "", chained:
 	case index == i:
@@ -130,7 +133,8 @@ func (c *checker) reads(spec *pb.JobSpec, all []placedStage, i int) {
 }
 
 func (c *checker) repeat(stage placedStage) {
-	r, at := stage.GetRepeat(), stage.at+".repeat"
+	r := stage.GetRepeat()
+	at := stage.at + ".repeat"
 	if r == nil || isNestedRepeat(at) {
 		return
 	}

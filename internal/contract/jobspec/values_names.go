@@ -83,14 +83,16 @@ func DidYouMean(given string, known []string, fallback string) string {
 		return fallback
 	}
 	typed := normalized(given)
-	best, distance := "", max(1, len(strings.TrimLeft(given, "-"))/3)+1
+	best := ""
+	distance := max(1, len(strings.TrimLeft(given, "-"))/3) + 1
 	for _, name := range known {
 		if len(name) > 2*maxQuotedBytes { // skip it: such a long name can't be similar, and is expensive to compare
 			continue
 		}
 		meant := normalized(name)
 		if d := editDistance(typed, meant); d < distance && !isOtherWord(typed, meant) {
-			best, distance = name, d
+			best = name
+			distance = d
 		}
 	}
 	if best == "" {
@@ -116,7 +118,9 @@ func normalized(name string) string {
 // editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a
 // into b.
 func editDistance(a, b string) int {
-	before, last, next := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)
+	before := make([]int, len(b)+1)
+	last := make([]int, len(b)+1)
+	next := make([]int, len(b)+1)
 	for j := range last {
 		last[j] = j
 	}
@@ -132,7 +136,10 @@ func editDistance(a, b string) int {
 				next[j+1] = min(next[j+1], before[j-1]+1)
 			}
 		}
-		before, last, next = last, next, before
+		spare := before
+		before = last
+		last = next
+		next = spare
 	}
 	return last[len(b)]
 }

@@ -85,10 +85,12 @@ const bytesHint = "a size such as 64MiB, 1.5GB or a whole number of bytes"
 // ParseBytes parses a size such as "64MiB" or "64M" (powers of 1,024), "1.5GB" (powers of 1,000) or
 // "4096".
 func ParseBytes(s string) (int64, error) {
-	number, unit := strings.ToLower(strings.TrimSpace(s)), 1.0
+	number := strings.ToLower(strings.TrimSpace(s))
+	unit := 1.0
 	for _, u := range byteUnits {
 		if rest, ok := strings.CutSuffix(number, u.name); ok {
-			number, unit = strings.TrimSpace(rest), u.size
+			number = strings.TrimSpace(rest)
+			unit = u.size
 			break
 		}
 	}

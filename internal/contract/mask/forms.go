@@ -44,7 +44,8 @@ var forms = sync.OnceValue(func() []form {
 		value  = `(` + quoted + `|[^\s'"&;=$({][^\s'"&;]*)` // a literal value; excludes shell variables and placeholders
 		colon  = `\\?['"]?: *\\?['"]?`                      // the colon after a header's name or a dictionary's key
 	)
-	words, word := secretEndings, `(?:`+strings.Join(secretEndings, "|")+`)`
+	words := secretEndings
+	word := `(?:` + strings.Join(secretEndings, "|") + `)`
 	// The keys of well-known services begin with these prefixes.
 	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
 	hints := strings.Fields

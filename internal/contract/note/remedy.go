@@ -65,7 +65,9 @@ func (r remedy) render(values map[string]string) *pb.Remedy {
 	}
 	words := m.Command
 	for _, s := range r.settings {
-		flag, argument, table := fill(s.flag), fill(s.argument), ""
+		flag := fill(s.flag)
+		argument := fill(s.argument)
+		table := ""
 		if argument == "" && s.argument != "" {
 			continue
 		}
@@ -81,7 +83,8 @@ func (r remedy) render(values map[string]string) *pb.Remedy {
 		} else if r.needsValue && argument == "" {
 			text = "--" + flag
 		}
-		m.Flags, words = append(m.Flags, "--"+flag+"="+argument), append(words, text)
+		m.Flags = append(m.Flags, "--"+flag+"="+argument)
+		words = append(words, text)
 	}
 	m.Text = strings.Join(words, " ")
 	return m

@@ -153,7 +153,8 @@ func (w word) scriptArgv(v Values, own []string) []string {
 	name := w.shell
 	// The user's first argument is $0, unless it is the semicolon that ends find's -exec.
 	if len(own) > 0 && own[0] != ";" {
-		name, own = own[0], own[1:]
+		name = own[0]
+		own = own[1:]
 	}
 	fmt.Fprintf(&prologue, "shift %d; ", len(values))
 	return slices.Concat([]string{prologue.String() + script, name}, values, own)

@@ -50,7 +50,8 @@ func takeOut(words []word) (found *Out, _ error) {
 	}
 	slices.Sort(extensions)
 	if len(extensions) > 0 {
-		found.Extension, found.FileExtension = extensions[0], extensions[0]
+		found.Extension = extensions[0]
+		found.FileExtension = extensions[0]
 	}
 	for _, extension := range extensions {
 		if !strings.HasPrefix(extension+".", found.Extension+".") {
@@ -63,7 +64,8 @@ func takeOut(words []word) (found *Out, _ error) {
 	for i, text := range following {
 		*text = strings.Replace(*text, found.Extension, "", 1)
 		if inner := innerPath.FindStringSubmatch(*text); inner != nil {
-			found.IsFolder, found.FileExtension = found.IsFolder || i == 0, cmp.Or(inner[1], found.FileExtension)
+			found.IsFolder = found.IsFolder || i == 0
+			found.FileExtension = cmp.Or(inner[1], found.FileExtension)
 		}
 	}
 	return found, nil

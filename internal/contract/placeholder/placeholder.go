@@ -116,7 +116,8 @@ func (n Names) parse(text string) (w word) {
 	var literal strings.Builder
 	done := 0
 	for _, span := range braces.FindAllStringIndex(text, -1) {
-		from, to := span[0], span[1]
+		from := span[0]
+		to := span[1]
 		switch h, ok := n.resolve(text[from:to]); {
 		case isEscaped(text, from, to) && (ok || wordInBraces.MatchString(h.text)):
 			literal.WriteString(text[done:from-1] + h.text)
@@ -126,7 +127,8 @@ func (n Names) parse(text string) (w word) {
 		case h.isBuiltInWord() && strings.HasSuffix(text[:from], "%"):
 		default:
 			h.before = literal.String() + text[done:from]
-			w.holes, done = append(w.holes, h), to
+			w.holes = append(w.holes, h)
+			done = to
 			literal.Reset()
 		}
 	}

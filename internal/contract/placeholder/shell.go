@@ -38,23 +38,27 @@ func newScript(w word, shell string) (word, error) {
 	w.holes = slices.Clone(w.holes)
 	for i, h := range w.holes {
 		escaping := q.read(h.before)
-		h.before, reopen = reopen+h.before, ""
+		h.before = reopen + h.before
+		reopen = ""
 		switch {
 		case q.in(literalDocument):
 			return w, &Mistake{"has a placeholder in a quoted here-document", "write <<EOF instead of <<'EOF'"}
 		// Close the single quotes, and put the placeholder in double quotes, which keep several values in one
 		// word.
 		case q.in(single):
-			h.before, reopen = h.before+`'"`, `"'`
+			h.before = h.before + `'"`
+			reopen = `"'`
 		case q.in(dollarSingle):
-			h.before, reopen = h.before+`'"`, `"$'`
+			h.before = h.before + `'"`
+			reopen = `"$'`
 		case escaping:
 			h.before += `\`
 		}
 		h.integer = q.inArithmetic()
 		w.holes[i] = h
 	}
-	w.rest, w.shell = reopen+w.rest, shell
+	w.rest = reopen + w.rest
+	w.shell = shell
 	return w, nil
 }
 
@@ -186,7 +190,8 @@ func (q *quoting) unquoted(text string) int {
 		if found == nil {
 			return 2
 		}
-		q.delimiter, q.next = found[2], []construct{document}
+		q.delimiter = found[2]
+		q.next = []construct{document}
 		if found[1] != "" {
 			q.next[0] = literalDocument
 		}
@@ -201,7 +206,8 @@ func (q *quoting) beginLine(text string) {
 	if q.in(comment) {
 		q.pop()
 	}
-	q.open, q.next = append(q.open, q.next...), nil
+	q.open = append(q.open, q.next...)
+	q.next = nil
 	line, _, ended := strings.Cut(text, "\n")
 	if q.in(document, literalDocument) && ended && strings.TrimLeft(line, "\t") == q.delimiter {
 		q.pop()

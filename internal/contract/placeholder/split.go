@@ -56,8 +56,11 @@ type level struct {
 
 // take consumes the start of a text, and returns the number of bytes consumed.
 func (s *splitter) take(text string) int {
-	q, l, c := &s.quoting, s.levels[len(s.levels)-1], text[0]
-	depth, inSubstitution := len(q.open), q.in(substitution, backquotes)
+	q := &s.quoting
+	l := s.levels[len(s.levels)-1]
+	c := text[0]
+	depth := len(q.open)
+	inSubstitution := q.in(substitution, backquotes)
 	unquoted := depth == 0 || inSubstitution || q.in(parentheses)
 	n := min(q.advance(text), len(text))
 	switch {
@@ -120,13 +123,15 @@ func (l *level) endWord() {
 	if !l.redirected {
 		l.words = append(l.words, string(l.word))
 	}
-	l.word, l.redirected = nil, false
+	l.word = nil
+	l.redirected = false
 }
 
 func (s *splitter) endCommand(l *level) {
 	l.endWord()
 	words := l.words
-	l.words, l.redirected = nil, false
+	l.words = nil
+	l.redirected = false
 	isLoop := slices.Contains(words, "for")
 	for _, word := range words {
 		stores := word == "read" || hasValue(word) && (isLoop || assignment.MatchString(word))

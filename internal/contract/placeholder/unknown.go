@@ -52,7 +52,8 @@ func (it Items) checkWord(w quotedWord) error {
 	text := string(w.text)
 	mayBePath := strings.Contains(text, "/")
 	for _, span := range braces.FindAllStringIndex(text, -1) {
-		from, to := span[0], span[1]
+		from := span[0]
+		to := span[1]
 		h, known := it.Names.resolve(text[from:to])
 		switch quoted := w.inSingleQuotes[from]; {
 		case isEscaped(text, from, to), strings.HasSuffix(text[:from], "$"), strings.HasSuffix(text[:from], "%"):
@@ -118,7 +119,9 @@ func quotedWords(line string) []quotedWord {
 	var q quoting
 	words := []quotedWord{{}}
 	for line != "" {
-		c, depth, w := line[0], len(q.open), &words[len(words)-1]
+		c := line[0]
+		depth := len(q.open)
+		w := &words[len(words)-1]
 		n := min(q.advance(line), len(line))
 		token := line[:n]
 		line = line[n:]

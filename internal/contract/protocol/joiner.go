@@ -41,7 +41,8 @@ func (s *Joiner) Write(p []byte) (int, error) {
 			return 0, err
 		}
 	}
-	s.atStart, s.tail = false, append(s.tail, p[max(len(p)-tailBytes, 0):]...)
+	s.atStart = false
+	s.tail = append(s.tail, p[max(len(p)-tailBytes, 0):]...)
 	s.tail = append(s.tail[:0], s.tail[max(len(s.tail)-tailBytes, 0):]...)
 	return s.To.Write(p)
 }

@@ -54,7 +54,8 @@ func RestartNote(list []*pb.Widening) *pb.Note {
 	var reasons, types []string
 	var table, format string
 	for i, w := range list {
-		name, in := jobspec.SQLName(w.GetColumn()), ""
+		name := jobspec.SQLName(w.GetColumn())
+		in := ""
 		if w.GetFile() != "" {
 			in = " in " + w.GetFile()
 		}

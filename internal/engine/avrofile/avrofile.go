@@ -100,7 +100,8 @@ func (f *file) appendRecord(text []byte) (_ []byte, err error) {
 			return text, err
 		}
 	}
-	f.left, f.converted = f.left-1, f.converted+1
+	f.left--
+	f.converted++
 	text, f.block, err = f.values.AppendRecord(text, f.block, maxBlockBytes)
 	if err != nil {
 		return text, fmt.Errorf("record %d: %w", f.converted, err)

@@ -27,7 +27,8 @@ func copyRows(out bindings.Vector, values arrow.Array, from, to int) bool {
 	case *array.Date32:
 		copy(vectorData[arrow.Date32](out), values.Date32Values()[from:to])
 	case *array.String:
-		ends, text := values.ValueOffsets()[from:to+1], values.Data().Buffers()[2]
+		ends := values.ValueOffsets()[from : to+1]
+		text := values.Data().Buffers()[2]
 		return text != nil && inlineStrings(vectorData[inlineString](out), ends, text.Bytes())
 	default:
 		return false
@@ -55,7 +56,8 @@ var inlineMasks = func() (masks [maxInline + 1]inlineString) {
 // inlineStrings converts Arrow strings to inline strings. It returns false if a string is too long to be inlined.
 func inlineStrings(out []inlineString, ends []int32, text []byte) bool {
 	for i, end := range ends[1:] {
-		size, rest := uint(end-ends[i]), text[ends[i]:]
+		size := uint(end - ends[i])
+		rest := text[ends[i]:]
 		if size > maxInline {
 			return false
 		}

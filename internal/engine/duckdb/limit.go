@@ -83,7 +83,8 @@ func (w *watchdog) run(ctx context.Context, do func()) error {
 // await waits until a statement ends or exceeds a limit. It returns a description of the exceeded limit, or "". If
 // the statement panicked, await panics too.
 func (l Limits) await(done <-chan any) (exceeded string) {
-	check, first := time.NewTicker(checkEvery), measure()
+	check := time.NewTicker(checkEvery)
+	first := measure()
 	defer check.Stop()
 	for spent, last := time.Duration(0), first; spent+checkEvery <= l.Time; {
 		select {
@@ -98,7 +99,8 @@ func (l Limits) await(done <-chan any) (exceeded string) {
 		if l.MemoryBytes > 0 && now.peakBytes-first.peakBytes > l.MemoryBytes {
 			return fmt.Sprintf("%d MiB", l.MemoryBytes>>20)
 		}
-		spent, last = spent+charge(now.busy-last.busy), now
+		spent = spent + charge(now.busy-last.busy)
+		last = now
 	}
 	return l.Time.String()
 }

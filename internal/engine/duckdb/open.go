@@ -21,7 +21,8 @@ func Open(o Options) (*DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	d.threads, d.plans = o.Threads, o.Plans
+	d.threads = o.Threads
+	d.plans = o.Plans
 	statements := fmt.Sprintf("SET temp_directory = %s; SET allowed_directories = %s; ", QuoteString(o.TempDir), QuoteStrings(o.AllowedFolders))
 	if o.Plans {
 		statements += "SET allowed_configs = " + QuoteStrings(plannerSettings) + "; "
@@ -64,7 +65,8 @@ func (s Settings) statements() string {
 // EndPlanning switches an instance that was opened with Options.Plans from planning queries to running them.
 // Limits no longer apply afterwards. The instance can still read only the same files.
 func (d *DB) EndPlanning(ctx context.Context, s Settings) error {
-	d.threads, d.plans = s.Threads, false
+	d.threads = s.Threads
+	d.plans = false
 	return d.Exec(ctx, s.statements())
 }
 

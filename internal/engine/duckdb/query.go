@@ -90,7 +90,8 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
 	}
-	s, before := &statement{kept: keep, seeded: keep && sampleClause.MatchString(query)}, d.streams.binds
+	s := &statement{kept: keep, seeded: keep && sampleClause.MatchString(query)}
+	before := d.streams.binds
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
 		defer bindings.DestroyPrepare(&s.PreparedStatement)
 		return nil, newError(bindings.PrepareError(s.PreparedStatement))
@@ -168,7 +169,8 @@ const interruptAgain = 5 * time.Millisecond
 
 // interruptOn interrupts the connection's query when ctx ends, until release is called.
 func (d *DB) interruptOn(ctx context.Context) (release func()) {
-	released, done := make(chan struct{}), make(chan struct{})
+	released := make(chan struct{})
+	done := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(done)
 		for {

@@ -166,7 +166,8 @@ func (s *Stream) rows() (batch arrow.RecordBatch, from, to int64, err error) {
 		if s.batch != nil {
 			s.batch.Release()
 		}
-		s.batch, s.at = <-s.batches, 0
+		s.batch = <-s.batches
+		s.at = 0
 		if s.batch == nil {
 			return nil, 0, 0, s.err
 		}
@@ -191,7 +192,8 @@ func (d *DB) Attach(s *Stream) error {
 		d.forget()
 	}
 	columns, err := newColumns(d.conn, s.schema)
-	s.columns, d.streams.current = columns, s
+	s.columns = columns
+	d.streams.current = s
 	return err
 }
 

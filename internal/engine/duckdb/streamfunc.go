@@ -96,8 +96,11 @@ func millraceStreamBind(p unsafe.Pointer) {
 			columns, rows = t.columns, cmp.Or(t.rows, GuessedRows)
 			bindings.BindSetBindData(info, newHandle(t), C.millrace_stream_drop())
 		}
-	} else if s.binds++; s.current != nil {
-		columns = s.current.columns
+	} else {
+		s.binds++
+		if s.current != nil {
+			columns = s.current.columns
+		}
 	}
 	if len(columns) == 0 {
 		bindings.BindSetError(info, "no records are attached")

@@ -66,7 +66,9 @@ func (t *Table) scan() (_ scan, err error) {
 		t.err = cmp.Or(t.err, err)
 		return scan{}, err
 	}
-	s.columns, t.scans[s], t.scanned = t.columns, true, true
+	s.columns = t.columns
+	t.scans[s] = true
+	t.scanned = true
 	return scan{s, t}, nil
 }
 
@@ -103,6 +105,8 @@ func (t *Table) Close() error {
 	for _, column := range t.columns {
 		column.close()
 	}
-	t.open, t.first, t.columns = nil, nil, nil
+	t.open = nil
+	t.first = nil
+	t.columns = nil
 	return t.err
 }

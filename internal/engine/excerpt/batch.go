@@ -91,7 +91,8 @@ const roomWait = time.Minute
 //   - A batch that already holds excerpts fails, because other batches may be waiting for their disk space.
 //   - Any other batch waits for room.
 func (b *Batch) Fetch(ctx context.Context, parts []processor.Part, r Request) ([]processor.Part, error) {
-	disk, holdsRoom := b.folder.disk, len(b.uses) > 0
+	disk := b.folder.disk
+	holdsRoom := len(b.uses) > 0
 	waiting, cancel := context.WithTimeout(ctx, roomWait)
 	defer cancel()
 	for {
@@ -192,7 +193,8 @@ func openPart(ctx context.Context, part processor.Part) (p remotePart, err error
 // fetchBlock fetches the rows of a remote part that lie in one block (a run of row groups), and returns them as a
 // local part. The result is empty if none of these rows can match the selection.
 func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r Request) ([]processor.Part, error) {
-	first, last := block[0], block[len(block)-1]
+	first := block[0]
+	last := block[len(block)-1]
 	e := b.folder.disk.use(key{b.folder, p.footer.of, first.firstRow, r.Selection}, r.Again)
 	b.lock.Lock()
 	b.uses = append(b.uses, use{e, !p.rows.holds(span{first.firstRow, last.firstRow + last.rows})})
@@ -200,7 +202,8 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 	if err := e.fill(ctx, p, block); err != nil {
 		return nil, err
 	}
-	from, to := e.rowsBefore(p.rows.from), e.rowsBefore(p.rows.to)
+	from := e.rowsBefore(p.rows.from)
+	to := e.rowsBefore(p.rows.to)
 	if from >= to {
 		return nil, nil
 	}
@@ -235,7 +238,8 @@ func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
 			return cmp.Or(err, os.Remove(e.path))
 		}
 	}
-	e.complete, e.rows = true, l.rows
+	e.complete = true
+	e.rows = l.rows
 	return nil
 }
 

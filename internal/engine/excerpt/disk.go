@@ -114,7 +114,9 @@ func (d *Disk) use(k key, stays bool) *excerpt {
 		e = &excerpt{key: k, path: filepath.Join(k.folder.path, strconv.Itoa(d.made)+".parquet"), turn: make(chan struct{}, 1)}
 		d.excerpts[k] = e
 	}
-	e.users, e.stays, e.kept = e.users+1, e.stays || stays, false
+	e.users++
+	e.stays = e.stays || stays
+	e.kept = false
 	return e
 }
 
@@ -133,7 +135,8 @@ func (d *Disk) release(e *excerpt, unfinished bool) {
 		if len(f.unfinished) <= maxUnfinished {
 			return
 		}
-		e, f.unfinished = f.unfinished[0], f.unfinished[1:]
+		e = f.unfinished[0]
+		f.unfinished = f.unfinished[1:]
 	}
 	if wanted := e.stays || e.kept || slices.Contains(e.folder.unfinished, e); e.users == 0 && !wanted {
 		d.remove(e)
@@ -146,7 +149,8 @@ func (d *Disk) remove(e *excerpt) {
 		delete(d.excerpts, e.key)
 	}
 	_ = os.Remove(e.path) // if this fails, the file is removed with its folder
-	d.bytes, e.bytes = d.bytes-e.bytes, 0
+	d.bytes -= e.bytes
+	e.bytes = 0
 }
 
 // reserve reserves disk space for an excerpt. It removes unused excerpts to make room.
@@ -171,7 +175,8 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 		}
 		return crowdedError{failure, size}
 	}
-	d.bytes, e.bytes = d.bytes+size-e.bytes, size
+	d.bytes = d.bytes + size - e.bytes
+	e.bytes = size
 	return nil
 }
 

@@ -62,7 +62,9 @@ func (s span) holds(inner span) bool {
 // blocks divides the file's row groups into runs of adjacent groups, called blocks. It returns the blocks that
 // overlap the given rows. The division is the same for all batches, so that batches can share excerpts.
 func (f *Footer) blocks(rows span) (blocks [][]group) {
-	first, bytes, repeated := 0, int64(0), int64(0)
+	first := 0
+	bytes := int64(0)
+	repeated := int64(0)
 	for _, field := range f.fields {
 		repeated += int64(len(field.value))
 	}
@@ -75,7 +77,8 @@ func (f *Footer) blocks(rows span) (blocks [][]group) {
 		if f.groups[first].firstRow < rows.to && rows.from < g.firstRow+g.rows {
 			blocks = append(blocks, f.groups[first:i+1])
 		}
-		first, bytes = i+1, 0
+		first = i + 1
+		bytes = 0
 	}
 	return blocks
 }
@@ -92,7 +95,8 @@ func (l *layout) size() int64 { return l.places[len(l.ranges)] + int64(len(l.foo
 
 // layOut computes the layout of the excerpt for a block of row groups. A nil selection means all columns and rows.
 func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, error) {
-	l, wanted := &layout{}, f.selectedLeaves(selection)
+	l := &layout{}
+	wanted := f.selectedLeaves(selection)
 	var kept []*decodedGroup
 	var chunks []span
 	for _, stored := range block {
@@ -103,7 +107,8 @@ func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, er
 		if !f.mayMatch(g, selection.GetRows()) {
 			continue
 		}
-		kept, l.rows = append(kept, g), append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
+		kept = append(kept, g)
+		l.rows = append(l.rows, span{stored.firstRow, stored.firstRow + stored.rows})
 		for _, i := range wanted {
 			// Old Parquet writers record too small a size for a chunk. So fetch all bytes up to the start of the
 			// next part of the file.
@@ -111,11 +116,13 @@ func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, er
 			chunks = append(chunks, span{g.chunks[i].from, f.starts[next]})
 		}
 	}
-	l.ranges, l.places = joined(chunks), []int64{int64(len(magic))}
+	l.ranges = joined(chunks)
+	l.places = []int64{int64(len(magic))}
 	for i, r := range l.ranges {
 		l.places = append(l.places, l.places[i]+r.size())
 	}
-	encoded, rows := make([][]byte, len(kept)), int64(0)
+	encoded := make([][]byte, len(kept))
+	rows := int64(0)
 	for k, g := range kept {
 		starts := slices.Repeat([]int64{absent}, len(g.chunks))
 		for _, i := range wanted {

@@ -64,7 +64,8 @@ type group struct {
 // Rows returns the number of rows in the file, and in each row group.
 func (f *Footer) Rows() (all int64, groups []int64) {
 	for _, g := range f.groups {
-		all, groups = all+g.rows, append(groups, g.rows)
+		all += g.rows
+		groups = append(groups, g.rows)
 	}
 	return all, groups
 }
@@ -228,5 +229,6 @@ func (c *footerCache) put(f *Footer) {
 		c.bytes -= oldest.memory()
 		delete(c.places, oldest.of)
 	}
-	c.places[f.of], c.bytes = c.byUse.PushFront(f), c.bytes+f.memory()
+	c.places[f.of] = c.byUse.PushFront(f)
+	c.bytes += f.memory()
 }

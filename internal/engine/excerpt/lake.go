@@ -48,7 +48,8 @@ func (e *excerpt) renumbered(file *processor.LakeFile) *processor.LakeFile {
 		return nil
 	}
 	own := &processor.LakeFile{Mapping: file.Mapping, Values: file.Values, Deleted: roaring64.New()}
-	deleted, before := file.Deleted.Iterator(), int64(0)
+	deleted := file.Deleted.Iterator()
+	before := int64(0)
 	for _, s := range e.rows {
 		for deleted.AdvanceIfNeeded(uint64(s.from)); deleted.HasNext() && deleted.PeekNext() < uint64(s.to); {
 			own.Deleted.Add(deleted.Next() - uint64(s.from) + uint64(before))

@@ -56,7 +56,8 @@ func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	case o.family == "FLOAT" || o.family == "DOUBLE":
 		return compareFloats(b, c)
 	default:
-		low, high := o.integer(b.min, -1), o.integer(b.max, 1)
+		low := o.integer(b.min, -1)
+		high := o.integer(b.max, 1)
 		if number, ok := new(big.Int).SetString(value, 10); ok && ascending(low, high) {
 			return low.Cmp(number), high.Cmp(number)
 		}
@@ -69,7 +70,8 @@ func ascending(low, high *big.Int) bool { return low != nil && high != nil && lo
 // compareFloats is like compare, for FLOAT and DOUBLE. Parquet's bounds omit NaN, which SQL treats as the greatest
 // number. So the maximum can be used only for an equality test.
 func compareFloats(b bounds, c *workpb.Condition) (least, most int) {
-	low, high := float(b.min), float(b.max)
+	low := float(b.min)
+	high := float(b.max)
 	value, err := strconv.ParseFloat(c.GetValue(), 64)
 	switch ordered := low <= high; {
 	case err != nil || math.IsNaN(value) || !ordered:

@@ -37,7 +37,9 @@ type order struct {
 // leavesOf checks that a schema is one tree, and returns its leaves.
 func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 	awaited := []int32{1} // for each enclosing group, the number of its children not yet visited
-	column, seen, renamed := "", map[string]bool{"": true}, false
+	column := ""
+	seen := map[string]bool{"": true}
+	renamed := false
 	for i, element := range m.FileMetaData.Schema {
 		depth := len(awaited) - 1
 		if depth < 0 || depth > maxDepth || element.GetNumChildren() < 0 {
@@ -46,7 +48,8 @@ func leavesOf(m metadata.FileMetaData) (leaves []leaf, err error) {
 		awaited[depth]--
 		if depth == 1 {
 			column = sqlname.Fold(element.Name)
-			renamed, seen[column] = renamed || seen[column], true
+			renamed = renamed || seen[column]
+			seen[column] = true
 		}
 		switch {
 		case element.GetNumChildren() > 0:
@@ -85,7 +88,8 @@ var plainFamilies = map[parquet.Type]string{
 func orderOf(m metadata.FileMetaData, i int) order {
 	element := m.FileMetaData.Schema[i]
 	o := order{flat: true, physical: parquet.Type(element.GetType()), length: int(element.GetTypeLength())}
-	logical, converted := element.LogicalType, ""
+	logical := element.LogicalType
+	converted := ""
 	if element.IsSetConvertedType() {
 		converted = element.GetConvertedType().String()
 	}
@@ -105,7 +109,8 @@ func orderOf(m metadata.FileMetaData, i int) order {
 			o.family = "TIMESTAMP_NS"
 		}
 	case converted == "TIMESTAMP_MILLIS":
-		o.family, o.shift = "TIMESTAMP", 3
+		o.family = "TIMESTAMP"
+		o.shift = 3
 	case converted == "TIMESTAMP_MICROS":
 		o.family = "TIMESTAMP"
 	case converted == "DATE":
@@ -115,7 +120,8 @@ func orderOf(m metadata.FileMetaData, i int) order {
 	case converted == "DECIMAL":
 		o.family = exact(int(element.GetScale()))
 	case strings.Contains(converted, "INT_"):
-		o.family, o.unsigned = exact(0), converted[0] == 'U'
+		o.family = exact(0)
+		o.unsigned = converted[0] == 'U'
 	case converted == "" && logical == nil:
 		o.family = plainFamilies[o.physical]
 	}

@@ -51,7 +51,8 @@ type codec struct {
 // newCodec returns a codec for the given data. The codec rejects any list or string that claims to be longer than
 // that data.
 func newCodec(data []byte) codec {
-	buffer, limits := bytes.NewBuffer(data), &thrift.TConfiguration{MaxMessageSize: int32(min(len(data), maxPart))}
+	buffer := bytes.NewBuffer(data)
+	limits := &thrift.TConfiguration{MaxMessageSize: int32(min(len(data), maxPart))}
 	return codec{thrift.NewTCompactProtocolConf(&thrift.TMemoryBuffer{Buffer: buffer}, limits), buffer}
 }
 
@@ -99,7 +100,8 @@ func (f *Footer) decode(encoded []byte) error {
 	if err != nil {
 		return err
 	}
-	data, rows := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}, int64(0)
+	data := span{int64(len(magic)), f.of.size - trailerBytes - int64(len(encoded))}
+	rows := int64(0)
 	// Limit the total size of the chunks. Otherwise a file with overlapping chunks could make the same bytes be
 	// fetched many times. The factor 2 allows for writers that overstate a chunk's size.
 	room := 2 * data.size()
@@ -118,7 +120,8 @@ func (f *Footer) decode(encoded []byte) error {
 		if room < 0 {
 			return errDamaged
 		}
-		f.groups, rows = append(f.groups, group{rows, g.rows, g.bytes, encoded}), rows+g.rows
+		f.groups = append(f.groups, group{rows, g.rows, g.bytes, encoded})
+		rows += g.rows
 		f.starts = append(f.starts, slices.DeleteFunc(g.starts, func(at int64) bool { return !data.holds(span{at, at}) })...)
 	}
 	f.starts = append(f.starts, data.to)
@@ -170,7 +173,8 @@ func splitGroups(c codec) (groups [][]byte, err error) {
 
 // encode returns the footer with its row groups replaced by the given ones, followed by the trailer.
 func (f *Footer) encode(groups [][]byte, rows int64) []byte {
-	c, ctx := newCodec(nil), context.Background()
+	c := newCodec(nil)
+	ctx := context.Background()
 	for _, field := range f.fields {
 		_ = c.WriteFieldBegin(ctx, "", field.kind, field.number)
 		switch field.number {
@@ -222,11 +226,14 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 			s := m.Statistics
 			c.statistics = statistics{bounds{s.MinValue, s.MaxValue}, bounds{s.Min, s.Max}, s.NullCount}
 		}
-		g.chunks, g.bytes = append(g.chunks, c), g.bytes+c.size()
+		g.chunks = append(g.chunks, c)
+		g.bytes += c.size()
 		g.starts = append(g.starts, c.from, m.GetBloomFilterOffset(), column.GetColumnIndexOffset(), column.GetOffsetIndexOffset())
 	}
 	g.moved = func(starts []int64) ([]byte, error) {
-		stored.FileOffset, stored.TotalCompressedSize, stored.Ordinal = nil, nil, nil
+		stored.FileOffset = nil
+		stored.TotalCompressedSize = nil
+		stored.Ordinal = nil
 		for i, column := range stored.Columns {
 			m := column.MetaData
 			m.DataPageOffset += starts[i] - g.chunks[i].from
@@ -236,7 +243,9 @@ func decodeGroup(encoded []byte) (*decodedGroup, error) {
 			}
 			// Drop the Bloom filters and page indexes. They only help to skip reads, and the data is already
 			// fetched.
-			m.IndexPageOffset, m.BloomFilterOffset, m.BloomFilterLength = nil, nil, nil
+			m.IndexPageOffset = nil
+			m.BloomFilterOffset = nil
+			m.BloomFilterLength = nil
 			stored.Columns[i] = newLike(column)
 			stored.Columns[i].MetaData = m
 		}

@@ -94,7 +94,8 @@ func (a *ahead) request() {
 			a.spans = a.spans[1:]
 		}
 		next := &piece{done: make(chan struct{})}
-		a.pieces, a.waiting = append(a.pieces, next), a.waiting+s.to-s.from
+		a.pieces = append(a.pieces, next)
+		a.waiting = a.waiting + s.to - s.from
 		a.loading.Go(func() {
 			defer close(next.done)
 			next.data, next.err = s.load(a.ctx, a.store)
@@ -113,7 +114,9 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 		if err != nil {
 			return 0, err
 		}
-		a.pieces[0], a.pieces, a.waiting = nil, a.pieces[1:], a.waiting-int64(len(a.current))
+		a.pieces[0] = nil
+		a.pieces = a.pieces[1:]
+		a.waiting -= int64(len(a.current))
 	}
 	n := copy(p, a.current)
 	a.current = a.current[n:]

@@ -56,13 +56,15 @@ func newQuantiles(indexes []index, n int64) quantiles {
 			for _, key := range b.keys {
 				seen += b.size / int64(len(b.keys))
 				if due := seen - seen%stride; due > total {
-					samples, total = append(samples, sample{key, due - total}), due
+					samples = append(samples, sample{key, due - total})
+					total = due
 				}
 			}
 		})
 	}
 	slices.SortFunc(samples, func(a, b sample) int { return bytes.Compare(a.key, b.key) })
-	bounds, passed := quantiles{nil}, int64(0)
+	bounds := quantiles{nil}
+	passed := int64(0)
 	for _, s := range samples {
 		passed += s.bytes
 		for p := int64(len(bounds)); p < n && portion(total, p, n) < passed; p++ {
@@ -122,7 +124,8 @@ func notNumber(key []byte) bool { return len(key) != 4 || numberOf(key) >= jobsp
 func (b block) weigh(add func(first, last, weight int64)) {
 	gaps := max(len(b.keys)-1, 1)
 	for i := range gaps {
-		first, last := numberOf(b.keys[i]), numberOf(b.keys[min(i+1, len(b.keys)-1)])
+		first := numberOf(b.keys[i])
+		last := numberOf(b.keys[min(i+1, len(b.keys)-1)])
 		add(first, last, max(b.size*byteWeight/int64(gaps)/(last-first+1), 1))
 	}
 }
@@ -169,7 +172,8 @@ type hashes struct {
 
 // newHashes returns the divider for hash-partitioned inputs, given the indexes of each input.
 func newHashes(inputs []Input, indexes [][]index) (_ *hashes, err error) {
-	h, size := &hashes{}, int64(0)
+	h := &hashes{}
+	size := int64(0)
 	for _, x := range slices.Concat(indexes...) {
 		x.each(func(_ int64, b block) {
 			size += b.size
@@ -221,7 +225,8 @@ func (h *hashes) findDominant() (partitions []int64) {
 		var largest, weight int64
 		for p := int64(nullPartition + 1); p < h.partitions; p++ {
 			if read.weight(p) > weight {
-				largest, weight = p, read.weight(p)
+				largest = p
+				weight = read.weight(p)
 			}
 		}
 		if slices.Contains(h.maySplit, i) && weight > least && h.weight(largest)-weight < weight/repeatedShare {
@@ -246,7 +251,8 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 	low, _ := h.cut(read, portion(h.sum.total(), s.From, s.Partitions))
 	_, high := h.cut(read, portion(h.sum.total(), s.To, s.Partitions))
 	for _, p := range h.dominant {
-		before, after := bound{key: numberKey(p)}, bound{key: numberKey(p + 1)}
+		before := bound{key: numberKey(p)}
+		after := bound{key: numberKey(p + 1)}
 		if numberOf(low.key) <= p && p < numberOf(high.key) { // cut the dominant partition out of the share's range
 			add(low, before)
 			low = after
@@ -266,8 +272,10 @@ func (h *hashes) divide(read int, s Share) (sections []section) {
 // partition, and both shares need all of this input's records in that partition.
 func (h *hashes) cut(read int, weight int64) (begin, end bound) {
 	p := int64(sort.Search(int(h.partitions), func(p int) bool { return h.sum[p+1] > weight }))
-	before, after := bound{key: numberKey(p)}, bound{key: numberKey(p + 1)}
-	into, whole := weight-h.sum[p], h.sum.weight(p)
+	before := bound{key: numberKey(p)}
+	after := bound{key: numberKey(p + 1)}
+	into := weight - h.sum[p]
+	whole := h.sum.weight(p)
 	switch splits := h.splits(p); {
 	case into == 0, !splits && into <= whole/2:
 		return before, before

@@ -23,7 +23,8 @@ type excerpt struct{ source, from, to int }
 // released.
 func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch, error) {
 	schema := batches[0].Schema()
-	columns, sources := make([]arrow.Array, schema.NumFields()), make([]arrow.ArrayData, len(batches))
+	columns := make([]arrow.Array, schema.NumFields())
+	sources := make([]arrow.ArrayData, len(batches))
 	for i := range columns {
 		for n, batch := range batches {
 			sources[n] = batch.Column(i).Data()
@@ -69,9 +70,11 @@ func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
 
 // Concat copies columns of one type into one.
 func Concat(columns ...arrow.Array) (arrow.Array, error) {
-	sources, all := make([]arrow.ArrayData, len(columns)), make([]excerpt, len(columns))
+	sources := make([]arrow.ArrayData, len(columns))
+	all := make([]excerpt, len(columns))
 	for i, column := range columns {
-		sources[i], all[i] = column.Data(), excerpt{i, 0, column.Len()}
+		sources[i] = column.Data()
+		all[i] = excerpt{i, 0, column.Len()}
 	}
 	data, err := gatherArrays(sources, all)
 	if err != nil {
@@ -86,7 +89,8 @@ const joinedRows, joinedBytes = 2048, 1 << 20
 // Joined concatenates small adjacent record batches that have the same schema.
 func Joined(records processor.Records) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		held, size := &grouper{}, 0
+		held := &grouper{}
+		size := 0
 		defer held.release()
 		flush := func() bool {
 			defer held.release()
@@ -129,7 +133,8 @@ func selectRows(sources []arrow.ArrayData, excerpts []excerpt) selection {
 	s := selection{sources: sources, excerpts: make([]excerpt, 0, len(excerpts))}
 	for _, e := range excerpts {
 		if offset := sources[e.source].Offset(); e.from < e.to {
-			s.excerpts, s.rows = append(s.excerpts, excerpt{e.source, e.from + offset, e.to + offset}), s.rows+e.to-e.from
+			s.excerpts = append(s.excerpts, excerpt{e.source, e.from + offset, e.to + offset})
+			s.rows = s.rows + e.to - e.from
 		}
 	}
 	return s
@@ -137,14 +142,16 @@ func selectRows(sources []arrow.ArrayData, excerpts []excerpt) selection {
 
 // gatherArrays is like gather, but for a single column.
 func gatherArrays(sources []arrow.ArrayData, excerpts []excerpt) (_ arrow.ArrayData, err error) {
-	s, kind := selectRows(sources, excerpts), sources[0].DataType()
+	s := selectRows(sources, excerpts)
+	kind := sources[0].DataType()
 	layout := kind
 	if extension, ok := kind.(arrow.ExtensionType); ok {
 		layout = extension.StorageType()
 	}
 	valid, nulls := s.validity()
 	// For a nested type, inner selects the rows of the child arrays. For text, it selects the bytes.
-	buffers, inner := []*memory.Buffer{valid, nil}, s.excerpts
+	buffers := []*memory.Buffer{valid, nil}
+	inner := s.excerpts
 	switch t := layout.(type) {
 	case *arrow.NullType:
 		return array.NewNull(s.rows).Data(), nil
@@ -208,7 +215,8 @@ func (s selection) validity() (*memory.Buffer, int) {
 
 // bits copies the selected rows of a bitmap buffer into a new bitmap. A missing source bitmap counts as all ones.
 func (s selection) bits(buffer int) *memory.Buffer {
-	all, at := make([]byte, bitutil.BytesForBits(int64(s.rows))), 0
+	all := make([]byte, bitutil.BytesForBits(int64(s.rows)))
+	at := 0
 	for _, e := range s.excerpts {
 		from := s.buffer(e.source, buffer)
 		for i := e.from; i < e.to; i, at = i+1, at+1 {
@@ -234,10 +242,13 @@ func (s selection) values(buffer, width int, excerpts []excerpt) *memory.Buffer 
 // gatherOffsets returns the offsets buffer for the selected strings or lists. It also returns the ranges of bytes
 // or list elements that hold their contents.
 func gatherOffsets[T int32 | int64](s selection, most T) (*memory.Buffer, []excerpt, error) {
-	all, inner := make([]T, 1, s.rows+1), make([]excerpt, len(s.excerpts))
+	all := make([]T, 1, s.rows+1)
+	inner := make([]excerpt, len(s.excerpts))
 	for i, e := range s.excerpts {
-		offsets, end := arrow.GetData[T](s.buffer(e.source, 1)), all[len(all)-1]
-		first, last := offsets[e.from], offsets[e.to]
+		offsets := arrow.GetData[T](s.buffer(e.source, 1))
+		end := all[len(all)-1]
+		first := offsets[e.from]
+		last := offsets[e.to]
 		if last-first > most-end {
 			return nil, nil, errors.New("its values are too large")
 		}

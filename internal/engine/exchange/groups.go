@@ -49,7 +49,9 @@ func (g *grouper) add(batch arrow.RecordBatch) error {
 	last := -1 // the row at which the last group starts
 	for i := range keys.Len() {
 		if len(g.starts) == 0 || !bytes.Equal(keys.Value(i), g.key) {
-			g.starts, g.key, last = append(g.starts, g.count+int64(i)), append(g.key[:0], keys.Value(i)...), i
+			g.starts = append(g.starts, g.count+int64(i))
+			g.key = append(g.key[:0], keys.Value(i)...)
+			last = i
 		}
 	}
 	if last >= 0 {
@@ -67,7 +69,8 @@ func (g *grouper) add(batch arrow.RecordBatch) error {
 func (g *grouper) hold(batch arrow.RecordBatch, from, to int) {
 	batch.Retain()
 	g.rows = append(g.rows, excerpt{len(g.batches), from, to})
-	g.batches, g.count = append(g.batches, batch), g.count+int64(to-from)
+	g.batches = append(g.batches, batch)
+	g.count = g.count + int64(to-from)
 }
 
 // flush writes a record for each group that is held.
@@ -92,7 +95,9 @@ func (g *grouper) release() {
 	for _, batch := range g.batches {
 		batch.Release()
 	}
-	g.batches, g.rows, g.count = nil, nil, 0
+	g.batches = nil
+	g.rows = nil
+	g.count = 0
 }
 
 // Ungroup takes a batch that Group has written, and returns the rows of its first group. The caller releases the

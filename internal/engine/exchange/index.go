@@ -74,7 +74,9 @@ func keysOf(batch arrow.RecordBatch) (*keyColumn, error) {
 	if batch.NumCols() < 2 {
 		return nil, errors.New("the records need a column and a key")
 	}
-	column, k, sorted := batch.Column(int(batch.NumCols())-1), &keyColumn{}, true
+	column := batch.Column(int(batch.NumCols()) - 1)
+	k := &keyColumn{}
+	sorted := true
 	switch column := column.(type) {
 	case *array.Uint32:
 		k.numbers = column.Uint32Values()
@@ -128,7 +130,8 @@ func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) er
 	defer message.Release()
 	switch records := message.Type() == ipc.MessageRecordBatch; {
 	case records && x.from == 0:
-		x.from, x.to = offset, offset
+		x.from = offset
+		x.to = offset
 	case !records && x.from == 0:
 		x.head = output.Append(x.head, frame...)
 	case !records:
@@ -139,7 +142,8 @@ func (x *indexer) note(metadata *memory.Buffer, frame [][]byte, offset int64) er
 
 // writeKeyed writes a batch, and adds it to the index.
 func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
-	x, rows := w.index, int(batch.NumRows())
+	x := w.index
+	rows := int(batch.NumRows())
 	keys, err := keysOf(batch)
 	if err == nil && rows > 0 && bytes.Compare(x.last, keys.at(0)) > 0 {
 		err = errUnsorted
@@ -160,14 +164,20 @@ func (w *Writer) writeKeyed(batch arrow.RecordBatch) error {
 
 // add adds a frame of records to the index, given its uncompressed size and the offset at which it ends.
 func (x *indexer) add(keys *keyColumn, rows int, size, end int64) {
-	stored, before := end-x.to, x.size
-	x.to, x.size, x.last = end, x.size+size, append(x.last[:0], keys.at(rows-1)...)
+	stored := end - x.to
+	before := x.size
+	x.to = end
+	x.size += size
+	x.last = append(x.last[:0], keys.at(rows-1)...)
 	if n := len(x.blocks); n > 0 && x.blocks[n-1].size < cmp.Or(x.blockBytes, before/blockShare) {
 		open := &x.blocks[n-1]
-		open.stored, open.size, open.keys = open.stored+stored, open.size+size, [][]byte{open.keys[0], cut(x.last)}
+		open.stored += stored
+		open.size += size
+		open.keys = [][]byte{open.keys[0], cut(x.last)}
 		return
 	}
-	b, count := block{stored: stored, size: size}, min(rows, denseKeys, max(denseBlocks*denseKeys/(len(x.blocks)+1), 2))
+	b := block{stored: stored, size: size}
+	count := min(rows, denseKeys, max(denseBlocks*denseKeys/(len(x.blocks)+1), 2))
 	for i := range count {
 		b.keys = append(b.keys, cut(keys.at(i*(rows-1)/max(count-1, 1))))
 	}
@@ -189,14 +199,16 @@ func (x *indexer) shorten() {
 	if len(keys) < 2 {
 		return
 	}
-	before, total := 0, 0
+	before := 0
+	total := 0
 	for i, key := range keys {
 		after := 0
 		if i+1 < len(keys) {
 			after = commonPrefix(*key, *keys[i+1])
 		}
 		*key = (*key)[:min(len(*key), max(before, after)+ownKeyBytes)]
-		before, total = after, total+len(*key)
+		before = after
+		total = total + len(*key)
 	}
 	if total > maxIndexBytes/2 {
 		for _, key := range keys {
@@ -214,7 +226,8 @@ func commonPrefix(a, b []byte) (n int) {
 
 // writeIndex writes the index and its locator.
 func (w *Writer) writeIndex() error {
-	x, start := w.index, w.frames.Size()
+	x := w.index
+	start := w.frames.Size()
 	x.shorten()
 	data := protowire.AppendVarint(protowire.AppendBytes(nil, x.head), uint64(cmp.Or(x.from, start)))
 	for _, b := range x.blocks {
@@ -321,7 +334,8 @@ func parseIndex(data []byte, from, to int64) (x index, ok bool) {
 // each calls f with every block and its offset, and reports whether the blocks are valid. The slice b.keys is
 // reused between calls, so f must not keep it.
 func (x index) each(f func(offset int64, b block)) bool {
-	data, offset := x.encoded, x.from
+	data := x.encoded
+	offset := x.from
 	number := func(most int64) int64 { // reads a number; returns 0 if it is invalid
 		v, n := protowire.ConsumeVarint(data)
 		if n < 0 || most < 0 || v > uint64(most) {
@@ -333,14 +347,17 @@ func (x index) each(f func(offset int64, b block)) bool {
 	var b block
 	var last []byte
 	for len(data) > 0 {
-		b.stored, b.keys = number(x.to-offset), b.keys[:0]
+		b.stored = number(x.to - offset)
+		b.keys = b.keys[:0]
 		b.size = number(maxBlockBytes)
 		for range number(min(denseKeys, b.stored, b.size)) {
 			key, n := protowire.ConsumeBytes(data)
 			if n < 0 || len(key) > maxKeyBytes || bytes.Compare(last, key) > 0 {
 				return false
 			}
-			data, last, b.keys = data[n:], key, append(b.keys, key)
+			data = data[n:]
+			last = key
+			b.keys = append(b.keys, key)
 		}
 		if len(b.keys) == 0 {
 			return false

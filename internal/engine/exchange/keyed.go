@@ -44,7 +44,8 @@ func (at *bound) pass(b block) fraction {
 	if at.into <= 0 {
 		return 0
 	}
-	partition, before := numberOf(at.key), at.into
+	partition := numberOf(at.key)
+	before := at.into
 	b.weigh(func(first, last, weight int64) {
 		if first <= partition && partition <= last {
 			at.into -= weight
@@ -64,7 +65,8 @@ func (at *bound) rowsBefore(keys *keyColumn, rows int, f fraction) int64 {
 // at which the range's two bounds cut this block.
 func (k keyRange) touches(b block, low, high fraction) bool {
 	last := b.keys[len(b.keys)-1] // may be a truncated form of the last row's key
-	toLow, toHigh := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))]), bytes.Compare(b.keys[0], k.high.key)
+	toLow := bytes.Compare(last, k.low.key[:min(len(last), len(k.low.key))])
+	toHigh := bytes.Compare(b.keys[0], k.high.key)
 	endsAfterLow := toLow > 0 || toLow == 0 && low < allRows
 	beginsBeforeHigh := toHigh < 0 || toHigh == 0 && high > 0
 	empty := low == high && bytes.Equal(k.low.key, k.high.key)
@@ -89,7 +91,8 @@ func (k keyRange) segments(outputs []*workpb.Output, indexes [][]index) (segment
 		for _, x := range indexes[i] {
 			var open *segment
 			x.each(func(offset int64, b block) {
-				low, high := k.low.pass(b), k.high.pass(b)
+				low := k.low.pass(b)
+				high := k.high.pass(b)
 				if !k.touches(b, low, high) {
 					open = nil
 					return
@@ -155,7 +158,8 @@ func (k keyRange) yieldSegment(ctx context.Context, from store.Store, s segment,
 			yield(nil, damaged(ctx, s.of, err.Error()))
 			return false
 		}
-		rows, width := int(batch.NumRows()), batch.NumCols()-1
+		rows := int(batch.NumRows())
+		width := batch.NumCols() - 1
 		if schema == nil {
 			schema = arrow.NewSchema(batch.Schema().Fields()[:width], nil)
 		}

@@ -31,7 +31,8 @@ const (
 func Merge(ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64)) (*workpb.Output, error) {
 	size, rows := totals(outputs)
 	m := &merger{to: Create(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
-	m.to.index.blockBytes, m.to.output.Records = size/mergedBlocks, rows
+	m.to.index.blockBytes = size / mergedBlocks
+	m.to.output.Records = rows
 	defer m.to.Abandon()
 	outputs, err := unpack(ctx, in, outputs)
 	if err != nil {
@@ -118,7 +119,10 @@ func (c *cursor) load(ctx context.Context) (bool, error) {
 		}
 		c.frame = frame
 		if frame.NumRows() > 0 {
-			c.rowBytes, c.source, c.row, c.key = rowBytes(frame), -1, 0, c.keys.at(0)
+			c.rowBytes = rowBytes(frame)
+			c.source = -1
+			c.row = 0
+			c.key = c.keys.at(0)
 			return true, nil
 		}
 	}
@@ -163,7 +167,8 @@ func (m *merger) add(ctx context.Context, c *cursor) error {
 		return err
 	}
 	if len(m.inputs) > 0 {
-		own, other := c.frame.Schema(), m.inputs[0].frame.Schema()
+		own := c.frame.Schema()
+		other := m.inputs[0].frame.Schema()
 		if !slices.EqualFunc(own.Fields(), other.Fields(), func(a, b arrow.Field) bool { return arrow.TypeEqual(a.Type, b.Type) }) {
 			return processor.Fatal("the stage's outputs can't be exchanged: one batch has the columns %v, and another %v", own.Fields(), other.Fields())
 		}
@@ -194,14 +199,16 @@ func (m *merger) run(ctx context.Context) error {
 // take adds a cursor's row to the next frame.
 func (m *merger) take(c *cursor) {
 	if c.source < 0 {
-		c.source, m.frames = len(m.frames), append(m.frames, c.frame)
+		c.source = len(m.frames)
+		m.frames = append(m.frames, c.frame)
 	}
 	if last := len(m.excerpts) - 1; last >= 0 && m.excerpts[last].source == c.source {
 		m.excerpts[last].to++
 	} else {
 		m.excerpts = append(m.excerpts, excerpt{c.source, c.row, c.row + 1})
 	}
-	m.rows, m.bytes = m.rows+1, m.bytes+c.rowBytes
+	m.rows++
+	m.bytes += c.rowBytes
 }
 
 // advance moves the first cursor to its next row.
@@ -225,7 +232,10 @@ func (m *merger) flush() error {
 		return err
 	}
 	m.progress(int64(m.rows), int64(m.bytes))
-	m.frames, m.excerpts, m.rows, m.bytes = nil, m.excerpts[:0], 0, 0
+	m.frames = nil
+	m.excerpts = m.excerpts[:0]
+	m.rows = 0
+	m.bytes = 0
 	for _, c := range m.inputs {
 		c.source = -1
 	}

@@ -31,9 +31,11 @@ func (m *messages) Start() error { return nil }
 func (m *messages) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
-	parts, body := append(m.parts[:0], nil), 0
+	parts := append(m.parts[:0], nil)
+	body := 0
 	err := payload.SerializeBody(writeFunc(func(p []byte) error {
-		parts, body = append(parts, p), body+len(p)
+		parts = append(parts, p)
+		body += len(p)
 		return nil
 	}))
 	if err != nil {

@@ -90,7 +90,8 @@ func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content i
 		case err != nil:
 			return nil, err
 		case n == 0:
-			members, begin = append(members, member{span{p, begin, end}, data[begin:end]}), end
+			members = append(members, member{span{p, begin, end}, data[begin:end]})
+			begin = end
 		}
 	}
 }

@@ -20,7 +20,8 @@ import (
 func Parts(from store.Store, outputs []*workpb.Output) []processor.Part {
 	var parts []processor.Part
 	for len(outputs) > 0 {
-		o, n := outputs[0], 1
+		o := outputs[0]
+		n := 1
 		switch {
 		case isKeyed(o):
 			for n < len(outputs) && isKeyed(outputs[n]) {
@@ -92,12 +93,14 @@ type streams struct {
 
 // message returns the next message of the current stream. Only a schema has no body.
 func (s *streams) message() (metadata, body []byte, err error) {
-	metadata, s.schema = s.schema, nil
+	metadata = s.schema
+	s.schema = nil
 	if metadata == nil {
 		metadata, body, err = readMessage(s.from, s.limit)
 	}
 	if err == nil && body == nil && s.began {
-		s.schema, s.began = metadata, false
+		s.schema = metadata
+		s.began = false
 		return nil, nil, io.EOF
 	}
 	s.began = true

@@ -62,7 +62,8 @@ func (r *Reader) Open(ctx context.Context, from store.Store, share Share, inputs
 	for i, in := range inputs {
 		reads[i] = in.whole(from)
 		if in.byKey() {
-			reads[i].Parts, parts = parts[0], parts[1:]
+			reads[i].Parts = parts[0]
+			parts = parts[1:]
 		}
 	}
 	return reads, nil
@@ -101,7 +102,8 @@ func Slice(from store.Store, outputs []*workpb.Output, first, end int64) process
 						yield(nil, err)
 						return
 					}
-					begin, stop := max(first-at, 0), min(end-at, batch.NumRows())
+					begin := max(first-at, 0)
+					stop := min(end-at, batch.NumRows())
 					wanted := begin < stop || records == 0 // keep an empty batch, because it carries the schema
 					at += batch.NumRows()
 					if wanted && !yield(batch.NewSlice(begin, stop), nil) || at >= end {
@@ -119,7 +121,8 @@ func Slice(from store.Store, outputs []*workpb.Output, first, end int64) process
 
 func totals(outputs []*workpb.Output) (bytes, records int64) {
 	for _, o := range outputs {
-		bytes, records = bytes+o.GetBytes(), records+o.GetRecords()
+		bytes += o.GetBytes()
+		records += o.GetRecords()
 	}
 	return bytes, records
 }
@@ -165,7 +168,8 @@ func sectionsPart(from store.Store, outputs []*workpb.Output, indexes [][]index,
 	part := processor.Part{Whole: true}
 	size, rows := totals(outputs)
 	for _, s := range sections {
-		part.Bytes, part.Rows = part.Bytes+s.place.of(size), part.Rows+s.place.of(rows)
+		part.Bytes += s.place.of(size)
+		part.Rows += s.place.of(rows)
 	}
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
@@ -214,7 +218,8 @@ func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, po
 	if c.divider != nil {
 		return nil
 	}
-	mode, byInput := inputs[0].Read.GetMode(), make([][]index, len(inputs))
+	mode := inputs[0].Read.GetMode()
+	byInput := make([][]index, len(inputs))
 	c.indexes = make([][][]index, len(inputs))
 	for i, in := range inputs {
 		switch {

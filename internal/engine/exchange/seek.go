@@ -24,7 +24,8 @@ const (
 
 // writeSeekable writes a batch of a queued output. It splits a large batch, if the batch's types allow that.
 func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
-	rows, each := int(batch.NumRows()), rowBytes(batch)
+	rows := int(batch.NumRows())
+	each := rowBytes(batch)
 	if rows*each <= 8*w.seekDistance() {
 		return w.writeAtSeekPoint(batch)
 	}
@@ -32,9 +33,11 @@ func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
 		to = min(from+w.seekDistance()/each+1, rows)
 		part, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
 		if err != nil {
-			part, to = batch.NewSlice(int64(from), int64(rows)), rows
+			part = batch.NewSlice(int64(from), int64(rows))
+			to = rows
 		}
-		each, err = rowBytes(part), w.writeAtSeekPoint(part)
+		each = rowBytes(part)
+		err = w.writeAtSeekPoint(part)
 		part.Release()
 		if err != nil {
 			return err
@@ -48,7 +51,8 @@ func (w *Writer) seekDistance() int { return int(max(seekBytes, w.frames.Size()/
 // writeAtSeekPoint writes a batch. It first adds a seek point, if enough bytes have been written since the last
 // one.
 func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
-	points, since := w.output.SeekPoints, w.frames.Size()
+	points := w.output.SeekPoints
+	since := w.frames.Size()
 	if len(points) > 0 {
 		since -= points[len(points)-1].Offset
 	}
@@ -75,7 +79,8 @@ func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts [
 			open := func(ctx context.Context) (*output.Reader, error) {
 				return output.OpenRange(ctx, from, o.GetObject(), point.Offset, -1)
 			}
-			parts[0], skipped = part(o, open), point.Records
+			parts[0] = part(o, open)
+			skipped = point.Records
 		}
 	}
 	return parts, skipped

@@ -16,7 +16,9 @@ func Spill(ctx context.Context, to store.Store, name string, o *workpb.Output) e
 	if len(data) <= maxInline {
 		return nil
 	}
-	o.Data, o.Object, o.ObjectBytes = nil, name, int64(len(data))
+	o.Data = nil
+	o.Object = name
+	o.ObjectBytes = int64(len(data))
 	if err := to.Create(ctx, name, bytes.NewReader(data)); err != nil {
 		return fmt.Errorf("write an output: %w", err)
 	}

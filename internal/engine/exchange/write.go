@@ -75,7 +75,8 @@ func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 // endStream ends the current Arrow stream, if there is one.
 func (w *Writer) endStream() (err error) {
 	if w.stream != nil {
-		err, w.stream = w.stream.Close(), nil
+		err = w.stream.Close()
+		w.stream = nil
 	}
 	return err
 }
@@ -122,7 +123,8 @@ func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
 
 // writeInFrames writes a keyed batch as one frame, or as several if it is large.
 func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
-	rows, each := int(batch.NumRows()), rowBytes(batch)
+	rows := int(batch.NumRows())
+	each := rowBytes(batch)
 	if _, whole := w.frameBytes(batch); rows*each <= whole {
 		return w.writeKeyed(batch)
 	}
@@ -133,7 +135,8 @@ func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
 		if err != nil {
 			return err
 		}
-		from, each = to, (each+rowBytes(frame))/2
+		from = to
+		each = (each + rowBytes(frame)) / 2
 		err = w.writeKeyed(frame)
 		frame.Release()
 		if err != nil {
@@ -199,7 +202,8 @@ func (w *Writer) end() error {
 		Drop(w.ctx, w.store, &workpb.Output{Object: w.name}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}
-	w.output.Object, w.output.ObjectBytes = w.name, w.frames.Size()
+	w.output.Object = w.name
+	w.output.ObjectBytes = w.frames.Size()
 	if w.index != nil {
 		w.output.IndexBytes = w.index.stored
 	}

@@ -159,7 +159,8 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 	if m.NoRenames {
 		known = nil
 	}
-	index, each := newIndex(known), make([][]claim, len(doubtful))
+	index := newIndex(known)
+	each := make([][]claim, len(doubtful))
 	if err := m.Each(len(doubtful), func(n int) (err error) {
 		each[n], err = m.claims(doubtful[n], index)
 		return err
@@ -197,7 +198,8 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 
 // claims returns the candidate matches of listed file i. It opens the file, unless no known file could match.
 func (m *matcher) claims(i int, x index) (claims []claim, err error) {
-	size, own := m.Files[i].Size, m.unmatched[m.Files[i].Path]
+	size := m.Files[i].Size
+	own := m.unmatched[m.Files[i].Path]
 	if own == nil && len(x.lengths) == 0 {
 		return nil, nil
 	}

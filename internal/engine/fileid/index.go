@@ -28,7 +28,8 @@ func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile)
 	most := -1
 	for _, k := range t.files[:min(len(t.files), comparedTwins)] {
 		if shared := moveOf(k.GetPath(), path).shared; shared > most && !isMatched(k) && fits(k) {
-			best, most = k, shared
+			best = k
+			most = shared
 		}
 	}
 	return best
@@ -56,7 +57,8 @@ func newIndex(known []*bookmarkpb.KnownFile) index {
 		}
 		key := sample{read.Bytes, read.Ends}
 		if x.twins[key] == nil {
-			x.twins[key], x.lengths[read.Start] = map[uint64]*twins{}, append(x.lengths[read.Start], read.Bytes)
+			x.twins[key] = map[uint64]*twins{}
+			x.lengths[read.Start] = append(x.lengths[read.Start], read.Bytes)
 		}
 		if t := x.twins[key][read.Middle]; t != nil {
 			t.files = append(t.files, k)

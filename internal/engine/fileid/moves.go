@@ -92,7 +92,8 @@ func (m moves) applyAll(known []*bookmarkpb.KnownFile) []*bookmarkpb.KnownFile {
 	for i, k := range known {
 		if path := m.apply(k.GetPath()); !taken[path] {
 			known[i] = proto.CloneOf(k)
-			known[i].Path, taken[path] = path, true
+			known[i].Path = path
+			taken[path] = true
 		}
 	}
 	return known
@@ -171,7 +172,9 @@ func addUpwards(set map[string]bool, path string) {
 // lostInputs returns the last run's inputs that held known files and are no longer among the inputs. The map's
 // keys are their paths.
 func lostInputs(known *bookmarkpb.KnownFiles, present map[string]bool) map[string]*lostInput {
-	abovePresent, aboveKnown, lost := map[string]bool{}, map[string]bool{}, map[string]*lostInput{}
+	abovePresent := map[string]bool{}
+	aboveKnown := map[string]bool{}
+	lost := map[string]*lostInput{}
 	for path := range present {
 		addUpwards(abovePresent, path)
 	}
@@ -205,7 +208,8 @@ func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l 
 			files[i].Gone = false
 		}
 	}
-	l.NoRenames, l.RulesOutRename = false, nil
+	l.NoRenames = false
+	l.RulesOutRename = nil
 	c, err := match(files, l, true)
 	if err != nil {
 		return err
@@ -221,7 +225,9 @@ func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l 
 // newFoldersByName returns the listed folders that are outside the last run's inputs, keyed by their last path
 // element.
 func newFoldersByName(known *bookmarkpb.KnownFiles, l Listing) map[string]string {
-	folders, earlier, byName := pathsOf(l.Inputs), pathsOf(known.GetInputs()), map[string]string{}
+	folders := pathsOf(l.Inputs)
+	earlier := pathsOf(known.GetInputs())
+	byName := map[string]string{}
 	for _, f := range l.Files {
 		addUpwards(folders, parent(f.Path))
 	}

@@ -98,7 +98,8 @@ func Times(col arrow.Array) func(row int) time.Time {
 	if !ok {
 		return nil
 	}
-	read, unit := widened[int64, int64], t.TimeUnit()
+	read := widened[int64, int64]
+	unit := t.TimeUnit()
 	if t.BitWidth() == 32 {
 		read = widened[int32, int64]
 	}

@@ -34,7 +34,9 @@ func nested(col arrow.Array, s style) appender {
 // if needed.
 func item(col arrow.Array, f arrow.Field, s style) appender {
 	_, isJSON := col.(*extensions.JSONArray)
-	inner, null, quote := fieldText(col, f, s), "NULL", s == plain && (isJSON || isText(col.DataType()))
+	inner := fieldText(col, f, s)
+	null := "NULL"
+	quote := s == plain && (isJSON || isText(col.DataType()))
 	if s == asJSON {
 		null = "null"
 	}
@@ -93,9 +95,12 @@ func list(c array.ListLike, brackets string, s style, item appender) appender {
 // entries returns the appender for a map's key-value pairs. In JSON, a key is always a string.
 func entries(c *array.Map, s style) appender {
 	t := c.DataType().(*arrow.MapType)
-	key, between, value := item(c.Keys(), t.KeyField(), s), "=", item(c.Items(), t.ItemField(), s)
+	key := item(c.Keys(), t.KeyField(), s)
+	between := "="
+	value := item(c.Items(), t.ItemField(), s)
 	if s == asJSON {
-		key, between = text(c.Keys(), asJSON), ":"
+		key = text(c.Keys(), asJSON)
+		between = ":"
 		if bare := text(c.Keys(), plain); !isText(t.KeyType()) {
 			key = func(b []byte, i int) []byte { return AppendJSONString(b, string(bare(nil, i))) }
 		}
@@ -105,7 +110,9 @@ func entries(c *array.Map, s style) appender {
 
 func structs(c *array.Struct, s style, asList bool) appender {
 	t := c.DataType().(*arrow.StructType)
-	fields, labels, brackets := make([]appender, c.NumField()), make([]string, c.NumField()), "{}"
+	fields := make([]appender, c.NumField())
+	labels := make([]string, c.NumField())
+	brackets := "{}"
 	for k, f := range t.Fields() {
 		fields[k] = item(c.Field(k), f, s)
 		if k > 0 {

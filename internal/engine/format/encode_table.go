@@ -52,7 +52,9 @@ func NewTable(w io.Writer, schema *arrow.Schema, o TableOptions) Encoder {
 
 // Write keeps the rows that may be shown.
 func (t *table) Write(batch arrow.RecordBatch) error {
-	columns, n, tail := columnsOf(batch, plain), int(batch.NumRows()), t.MaxRows/2
+	columns := columnsOf(batch, plain)
+	n := int(batch.NumRows())
+	tail := t.MaxRows / 2
 	for i := range n {
 		switch {
 		case len(t.first) < t.MaxRows-tail:
@@ -130,7 +132,10 @@ func (t *table) draw() (lines []string) {
 	for _, r := range t.last {
 		lines = append(lines, l.row(r, true))
 	}
-	t.drawn, t.first, t.last, t.omitted = l, nil, nil, t.rows-t.shown
+	t.drawn = l
+	t.first = nil
+	t.last = nil
+	t.omitted = t.rows - t.shown
 	return lines
 }
 
@@ -139,7 +144,8 @@ func (t *table) Close() error {
 	if len(t.fields) == 0 {
 		return nil
 	}
-	lines, count := t.draw(), grouped(t.rows)+" rows"
+	lines := t.draw()
+	count := grouped(t.rows) + " rows"
 	if t.rows == 1 {
 		count = "1 row"
 	}
@@ -170,7 +176,8 @@ type shownColumn struct {
 // layout chooses which columns are drawn, and their widths. If the table is too wide, it narrows the widest
 // columns first, and then leaves out columns in the middle.
 func (t *table) layout(names []string) (l layout) {
-	rows, total := slices.Concat([][]string{names}, t.first, t.last), 1
+	rows := slices.Concat([][]string{names}, t.first, t.last)
+	total := 1
 	for k, f := range t.fields {
 		id := f.Type.ID()
 		c := shownColumn{k, 1, arrow.IsInteger(id) || arrow.IsFloating(id) || arrow.IsDecimal(id)}
@@ -180,7 +187,8 @@ func (t *table) layout(names []string) (l layout) {
 		for _, r := range rows {
 			c.width = max(c.width, runewidth.StringWidth(r[k]))
 		}
-		l, total = append(l, c), total+c.width+3
+		l = append(l, c)
+		total = total + c.width + 3
 	}
 	for ; t.Width > 0 && total > t.Width; total-- {
 		widest := slices.MaxFunc(l, func(a, b shownColumn) int { return a.width - b.width })

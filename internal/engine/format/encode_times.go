@@ -73,7 +73,8 @@ func timestamps(at func(int) time.Time, zoneName string) appender {
 		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second))
 		sign := byte('+')
 		if offset < 0 {
-			sign, offset = '-', -offset
+			sign = '-'
+			offset = -offset
 		}
 		b = appendClock(append(b, sign), int64(offset), 0)
 		for range 2 { // drop the offset's seconds, and then its minutes, if they are zero
@@ -94,7 +95,8 @@ func appendDate(b []byte, t time.Time) []byte {
 	year, month, day := t.Date()
 	era := ""
 	if year <= 0 {
-		year, era = 1-year, " (BC)"
+		year = 1 - year
+		era = " (BC)"
 	}
 	b = appendPadded(b, int64(year), 4)
 	return append(appendTwo(appendTwo(b, '-', int64(month)), '-', int64(day)), era...)
@@ -135,7 +137,8 @@ func appendInterval(b []byte, months, days int32, micros int64) []byte {
 		return b[:len(b)-1]
 	}
 	if micros < 0 {
-		b, micros = append(b, '-'), -micros
+		b = append(b, '-')
+		micros = -micros
 	}
 	return appendClock(b, micros/1e6, micros%1e6*1000)
 }

@@ -117,7 +117,8 @@ func decimals(c *array.Decimal128) appender {
 		case !small || scale < 0:
 			return append(b, v.ToString(scale)...)
 		case low < 0:
-			b, low = append(b, '-'), -low
+			b = append(b, '-')
+			low = -low
 		}
 		b = appendPadded(b, low, int(scale)+1)
 		if scale == 0 {
@@ -175,7 +176,8 @@ func ParseBlob(text []byte) []byte {
 		c := text[i]
 		if len(text)-i >= 4 && bytes.HasPrefix(text[i:], []byte(`\x`)) {
 			if v, err := strconv.ParseUint(string(text[i+2:i+4]), 16, 8); err == nil {
-				c, i = byte(v), i+3
+				c = byte(v)
+				i += 3
 			}
 		}
 		blob = append(blob, c)
@@ -197,7 +199,8 @@ func AppendJSONString(b []byte, v string) []byte {
 			i += n - 1
 			continue
 		}
-		b, done = append(b, v[done:i]...), i+1
+		b = append(b, v[done:i]...)
+		done = i + 1
 		switch {
 		case c == '"' || c == '\\':
 			b = append(b, '\\', c)

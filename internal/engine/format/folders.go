@@ -37,17 +37,20 @@ func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
 		r, size := utf8.DecodeRune(value[i:])
 		isPlain := isUnreserved(c) || size > 1 && unicode.IsGraphic(r)
 		if beginsNull := spellsNull && i == 0; isPlain && !beginsNull {
-			to, i = append(to, value[i:i+size]...), i+size
+			to = append(to, value[i:i+size]...)
+			i += size
 			continue
 		}
 		const hex = "0123456789ABCDEF"
-		to, i = append(to, '%', hex[c>>4], hex[c&15]), i+1
+		to = append(to, '%', hex[c>>4], hex[c&15])
+		i++
 	}
 	return to
 }
 
 func isUnreserved(c byte) bool {
-	isLetter, isDigit := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z', '0' <= c && c <= '9'
+	isLetter := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z'
+	isDigit := '0' <= c && c <= '9'
 	return isLetter || isDigit || strings.IndexByte("-_.~", c) >= 0
 }
 

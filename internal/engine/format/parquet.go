@@ -105,7 +105,8 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		}
 	}
 	if rows := int64(o.Parquet.GetRowGroupSize()); rows > 0 {
-		e.maxRows, e.maxBytes = rows, largestRowGroup
+		e.maxRows = rows
+		e.maxBytes = largestRowGroup
 		// Use fewer threads for large row groups, because each thread holds one row group in memory.
 		e.threads = min(e.threads, int(8*rowGroupRows/rows))
 	}
@@ -137,7 +138,9 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 		}
 		rows := min(batch.NumRows()-from, e.maxRows-e.rows)
 		e.batches = append(e.batches, batch.NewSlice(from, from+rows))
-		e.rows, e.bytes, from = e.rows+rows, e.bytes+uint64(rows)*rowBytes, from+rows
+		e.rows += rows
+		e.bytes = e.bytes + uint64(rows)*rowBytes
+		from += rows
 		err = e.drain(e.threads)
 	}
 	return err
@@ -154,7 +157,10 @@ func (e *parquetEncoder) startRowGroup() {
 			_, _ = encoded()
 		}()
 	}
-	e.encoding, e.batches, e.rows, e.bytes = append(e.encoding, encoded), nil, 0, 0
+	e.encoding = append(e.encoding, encoded)
+	e.batches = nil
+	e.rows = 0
+	e.bytes = 0
 }
 
 // drain writes the oldest row groups, until at most keep row groups are pending.
@@ -197,10 +203,12 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupF
 		parquet.WithStoreDecimalAsInteger(true),
 	}
 	out := &rowGroupFile{Buffer: spareFiles.Get().(*bytes.Buffer), statistics: map[int]*metadata.EncodedStatistics{}}
-	columns, leaves := make([]*arrow.Chunked, e.schema.NumFields()), 0
+	columns := make([]*arrow.Chunked, e.schema.NumFields())
+	leaves := 0
 	for k, field := range e.schema.Fields() {
 		columns[k] = table.Column(k).Data()
-		useDictionary, isDouble := mayRepeat(columns[k]), field.Type.ID() == arrow.FLOAT64
+		useDictionary := mayRepeat(columns[k])
+		isDouble := field.Type.ID() == arrow.FLOAT64
 		if isDouble {
 			out.statistics[leaves] = doubleStatistics(columns[k])
 		}

@@ -32,8 +32,10 @@ func mayRepeat(column *arrow.Chunked) bool {
 		return true // too few rows to judge by a sample, so try a dictionary
 	}
 	steps := rand.NewPCG(1, 1) // a fixed seed, so that the same rows give the same file
-	seen, seed := make(map[uint64]bool, column.Len()/sampleStep), maphash.MakeSeed()
-	sampled, row := 0, 0
+	seen := make(map[uint64]bool, column.Len()/sampleStep)
+	seed := maphash.MakeSeed()
+	sampled := 0
+	row := 0
 	for _, chunk := range column.Chunks() {
 		for ; row < chunk.Len(); row += 1 + int(steps.Uint64()%(2*sampleStep)) {
 			if chunk.IsNull(row) {
@@ -60,7 +62,8 @@ func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 	if !ok || typ.ID() == arrow.BOOL || typ.ID() == arrow.DICTIONARY {
 		return 0, false
 	}
-	data, size := values.Data(), typ.BitWidth()/8
+	data := values.Data()
+	size := typ.BitWidth() / 8
 	return maphash.Bytes(seed, data.Buffers()[1].Bytes()[(data.Offset()+row)*size:][:size]), true
 }
 
@@ -68,7 +71,8 @@ func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
 // returns the unchanged column and false. Arrow's writer could build the dictionary itself, but it allocates
 // memory for each row.
 func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
-	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
+	known := map[string]int32{}
+	words := array.NewStringBuilder(memory.DefaultAllocator)
 	indices := array.NewInt32Builder(memory.DefaultAllocator)
 	indices.Reserve(column.Len())
 	for _, chunk := range column.Chunks() {
@@ -84,7 +88,8 @@ func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 				if len(known) == dictionaryWords || words.DataLen()+len(text) > textDictionaryBytes {
 					return column, false
 				}
-				index, known[text] = int32(len(known)), int32(len(known))
+				index = int32(len(known))
+				known[text] = int32(len(known))
 				words.Append(text)
 			}
 			indices.UnsafeAppend(index)

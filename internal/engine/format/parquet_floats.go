@@ -15,11 +15,14 @@ import (
 // doubleStatistics returns the statistics of a DOUBLE column, or nil if the column has a NaN. See hasOrder for the
 // reason.
 func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
-	low, high := math.Inf(1), math.Inf(-1)
+	low := math.Inf(1)
+	high := math.Inf(-1)
 	for _, chunk := range column.Chunks() {
 		for i, v := range chunk.(*array.Float64).Values() {
 			if within := low <= v && v <= high; !within && chunk.IsValid(i) {
-				low, high = min(low, v), max(high, v) // min and max propagate a NaN
+				// min and max propagate a NaN
+				low = min(low, v)
+				high = max(high, v)
 			}
 		}
 	}
@@ -41,8 +44,10 @@ func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
 
 // doubleDictionary is like withDictionary, but for a DOUBLE column.
 func doubleDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
-	known, values := map[uint64]int32{}, array.NewFloat64Builder(memory.DefaultAllocator)
-	indices, valid := make([]int32, 0, column.Len()), make([]bool, 0, column.Len())
+	known := map[uint64]int32{}
+	values := array.NewFloat64Builder(memory.DefaultAllocator)
+	indices := make([]int32, 0, column.Len())
+	valid := make([]bool, 0, column.Len())
 	for _, chunk := range column.Chunks() {
 		noNulls := chunk.NullN() == 0
 		for i, v := range chunk.(*array.Float64).Values() {
@@ -56,7 +61,8 @@ func doubleDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 				known[math.Float64bits(v)] = index
 				values.Append(v)
 			}
-			indices, valid = append(indices, index), append(valid, isValid)
+			indices = append(indices, index)
+			valid = append(valid, isValid)
 		}
 	}
 	built := array.NewInt32Builder(memory.DefaultAllocator)

@@ -125,9 +125,11 @@ func newChunk() *chunk { return &chunk{buffer: chunkBuffers.Get().(*[chunkBytes]
 // chunks reads the parts of an input, and yields their text in chunks.
 func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*chunk] {
 	return func(yield func(*chunk) bool) {
-		c, envelope := newChunk(), EnvelopeOf(r.Columns)
+		c := newChunk()
+		envelope := EnvelopeOf(r.Columns)
 		for _, part := range in.Parts {
-			file, left := r.file(part), part.Bytes
+			file := r.file(part)
+			left := part.Bytes
 			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }, envelope...) {
 				c.err = err
 				if err != nil {
@@ -140,8 +142,10 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 					counted = min(counted, left)
 					left -= counted
 				}
-				c.blocks, c.files = append(c.blocks, block), append(c.files, file)
-				c.used, c.bytes = c.used+len(block.Text), c.bytes+counted
+				c.blocks = append(c.blocks, block)
+				c.files = append(c.files, file)
+				c.used += len(block.Text)
+				c.bytes += counted
 				if c.used < chunkBytes*3/4 {
 					continue
 				}
@@ -239,7 +243,8 @@ func (r Request) decodeInParallel(options reader.Options, chunks iter.Seq[*chunk
 		defer running.Wait()
 		stop := make(chan struct{})
 		defer close(stop)
-		idle, ordered := make(chan *reader.Decoder, r.Threads), make(chan chan decoded, 2*r.Threads)
+		idle := make(chan *reader.Decoder, r.Threads)
+		ordered := make(chan chan decoded, 2*r.Threads)
 		for range r.Threads {
 			idle <- reader.NewDecoder(options)
 		}

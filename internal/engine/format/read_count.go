@@ -33,14 +33,16 @@ func (c *Counter) Count(text []byte, last bool) int64 {
 	if len(c.rest) < 2*c.tried && !last {
 		return 0 // avoid searching a long record again for every piece
 	}
-	size, records := 0, 0
+	size := 0
+	records := 0
 	if c.head {
 		size, _ = d.Head(c.rest, last)
 		size, c.head = max(size, 0), size < 0
 	}
 	if !c.head {
 		whole, n := d.Whole(c.rest[size:], last)
-		size, records = size+whole, n
+		size += whole
+		records = n
 	}
 	if int64(len(c.rest)-size)/2 > d.MaxRecord+1 {
 		size = len(c.rest) - 1 // keep the last byte, so that the record is still counted when it ends
@@ -56,7 +58,8 @@ func (c *Counter) countLines(text []byte, last bool) int64 {
 	}
 	lines := int64(bytes.Count(text, newline))
 	if last && len(c.rest) > 0 && c.rest[0] != '\n' {
-		lines, c.rest = lines+1, nil
+		lines++
+		c.rest = nil
 	}
 	return lines
 }

@@ -70,7 +70,9 @@ func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, en
 // blocks.
 func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Message, buffer func() []byte, yield func(reader.Block, error) bool) bool {
 	for len(messages) > 0 {
-		memory, n, size := buffer(), 1, messages[0].Bytes
+		memory := buffer()
+		n := 1
+		size := messages[0].Bytes
 		for ; n < len(messages) && size+messages[n].Bytes <= len(memory); n++ {
 			size += messages[n].Bytes
 		}

@@ -76,7 +76,8 @@ func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input
 // empty batch, which carries the schema.
 func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		none, columns := true, in.Columns
+		none := true
+		columns := in.Columns
 		for rows, err := range PlacedRecords(ctx, a, in) {
 			none = false
 			if err == nil {
@@ -137,7 +138,8 @@ func RowText(batch arrow.RecordBatch, row int) []byte {
 
 // JSONLines returns each row as a line of JSON.
 func JSONLines(batch arrow.RecordBatch) (lines []byte) {
-	row, columns := jsonRow(batch.Schema()), columnsOf(batch, asJSON)
+	row := jsonRow(batch.Schema())
+	columns := columnsOf(batch, asJSON)
 	for i := range int(batch.NumRows()) {
 		lines = row(lines, columns, i)
 	}

@@ -69,23 +69,30 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	}
 	own := ownColumns(in)
 	for _, c := range own {
-		o.Fields, o.AnyValues = append(o.Fields, keyOf(c)), o.AnyValues || c.GetWhole()
+		o.Fields = append(o.Fields, keyOf(c))
+		o.AnyValues = o.AnyValues || c.GetWhole()
 	}
 	for _, wanted := range r.Columns {
 		c := reader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: reader.Constant}
 		if found := Find(own, c.Name); found != nil {
-			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
-			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
+			c.Source = reader.Field
+			c.Key = keyOf(found)
+			c.TimeFormat = found.GetTimeFormat()
+			c.Guessed = found.GetGuessed() && found.GetType() == c.Type
+			c.Closed = slices.Contains(r.Members, c.Name)
 			c.Empty = c.Guessed && found.GetEmpty() && c.Type == "VARCHAR"
 			c.OfSchema = found.GetOfSchema() && found.GetType() == c.Type
-			c.Versions, c.OrderGuessed = found.GetVersions(), found.GetOrderGuessed()
+			c.Versions = found.GetVersions()
+			c.OrderGuessed = found.GetOrderGuessed()
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}
 		} else if sqlname.Equal(c.Name, "offset") && !slices.ContainsFunc(in.Parts, inFolder(c.Name)) {
-			c.Source, c.Type = reader.Offset, "BIGINT"
+			c.Source = reader.Offset
+			c.Type = "BIGINT"
 		} else if found := Find(envelopeColumns, c.Name); found != nil && slices.ContainsFunc(in.Parts, hasMessages) {
-			c.Source, c.Key = reader.Envelope, found.GetName()
+			c.Source = reader.Envelope
+			c.Key = found.GetName()
 		}
 		o.Columns = append(o.Columns, c)
 	}
@@ -172,16 +179,26 @@ func DialectOf(in processor.Input) (*reader.Dialect, error) {
 	d := &reader.Dialect{MaxRecord: in.MaxRecordBytes}
 	switch c := in.Csv; {
 	case in.Format == pb.Format_FORMAT_JSON:
-		d.Format, d.Documents = reader.JSON, in.Documents
+		d.Format = reader.JSON
+		d.Documents = in.Documents
 	case in.Format == pb.Format_FORMAT_CSV:
-		d.Format, d.Delimiter, d.Quote = reader.CSV, cmp.Or(c.GetDelimiter(), ","), '"'
+		d.Format = reader.CSV
+		d.Delimiter = cmp.Or(c.GetDelimiter(), ",")
+		d.Quote = '"'
 		if c != nil && c.Quote != nil {
 			d.Quote = firstByte(c.GetQuote())
 		}
-		d.Escape, d.Comment, d.CarriageReturn = firstByte(c.GetEscape()), firstByte(c.GetComment()), c.GetNewLine() == "\r"
-		d.Skip, d.Header, d.Lenient = int(c.GetSkip()), c.GetHeader(), c != nil && c.Strict != nil && !c.GetStrict()
-		d.NullPadding, d.Nulls, d.CheckComments = c.GetNullPadding(), c.GetNulls(), c.GetCheckComments()
-		d.DecimalMark, d.Thousands = firstByte(c.GetDecimal()), firstByte(c.GetThousands())
+		d.Escape = firstByte(c.GetEscape())
+		d.Comment = firstByte(c.GetComment())
+		d.CarriageReturn = c.GetNewLine() == "\r"
+		d.Skip = int(c.GetSkip())
+		d.Header = c.GetHeader()
+		d.Lenient = c != nil && c.Strict != nil && !c.GetStrict()
+		d.NullPadding = c.GetNullPadding()
+		d.Nulls = c.GetNulls()
+		d.CheckComments = c.GetCheckComments()
+		d.DecimalMark = firstByte(c.GetDecimal())
+		d.Thousands = firstByte(c.GetThousands())
 		if strings.ContainsAny(d.Delimiter+c.GetQuote(), "\r\n") || d.Quote != 0 && strings.IndexByte(d.Delimiter, d.Quote) >= 0 {
 			return nil, processor.Fatal("the CSV delimiter, the quote and the line end must differ")
 		}
@@ -207,7 +224,8 @@ func Reason(bad reader.Bad, f pb.Format) string {
 	err := bad.Err
 	misfits, _ := errors.AsType[reader.Misfits](err)
 	count, _ := errors.AsType[reader.FieldCount](err)
-	hint, flags := "", ""
+	hint := ""
+	flags := ""
 	if misfits != nil && f == pb.Format_FORMAT_CSV {
 		flags, _ = CSVAdvice("", misfits[0].Value)
 	}

@@ -61,7 +61,8 @@ func reasonIn(in processor.Input, bad reader.Bad) string {
 	if hasAdvice := reason != bad.Err.Error(); hasAdvice || !in.Follows || misfits == nil {
 		return reason
 	}
-	m, text := misfits[0], "VARCHAR"
+	m := misfits[0]
+	text := "VARCHAR"
 	if in.Format == pb.Format_FORMAT_JSON && m.Type != m.Column.Type {
 		text = "JSON"
 	}

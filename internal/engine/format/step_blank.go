@@ -30,10 +30,12 @@ func NewBlankStep(step *workpb.BlankStep) processor.StepFunc {
 }
 
 func blanked(batch arrow.RecordBatch, step *workpb.BlankStep) arrow.RecordBatch {
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
 	for i, name := range Distinct(batch.Schema()) {
 		if slices.Contains(step.GetNames(), sqlname.Fold(name)) != step.GetOthers() {
-			fields[i], columns[i] = arrow.Field{Name: fields[i].Name, Type: arrow.Null, Nullable: true}, array.NewNull(int(batch.NumRows()))
+			fields[i] = arrow.Field{Name: fields[i].Name, Type: arrow.Null, Nullable: true}
+			columns[i] = array.NewNull(int(batch.NumRows()))
 		}
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())

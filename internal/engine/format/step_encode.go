@@ -90,7 +90,8 @@ func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, wan
 		dialect, _ = DialectOf(processor.Input{Format: want})
 	}
 	// There is nothing to skip, because each part's text begins with a record.
-	dialect.Skip, dialect.Header = 0, false
+	dialect.Skip = 0
+	dialect.Header = false
 	j.counter = NewCounter(*dialect)
 	for _, part := range in.Parts {
 		if err := j.add(ctx, part); err != nil {
@@ -135,7 +136,8 @@ func (j *joiner) add(ctx context.Context, part processor.Part) error {
 		before := append(j.text, gap...)
 		n, err = from.Read(before[len(before):cap(before)])
 		if n > 0 {
-			j.text, gap = before[:len(before)+n], nil
+			j.text = before[:len(before)+n]
+			gap = nil
 			j.unfinished = j.text[len(j.text)-1] != j.newline
 		}
 		if cap(j.text)-len(j.text) < 2 {

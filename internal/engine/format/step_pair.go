@@ -34,8 +34,10 @@ func splitLines(ctx context.Context, a *processor.Attempt, in processor.Input, o
 	if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil { // an empty batch carries the schema
 		return err
 	}
-	keys, rests := pairs.Field(0).(*array.BinaryBuilder), pairs.Field(1).(*array.BinaryBuilder)
-	buffer, dialect := make([]byte, chunkBytes), &reader.Dialect{MaxRecord: in.MaxRecordBytes}
+	keys := pairs.Field(0).(*array.BinaryBuilder)
+	rests := pairs.Field(1).(*array.BinaryBuilder)
+	buffer := make([]byte, chunkBytes)
+	dialect := &reader.Dialect{MaxRecord: in.MaxRecordBytes}
 	for _, part := range in.Parts {
 		if part.Open == nil {
 			return processor.Fatal("the plan gives records to a step that needs lines")

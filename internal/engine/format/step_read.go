@@ -81,7 +81,8 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 			return err
 		}
 		if names != nil && slices.Equal(sortedKeys(names), sortedKeys(NamesOf(in.Columns))) {
-			text.Fields, start = names, start[size:]
+			text.Fields = names
+			start = start[size:]
 		} else {
 			start = bytes.TrimPrefix(start, []byte(reader.BOM))
 		}

@@ -76,7 +76,8 @@ func (e *parquetEncoder) recordTypes() error {
 // withSizesOf returns a copy of the first field, in which a list becomes a fixed-size array wherever the second
 // field has such an array.
 func withSizesOf(stored, given arrow.Field) arrow.Field {
-	children, theirs := childrenOf(stored.Type), childrenOf(given.Type)
+	children := childrenOf(stored.Type)
+	theirs := childrenOf(given.Type)
 	if len(children) == 0 || len(children) != len(theirs) {
 		return stored
 	}
@@ -85,7 +86,8 @@ func withSizesOf(stored, given arrow.Field) arrow.Field {
 	}
 	stored.Type = withChildren(stored.Type, children)
 	if size := FixedSize(given.Type); size > 0 {
-		stored.Type, stored.Metadata = arrow.FixedSizeListOfField(size, children[0]), given.Metadata
+		stored.Type = arrow.FixedSizeListOfField(size, children[0])
+		stored.Metadata = given.Metadata
 	}
 	return stored
 }
@@ -118,7 +120,8 @@ func castToArrays(ctx context.Context, c array.ListLike, to *arrow.FixedSizeList
 	}
 	defer values.Release()
 	padding := array.MakeArrayOfNull(memory.DefaultAllocator, to.Elem(), int(to.Len()))
-	rows, valid := []arrow.Array{array.NewSlice(padding, 0, 0)}, make([]byte, bitutil.BytesForBits(int64(c.Len())))
+	rows := []arrow.Array{array.NewSlice(padding, 0, 0)}
+	valid := make([]byte, bitutil.BytesForBits(int64(c.Len())))
 	for i := range c.Len() {
 		row := padding
 		if c.IsValid(i) {

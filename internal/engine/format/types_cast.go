@@ -116,7 +116,8 @@ func castToExtension(c *array.String, to arrow.ExtensionType) (arrow.Array, erro
 // castTimes converts timestamps to another unit, rounding down if that unit is coarser. DuckDB's infinite values
 // stay infinite.
 func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (_ arrow.Array, err error) {
-	from, wanted := c.DataType().(*arrow.TimestampType).Unit.Multiplier(), to.Unit.Multiplier()
+	from := c.DataType().(*arrow.TimestampType).Unit.Multiplier()
+	wanted := to.Unit.Multiplier()
 	if from == wanted {
 		return compute.CastToType(ctx, c, to)
 	}
@@ -213,12 +214,15 @@ func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
 	if !ok {
 		return nil
 	}
-	d, fields, found := col.Data(), to.Fields(), 0
+	d := col.Data()
+	fields := to.Fields()
+	found := 0
 	children := make([]arrow.ArrayData, len(fields))
 	for i, f := range fields {
 		children[i] = array.NewNull(d.Offset() + d.Len()).Data()
 		if at, ok := from.FieldIdx(f.Name); ok {
-			children[i], found = d.Children()[at], found+1
+			children[i] = d.Children()[at]
+			found++
 		}
 		fields[i].Type = children[i].DataType()
 	}
@@ -244,7 +248,8 @@ func castToLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arr
 			part.Release()
 		}
 	}()
-	valid, ends := make([]byte, bitutil.BytesForBits(int64(c.Len()))), make([]int32, c.Len()+1)
+	valid := make([]byte, bitutil.BytesForBits(int64(c.Len())))
+	ends := make([]int32, c.Len()+1)
 	for i := range c.Len() {
 		ends[i+1] = ends[i]
 		if c.IsNull(i) {

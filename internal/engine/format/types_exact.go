@@ -60,7 +60,8 @@ func jsonKindOf(f arrow.Field) string {
 // own is the column's field in the new records, and theirs is its field in the existing files. If a struct has new
 // fields, they are added after the existing ones.
 func fittedField(own, theirs arrow.Field) arrow.Field {
-	own.Name, own.Nullable = theirs.Name, true
+	own.Name = theirs.Name
+	own.Nullable = true
 	if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && hasOtherUnit(theirs) {
 		own.Type = &arrow.TimestampType{Unit: theirs.Type.(*arrow.TimestampType).Unit, TimeZone: t.TimeZone}
 	}
@@ -100,7 +101,8 @@ func counterpart(in arrow.DataType, child arrow.Field, i int) int {
 // mayConvert reports whether at least some non-NULL values can be converted unchanged from one field's type to the
 // other's.
 func mayConvert(from, to arrow.Field) bool {
-	own, theirs := FieldType(from), FieldType(to)
+	own := FieldType(from)
+	theirs := FieldType(to)
 	switch {
 	case own == theirs:
 		return true
@@ -141,7 +143,8 @@ func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) 
 	if isTime := isLocalTime(to.Type) || hasOtherUnit(to) || hasOtherUnit(from); err != nil || !isTime {
 		return converted, err
 	}
-	before, after := Times(col), Times(converted)
+	before := Times(col)
+	after := Times(converted)
 	return unlessChanged(col, converted, func(row int) bool { return before(row).Equal(after(row)) })
 }
 
@@ -153,9 +156,11 @@ func Plain(f arrow.Field) arrow.Field {
 			f.Type = t.ValueType
 		}
 		if kind := kindOf(FieldType(f)); kind == "JSON" || kind == "ENUM" {
-			f.Type, f.Metadata = arrow.BinaryTypes.String, arrow.Metadata{}
+			f.Type = arrow.BinaryTypes.String
+			f.Metadata = arrow.Metadata{}
 		} else if list, ok := f.Type.(arrow.ListLikeType); ok && f.Type.ID() != arrow.MAP {
-			f.Type, f.Metadata = arrow.ListOfField(list.ElemField()), arrow.Metadata{}
+			f.Type = arrow.ListOfField(list.ElemField())
+			f.Metadata = arrow.Metadata{}
 		}
 		return f
 	})
@@ -214,7 +219,8 @@ func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 			return converted, nil
 		}
 	}
-	b, before := array.NewBuilder(memory.DefaultAllocator, to), Texts(col)
+	b := array.NewBuilder(memory.DefaultAllocator, to)
+	before := Texts(col)
 	defer b.Release()
 	var one, other []byte
 	for row := range col.Len() {
@@ -258,7 +264,9 @@ func withoutFinalZeros(number []byte) []byte {
 // convertChildren converts the values inside lists, maps or structs. If the target type has a struct field that
 // the input lacks, that field is NULL.
 func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
-	from, own, wanted := col.Data(), col.DataType().(arrow.NestedType).Fields(), to.(arrow.NestedType).Fields()
+	from := col.Data()
+	own := col.DataType().(arrow.NestedType).Fields()
+	wanted := to.(arrow.NestedType).Fields()
 	children := make([]arrow.ArrayData, len(wanted))
 	for i, field := range wanted {
 		at := counterpart(col.DataType(), field, i)

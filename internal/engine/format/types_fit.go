@@ -27,13 +27,16 @@ func Misfit(reason string, args ...any) error {
 // typeMisfit returns the error for a column whose type doesn't fit. The argument cause describes a value that
 // can't be converted, and may be nil.
 func typeMisfit(own, theirs arrow.Field, cause error) error {
-	detail, advice := "", "give it the folder's type with CAST or --types"
+	detail := ""
+	advice := "give it the folder's type with CAST or --types"
 	if cause != nil {
-		detail, advice = " ("+cause.Error()+")", "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
+		detail = " (" + cause.Error() + ")"
+		advice = "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
 	}
 	wanted := FieldType(theirs)
 	if cause != nil && hasOtherUnit(theirs) && wanted == FieldType(own) {
-		wanted, advice = wanted+inUnit(theirs.Type.(*arrow.TimestampType).Unit), "round it with date_trunc()"
+		wanted = wanted + inUnit(theirs.Type.(*arrow.TimestampType).Unit)
+		advice = "round it with date_trunc()"
 	}
 	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, wanted, FieldType(own), detail, advice)
 }
@@ -55,7 +58,8 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 	theirs, categories := existingFields(o.Existing)
 	unmatched := map[string]int{}
 	for i, name := range Distinct(own) {
-		fields[i].Name, unmatched[columnKey(name)] = name, i
+		fields[i].Name = name
+		unmatched[columnKey(name)] = i
 	}
 	f := &fitting{own: own, categories: categories}
 	var fitted []arrow.Field
@@ -65,17 +69,22 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 			f.from, fitted = append(f.from, at), append(fitted, fittedColumn(file, fields[at], field))
 			delete(unmatched, columnKey(field.Name))
 		} else if needsColumn(file, field) {
-			f.from, fitted, missing = append(f.from, -1), append(fitted, field), append(missing, field.Name)
+			f.from = append(f.from, -1)
+			fitted = append(fitted, field)
+			missing = append(missing, field.Name)
 		}
 	}
 	disjoint := len(missing) == len(fitted)
 	f.headerless = disjoint && o.Existing.GetHeaderless() && len(fields) == len(theirs)
 	if f.headerless {
-		f.from, fitted = nil, nil
+		f.from = nil
+		fitted = nil
 	}
 	for at, field := range fields {
 		if !slices.Contains(f.from, at) {
-			f.from, fitted, added = append(f.from, at), append(fitted, field), append(added, field.Name)
+			f.from = append(f.from, at)
+			fitted = append(fitted, field)
+			added = append(added, field.Name)
 		}
 	}
 	f.fitted = arrow.NewSchema(fitted, new(own.Metadata()))
@@ -150,7 +159,8 @@ func (f *fitting) apply(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error
 // partitionFitting returns a fitting that adapts only the partition columns. They get the names that they have in
 // the existing folder, and also the types, if the folder's files record them.
 func partitionFitting(own *arrow.Schema, existing *workpb.ExistingFiles) *fitting {
-	f, fields := &fitting{own: own}, own.Fields()
+	f := &fitting{own: own}
+	fields := own.Fields()
 	for i, field := range fields {
 		f.from = append(f.from, i)
 		if c := Find(existing.GetPartitions(), field.Name); c.GetGuessed() {
@@ -241,7 +251,9 @@ func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	defer fitted.Release()
 	if e.encoder == nil {
 		o := e.options
-		o.Existing, o.Header, o.categories = nil, o.Header && !e.fitting.headerless, e.fitting.categories
+		o.Existing = nil
+		o.Header = o.Header && !e.fitting.headerless
+		o.categories = e.fitting.categories
 		e.encoder, err = NewEncoder(e.file, e.to, fitted.Schema(), o)
 		if err != nil {
 			return err

@@ -39,7 +39,8 @@ func FormOf(f arrow.Field, fromPython bool) *workpb.Form {
 	} else if listed, ok := f.Metadata.GetValue(listedTensorKey); ok {
 		digits, shape, _ := strings.Cut(listed, " ")
 		size, _ := strconv.ParseInt(digits, 10, 32)
-		form.Size, form.Tensor = int32(size), shape
+		form.Size = int32(size)
+		form.Tensor = shape
 	}
 	if t, ok := f.Type.(*arrow.TimestampType); ok && fromPython {
 		form.Zone = t.TimeZone
@@ -105,7 +106,8 @@ func HasForms(columns []*workpb.Column) bool {
 // WithForms restores the properties that DuckDB drops from a query's records, such as a tensor's shape. It takes
 // them from the forms of the result columns. The caller releases the returned batch.
 func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBatch, error) {
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
 	for i := range min(len(fields), len(result)) {
 		if result[i].GetForm() == nil {
 			continue
@@ -128,7 +130,8 @@ func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 	if form == nil {
 		return f
 	}
-	children, metadata := childrenOf(f.Type), f.Metadata.ToMap()
+	children := childrenOf(f.Type)
+	metadata := f.Metadata.ToMap()
 	for i := range children {
 		children[i] = formed(children[i], form.GetParts()[partName(f.Type, i)])
 	}
@@ -142,7 +145,8 @@ func formed(f arrow.Field, form *workpb.Form) arrow.Field {
 		f.Type = &arrow.TimestampType{Unit: time.Unit, TimeZone: form.GetZone()}
 	}
 	if form.GetTensor() != "" && FixedSize(f.Type) == form.GetSize() {
-		metadata[extensionKey], metadata[shapeKey] = tensorName, form.GetTensor()
+		metadata[extensionKey] = tensorName
+		metadata[shapeKey] = form.GetTensor()
 	}
 	if form.GetPython() != "" {
 		metadata[PythonKey] = form.GetPython()

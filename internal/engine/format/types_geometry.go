@@ -43,7 +43,8 @@ func crsOf(f arrow.Field) any {
 
 // geoMetadata returns the GeoParquet metadata that describes a schema's geometry columns, or "" if there are none.
 func geoMetadata(schema *arrow.Schema) string {
-	columns, primary := map[string]any{}, ""
+	columns := map[string]any{}
+	primary := ""
 	for _, f := range schema.Fields() {
 		if !isGeometry(f) {
 			continue
@@ -116,7 +117,8 @@ func (g *geometryText) geometry(named bool, depth int) {
 		g.order = binary.BigEndian
 	}
 	code := g.order.Uint32(g.take(4))
-	kind, extra := code%1000, code/1000
+	kind := code % 1000
+	extra := code / 1000
 	if kind < wkbPoint || kind > wkbCollection || extra > 3 || depth > maxGeometryDepth {
 		g.broken = true
 		return

@@ -114,7 +114,8 @@ func (s storage) parquetLeaf(f arrow.Field) arrow.Field {
 			return s.asText(f)
 		}
 	case *arrow.StringViewType, *arrow.NullType:
-		f.Type, f.Nullable = arrow.BinaryTypes.String, true
+		f.Type = arrow.BinaryTypes.String
+		f.Nullable = true
 	case *arrow.BinaryViewType:
 		f.Type = arrow.BinaryTypes.Binary
 	case *arrow.DictionaryType:
@@ -143,7 +144,8 @@ type storingEncoder struct {
 
 // storedSchema returns a schema as a Parquet or Arrow file stores it.
 func storedSchema(schema *arrow.Schema, file pb.Format, o EncoderOptions) *arrow.Schema {
-	fields, isParquet := schema.Fields(), file == pb.Format_FORMAT_PARQUET
+	fields := schema.Fields()
+	isParquet := file == pb.Format_FORMAT_PARQUET
 	for k, name := range Distinct(schema) {
 		fields[k] = (storage{isParquet, func(change string) { o.note(name, change) }}).field(fields[k])
 		if isParquet {

@@ -56,11 +56,13 @@ func existingFields(existing *workpb.ExistingFiles) (fields []arrow.Field, categ
 	fields = SchemaOf(existing.GetColumns()).Fields()
 	for i, c := range existing.GetColumns() {
 		if c.GetType() == "VARCHAR"+asCategory {
-			fields[i].Metadata, categories = arrow.Metadata{}, append(categories, c.GetName())
+			fields[i].Metadata = arrow.Metadata{}
+			categories = append(categories, c.GetName())
 		}
 		for unit := range unitNames {
 			if c.GetType() == reader.TimestampTZ+inUnit(unit) {
-				fields[i].Metadata, fields[i].Type = arrow.Metadata{}, &arrow.TimestampType{Unit: unit, TimeZone: "UTC"}
+				fields[i].Metadata = arrow.Metadata{}
+				fields[i].Type = &arrow.TimestampType{Unit: unit, TimeZone: "UTC"}
 			}
 		}
 	}

@@ -41,7 +41,8 @@ func (e *shardEncoder) Write(batch arrow.RecordBatch) error {
 	if keys < 0 && batch.NumRows() > 0 {
 		return processor.Fatal("WebDataset needs the column %s, which names the files of each sample: add it, as in SELECT id AS %[1]s, content AS jpg", SampleKey)
 	}
-	texts, nested := columnsOf(batch, plain), columnsOf(batch, asJSON)
+	texts := columnsOf(batch, plain)
+	nested := columnsOf(batch, asJSON)
 	for row := range int(batch.NumRows()) {
 		key := ""
 		if !texts[keys].null(row) {

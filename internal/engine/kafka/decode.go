@@ -226,7 +226,8 @@ func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Recor
 		} else if err != nil {
 			return nil, nil, err
 		} else if !slices.Contains(schemas, s) {
-			schemas, names = append(schemas, s), append(names, s.Name)
+			schemas = append(schemas, s)
+			names = append(names, s.Name)
 		}
 	}
 	latest, err := d.latestSchemas(ctx, topic, names)
@@ -266,7 +267,8 @@ func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Tim
 	if len(message) < prefixBytes || message[0] != 0 || idOf(message) > math.MaxInt32 {
 		return nil, nil, fault("the message doesn't begin with a schema's ID: to read plain messages, leave out the registry")
 	}
-	id, data := idOf(message), message[prefixBytes:]
+	id := idOf(message)
+	data := message[prefixBytes:]
 	r, err := d.lookUp(ctx, id, written)
 	if err != nil {
 		return nil, nil, err

@@ -115,7 +115,8 @@ func (f *fetcher) fetch(ctx context.Context) ([]*kgo.Record, error) {
 	if got.Err != nil || next <= f.at {
 		return nil, cmp.Or(got.Err, errNoProgress)
 	}
-	f.at, f.bytes = next, min(2*f.bytes, mostFetchBytes)
+	f.at = next
+	f.bytes = min(2*f.bytes, mostFetchBytes)
 	return slices.DeleteFunc(got.Records, func(m *kgo.Record) bool { return m.Offset >= f.end }), nil
 }
 
@@ -127,9 +128,15 @@ func (f *fetcher) ask(ctx context.Context) (*kmsg.FetchResponseTopicPartition, e
 			return nil, err
 		}
 	}
-	request, wanted := kmsg.NewPtrFetchRequest(), kmsg.NewFetchRequestTopicPartition()
-	wanted.Partition, wanted.FetchOffset, wanted.PartitionMaxBytes = f.of.Number, f.at, f.bytes
-	request.ReplicaID, request.IsolationLevel, request.MinBytes, request.MaxWaitMillis = -1, readCommitted, 1, 1000
+	request := kmsg.NewPtrFetchRequest()
+	wanted := kmsg.NewFetchRequestTopicPartition()
+	wanted.Partition = f.of.Number
+	wanted.FetchOffset = f.at
+	wanted.PartitionMaxBytes = f.bytes
+	request.ReplicaID = -1
+	request.IsolationLevel = readCommitted
+	request.MinBytes = 1
+	request.MaxWaitMillis = 1000
 	request.Topics = []kmsg.FetchRequestTopic{{Topic: f.of.Topic, TopicID: f.id, Partitions: []kmsg.FetchRequestTopicPartition{wanted}}}
 	answer, err := request.RequestWith(ctx, f.leader)
 	if err == nil && answer.Version < firstVersionWithIDs {

@@ -72,7 +72,8 @@ func isFailure(err error) bool {
 // returns a failure with advice. A broker that hangs up may just be restarting, so a setting is blamed only if a
 // response from the broker proves the setting wrong. Other errors stay retryable.
 func (c cluster) explainLogin(ctx context.Context, access network.Access, err error) error {
-	address, withTLS := access.Address(), c.usesTLS(access)
+	address := access.Address()
+	withTLS := c.usesTLS(access)
 	switch err = access.Explain(err); {
 	case isFailure(err), isUnreachable(err), ctx.Err() != nil:
 		return err

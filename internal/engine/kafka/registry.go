@@ -228,7 +228,8 @@ func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []sche
 // registers the schema only if the topic's subject lacks it, so a user with read-only access can use an existing
 // schema.
 func (r *Registry) Register(ctx context.Context, topic, avro string) (prefix []byte, err error) {
-	subject, s := topic+valueSubject, sr.SubjectSchema{}
+	subject := topic + valueSubject
+	s := sr.SubjectSchema{}
 	err = r.ask(ctx, func() (err error) {
 		if s, err = r.client.LookupSchema(ctx, subject, sr.Schema{Schema: avro}); r.classify(err) == errNotRegistered {
 			s.ID, err = r.client.RegisterSchema(ctx, subject, sr.Schema{Schema: avro}, -1, -1)

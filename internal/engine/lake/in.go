@@ -217,7 +217,8 @@ func (s storage) write(path string, content []byte, publish func(from, to string
 	if s.roots.Origin() != nil {
 		return errAtOrigin
 	}
-	folder, draft := filepath.Dir(path), draftOf(path)
+	folder := filepath.Dir(path)
+	draft := draftOf(path)
 	if err := s.makeFolder(folder); err != nil {
 		return err
 	}

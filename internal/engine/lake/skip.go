@@ -20,11 +20,14 @@ func (f *File) statistics(test *workpb.Condition) workpb.Statistics {
 	b, known := f.Bounds[test.GetColumn().GetName()]
 	s := workpb.Statistics{HasNulls: b.Nulls != 0, HasValues: b.Nulls < 0 || b.Nulls != f.Rows}
 	if value, isConstant := f.Values[test.GetColumn().GetName()]; isConstant {
-		b, s.HasNulls, s.HasValues = Bounds{Min: value, Max: value}, value == nil, value != nil
+		b = Bounds{Min: value, Max: value}
+		s.HasNulls = value == nil
+		s.HasValues = value != nil
 	} else if !known {
 		return workpb.NoStatistics
 	}
-	s.Least, s.Most = compare(b.Min, test, -1), compare(b.Max, test, 1)
+	s.Least = compare(b.Min, test, -1)
+	s.Most = compare(b.Max, test, 1)
 	if typ := test.GetColumn().GetType(); test.GetOperator() != "=" && (typ == "FLOAT" || typ == "DOUBLE") {
 		// The upper bound may omit NaN, which is the greatest number in SQL. So assume that the file has greater
 		// values.

@@ -12,7 +12,8 @@ import (
 // below the table's folder. A relative path starts at that folder. Within decodes no escapes, and follows no
 // links.
 func Within(folder, path string) (string, error) {
-	folder, found := Canonical(folder), Canonical(path)
+	folder = Canonical(folder)
+	found := Canonical(path)
 	if !location.IsAbs(found) {
 		found = location.Join(folder, found)
 	}

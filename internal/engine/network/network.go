@@ -72,7 +72,8 @@ func (r *Rules) add(address, rule, parameters string) error {
 		return errors.New("the text after = must name an environment variable that holds the password")
 	}
 	a := r.allowed[address]
-	a.address, a.password = address, cmp.Or(a.password, password)
+	a.address = address
+	a.password = cmp.Or(a.password, password)
 	fields := map[string]*string{"cert": &a.cert, "key": &a.key, "ca": &a.ca, "token_url": &a.tokenURL}
 	for parameter := range strings.SplitSeq(parameters, "&") {
 		switch name, value, _ := strings.Cut(parameter, "="); {

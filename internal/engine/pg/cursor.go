@@ -67,7 +67,8 @@ func (t *Table) FindCursor(ctx context.Context) (*workpb.Cursor, error) {
 	if present != "" {
 		query += fmt.Sprintf(" WHERE %s <= %s", quote(found.Name), present)
 	}
-	cursor, isStandby := &workpb.Cursor{Column: found.Name, Serial: found.Serial, Identity: found.Identity}, false
+	cursor := &workpb.Cursor{Column: found.Name, Serial: found.Serial, Identity: found.Identity}
+	isStandby := false
 	err = t.conn.Transact(ctx, begin, func() error { return t.conn.QueryRow(ctx, query).Scan(&cursor.Until, &isStandby) })
 	if err != nil {
 		return nil, t.failed(err)
@@ -173,9 +174,11 @@ const (
 )
 
 func (t *Table) writers(ctx context.Context, cursor *workpb.Cursor) ([]writer, error) {
-	query, args := allWriters, []any(nil)
+	query := allWriters
+	args := []any(nil)
 	if cursor.GetSerial() {
-		query, args = serialWriters, []any{t.from, cursor.GetColumn()}
+		query = serialWriters
+		args = []any{t.from, cursor.GetColumn()}
 	}
 	rows, _ := t.conn.Query(ctx, query, args...) // any error is reported by rows
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[writer])

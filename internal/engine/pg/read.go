@@ -103,7 +103,8 @@ func (s *scan) run(ctx context.Context, planned []*workpb.Column, wanted *workpb
 	if !slices.EqualFunc(planned, s.Columns(), sameColumn) {
 		return processor.Fatal("the columns of %s have changed since the job was planned: start a new job", s.Name())
 	}
-	s.statement, s.ranges = s.newStatement(wanted), max((pages+rangePages-1)/rangePages, 1)
+	s.statement = s.newStatement(wanted)
+	s.ranges = max((pages+rangePages-1)/rangePages, 1)
 	if err := s.preferIndex(ctx); err != nil {
 		return err
 	}
@@ -290,6 +291,7 @@ func (r *rows) flush(ctx context.Context) error {
 		}
 	}
 	batch := array.NewRecordBatch(r.schema, columns, int64(r.count))
-	r.count, r.bytes = 0, 0
+	r.count = 0
+	r.bytes = 0
 	return r.send(ctx, batch)
 }

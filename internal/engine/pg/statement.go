@@ -26,11 +26,14 @@ type statement struct {
 }
 
 func (t *Table) newStatement(wanted *workpb.PostgresRead) *statement {
-	s, selection := &statement{table: t}, wanted.GetSelection()
+	s := &statement{table: t}
+	selection := wanted.GetSelection()
 	for i, c := range t.columns {
 		if selection == nil || slices.Contains(selection.GetColumns(), c.name) {
 			sql, format := c.selected()
-			s.selected, s.list, s.formats = append(s.selected, i), append(s.list, sql), append(s.formats, format)
+			s.selected = append(s.selected, i)
+			s.list = append(s.list, sql)
+			s.formats = append(s.formats, format)
 		}
 	}
 	if condition := s.condition(selection.GetRows()); condition != "" {
@@ -55,7 +58,8 @@ func (s *statement) limit(cursor *workpb.Cursor, operator, value string) {
 
 // parameter adds a value as a query parameter, and returns the SQL that refers to it, such as $1.
 func (s *statement) parameter(typ uint32, value string) string {
-	s.values, s.types = append(s.values, []byte(value)), append(s.types, typ)
+	s.values = append(s.values, []byte(value))
+	s.types = append(s.types, typ)
 	return "$" + strconv.Itoa(len(s.values))
 }
 
@@ -97,7 +101,8 @@ func (s *statement) test(test *workpb.Condition) string {
 	if at < 0 || s.table.columns[at].kind == &asText {
 		return ""
 	}
-	c, operator := s.table.columns[at], test.GetOperator()
+	c := s.table.columns[at]
+	operator := test.GetOperator()
 	switch {
 	case operator == "IS NULL", operator == "IS NOT NULL":
 		return quote(c.stored) + " " + operator

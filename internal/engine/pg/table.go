@@ -98,8 +98,11 @@ func (t *Table) describe(ctx context.Context) ([]*column, error) {
 	var types, modifiers, tables, numbers []int64
 	var names []string
 	for _, f := range described.Fields {
-		types, modifiers = append(types, int64(f.DataTypeOID)), append(modifiers, int64(f.TypeModifier))
-		tables, numbers, names = append(tables, int64(f.TableOID)), append(numbers, int64(f.TableAttributeNumber)), append(names, f.Name)
+		types = append(types, int64(f.DataTypeOID))
+		modifiers = append(modifiers, int64(f.TypeModifier))
+		tables = append(tables, int64(f.TableOID))
+		numbers = append(numbers, int64(f.TableAttributeNumber))
+		names = append(names, f.Name)
 	}
 	rows, _ := t.conn.Query(ctx, `
 		SELECT format_type(t.oid, modifier), CASE WHEN is_array THEN t.typelem ELSE t.oid END,

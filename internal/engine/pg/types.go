@@ -115,8 +115,10 @@ func newColumn(name, stored string, t storedType) *column {
 	c := &column{storedType: t, kind: kinds[t.Element], name: name, stored: stored}
 	if (t.Element == numericOID || t.Element == moneyOID) && t.Modifier >= 4 {
 		// Unpack the type modifier. The scale is a signed 11-bit number in the low bits.
-		precision, scale := int(t.Modifier-4)>>16, (int(t.Modifier-4)&0x7ff^0x400)-0x400
-		precision, scale = max(precision-min(scale, 0), scale), max(scale, 0)
+		precision := int(t.Modifier-4) >> 16
+		scale := (int(t.Modifier-4)&0x7ff ^ 0x400) - 0x400
+		precision = max(precision-min(scale, 0), scale)
+		scale = max(scale, 0)
 		if precision <= maxDigits {
 			c.kind = &kind{typ: fmt.Sprintf("DECIMAL(%d,%d)", precision, scale), add: decimalAdder(precision, scale), cast: "numeric"}
 		}
@@ -179,7 +181,8 @@ func (c *column) appendArray(to *array.ListBuilder, value []byte) error {
 	case len(value) < header+8*dimensions:
 		return errMalformed
 	}
-	bounds, rest := value[header:][:8*c.Dimensions], value[header+8*c.Dimensions:]
+	bounds := value[header:][:8*c.Dimensions]
+	rest := value[header+8*c.Dimensions:]
 	return c.appendDimension(to, bounds, &rest)
 }
 
@@ -197,7 +200,8 @@ func (c *column) appendDimension(to array.Builder, bounds []byte, rest *[]byte) 
 		*rest = (*rest)[4+len(value):]
 		return c.appendElement(to, value)
 	}
-	length, first := int32Of(bounds), int32Of(bounds[4:])
+	length := int32Of(bounds)
+	first := int32Of(bounds[4:])
 	if length < 1 {
 		return errMalformed
 	} else if first != 1 {
@@ -269,7 +273,8 @@ func decimalAdder(precision, scale int) func(array.Builder, []byte) error {
 		var sum decimal128.Num
 		exponent := 4*int(int16(binary.BigEndian.Uint16(v[2:]))) + scale // the power of ten of the next digit
 		for v = v[header:]; len(v) > 0; v, exponent = v[2:], exponent-4 {
-			digit, shift := uint64(binary.BigEndian.Uint16(v)), exponent
+			digit := uint64(binary.BigEndian.Uint16(v))
+			shift := exponent
 			for ; shift < 0 && digit%10 == 0; shift++ {
 				digit /= 10
 			}

@@ -79,7 +79,8 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 			config.SSLCertMode = "disable"
 		}
 		if i == 0 {
-			first, config.Password = address, password
+			first = address
+			config.Password = password
 		} else if password != config.Password {
 			return processor.Unable("the URL of PostgreSQL names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
 		}
@@ -90,6 +91,9 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig, reads bool) error 
 	if len(tries) == 0 {
 		return refusal
 	}
-	config.Host, config.Port, config.TLSConfig, config.Fallbacks = tries[0].Host, tries[0].Port, tries[0].TLSConfig, tries[1:]
+	config.Host = tries[0].Host
+	config.Port = tries[0].Port
+	config.TLSConfig = tries[0].TLSConfig
+	config.Fallbacks = tries[1:]
 	return nil
 }

@@ -39,7 +39,8 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 		p.bookmark, err = bookmark.Continue(ctx, p.deps.Store, p.before.GetBookmark())
 	default:
 		job := proto.CloneOf(p.job)
-		job.Spec, job.PlanOnly = p.realSpec(), p.planOnly || p.deps.DryRun
+		job.Spec = p.realSpec()
+		job.PlanOnly = p.planOnly || p.deps.DryRun
 		p.bookmark, err = p.bookmarks().Open(ctx, job)
 	}
 	if err != nil {
@@ -111,7 +112,8 @@ func (p *planner) nothingNew(where string) error {
 // createFolder creates the output folder even though there are no rows yet, so that a later job can use it as its
 // input.
 func (p *planner) createFolder() {
-	to, changesNothing := p.spec.GetSink().GetFiles(), p.planOnly || p.deps.DryRun
+	to := p.spec.GetSink().GetFiles()
+	changesNothing := p.planOnly || p.deps.DryRun
 	if to != nil && !location.IsURL(to.GetFolder()) && !changesNothing {
 		_ = p.deps.Roots.MkdirAll(to.GetFolder()) // on failure, the first run with rows reports the error
 	}
@@ -120,7 +122,9 @@ func (p *planner) createFolder() {
 // planNothing makes the plan of a job without new input: one stage without a batch.
 func (p *planner) planNothing(ctx context.Context) (err error) {
 	d := p.bookmark
-	d.NothingNew, d.ReplacesResult, d.ChangeStages = true, false, nil
+	d.NothingNew = true
+	d.ReplacesResult = false
+	d.ChangeStages = nil
 	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	// The output table may not exist yet, because only a run with rows creates it.
 	lacksTable := p.plan.GetOutputTable() != nil && p.plan.GetOutputTable().GetId() == ""
@@ -135,7 +139,10 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 		p.addNote(note.RecordsWait.New("job", lastOf(kept).GetJobId()))
 	}
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
-	p.plan.Fragments, p.plan.Format, p.plan.ResultFormat, p.heldBack = nil, pb.Format_FORMAT_LINES, pb.Format_FORMAT_LINES, nil
+	p.plan.Fragments = nil
+	p.plan.Format = pb.Format_FORMAT_LINES
+	p.plan.ResultFormat = pb.Format_FORMAT_LINES
+	p.heldBack = nil
 	p.plan.Stages = []*workpb.StagePlan{{
 		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE},
 		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNothingNew.Error(),

@@ -78,7 +78,9 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	if err := b.turnTo(ctx, in, n); err != nil {
 		return err
 	}
-	b.last, b.input, b.next = n, in, next
+	b.last = n
+	b.input = in
+	b.next = next
 	b.dropUnusedContent(n.stage)
 	if err := b.decodeSchemas(ctx, n.stage); err != nil {
 		return err
@@ -94,7 +96,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	// A program or a function replaces all values, unless it is a Python step that keeps its records. So no
 	// earlier column passes through it.
 	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) {
-		b.passages, b.passageSteps = nil, nil
+		b.passages = nil
+		b.passageSteps = nil
 	}
 	switch s := n.stage; {
 	case s.GetRepeat() != nil:
@@ -237,7 +240,8 @@ func (b *builder) keep(ctx context.Context, n *node) error {
 	for _, c := range b.flow.columns {
 		n.columns = append(n.columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Form: c.GetForm()})
 	}
-	n.oneBatch, n.spreadAnswer = b.isOneBatch(), b.spreadAnswer
+	n.oneBatch = b.isOneBatch()
+	n.spreadAnswer = b.spreadAnswer
 	b.end()
 	return b.store(ctx, n.storedName(), n.columns, stored{[]uint32{uint32(len(b.stages))}, n.bytes})
 }

@@ -64,7 +64,8 @@ func (b *builder) prepareCalls(how caller) error {
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
 	}
-	calls.Positions, calls.Timed = max(calls.GetPositions(), int64(how.records), 1), calls.GetTimed() && how.timed
+	calls.Positions = max(calls.GetPositions(), int64(how.records), 1)
+	calls.Timed = calls.GetTimed() && how.timed
 	return nil
 }
 
@@ -106,7 +107,8 @@ func (b *builder) joinsCalls(how caller) bool {
 // stage, each call gets its full number of records, and the function holds no GPU or cores while the earlier steps
 // run. Also, a failure in one stage then doesn't repeat the other stage's calls, which may cost money.
 func (b *builder) wantsOwnLeases(how caller) bool {
-	s, sum := b.last.stage, needs.Of(b.current)
+	s := b.last.stage
+	sum := needs.Of(b.current)
 	if s.GetPython() == "" || sum.Warm == 0 {
 		return false
 	}
@@ -240,7 +242,8 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	var all []*workpb.Calls
 	exact := int64(countedBytes)
 	for _, stage := range b.stages {
-		cut, calls := stage.GetCut(), stage.GetCalls()
+		cut := stage.GetCut()
+		calls := stage.GetCalls()
 		bySpeed := cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
 		if scansInput(stage) && calls != nil && (bySpeed || b.numbered) {
 			all = append(all, calls)

@@ -42,7 +42,8 @@ func (b *builder) cover(n *node) error {
 		if read.table != nil && read.name == b.plan.GetTable().GetName() {
 			return combinesRuns(n, "it reads the input again, as a table")
 		} else if read.covers != noInput {
-			ofInput, n.covers = append(ofInput, read), read.covers
+			ofInput = append(ofInput, read)
+			n.covers = read.covers
 		}
 	}
 	if len(ofInput) == 1 && slices.Contains(n.inputs, ofInput[0]) {

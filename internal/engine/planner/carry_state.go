@@ -76,7 +76,8 @@ func (p *planner) timeZone() string {
 // between runs. The result typed names the numeric input columns for which a wider type may change the query's
 // answer.
 func (b *builder) describeState(ctx context.Context, d *derive.Derivation, c *derive.Carried) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
-	on, stages := &derive.Dependence{}, []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
+	on := &derive.Dependence{}
+	stages := []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
 	err := on.Add(ctx, b.queries, c.Source, d.BatchColumns, bound.Copied)
 	for _, n := range b.last.ancestors() {
 		stages = append(stages, proto.CloneOf(n.stage))
@@ -149,7 +150,8 @@ func (b *builder) draftCarried() error {
 	if b.increment == nil {
 		return nil
 	}
-	d, carries := b.bookmark, carriesNothing
+	d := b.bookmark
+	carries := carriesNothing
 	d.ReplacesResult = b.last.covers == allInput
 	if d.ReplacesResult {
 		carries = carriesTotals

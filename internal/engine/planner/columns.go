@@ -73,17 +73,20 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 		p.plan.Columns, err = p.queries.Unite(ctx, tables)
 	}
 	if earlier := p.earlierShape(); err == nil && len(earlier) > 0 {
-		tables, err = append(tables, earlier), p.inheritShape(ctx, earlier)
+		tables = append(tables, earlier)
+		err = p.inheritShape(ctx, earlier)
 	}
 	formed := map[*workpb.Column]bool{}
 	for _, c := range slices.Concat(tables...) {
-		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
+		united := format.Find(p.plan.GetColumns(), c.GetName())
+		own := c.GetType()
 		switch {
 		case united == nil || own == sql.NoType:
 		case formed[united]:
 			united.Form = format.CommonForm(united.GetForm(), c.GetForm())
 		default:
-			united.Form, formed[united] = c.GetForm(), true
+			united.Form = c.GetForm()
+			formed[united] = true
 		}
 		if united != nil && c.GetWideDecimals() {
 			united.WideDecimals = true
@@ -108,7 +111,8 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 // mayRound reports whether a cast turns exact numbers into floats with fewer digits, at any depth. It matches the
 // fields of structs by name.
 func mayRound(from, to string) bool {
-	a, b := reader.ParseNested(from), reader.ParseNested(to)
+	a := reader.ParseNested(from)
+	b := reader.ParseNested(to)
 	if a.Kind == "" || a.Kind != b.Kind {
 		isLong := strings.HasSuffix(from, "BIGINT") || strings.HasPrefix(from, "DECIMAL")
 		if to == "FLOAT" {
@@ -276,7 +280,8 @@ func (p *planner) readJSON(ctx context.Context) error {
 
 // adopt sets the plan's columns to the detected columns.
 func (p *planner) adopt(columns []reader.Column) {
-	p.plan.Columns, p.detected = guessedColumns(columns), map[*workpb.Column]*reader.Column{}
+	p.plan.Columns = guessedColumns(columns)
+	p.detected = map[*workpb.Column]*reader.Column{}
 	for i, c := range p.plan.Columns {
 		p.detected[c] = &columns[i]
 	}
@@ -309,7 +314,9 @@ func (p *planner) retype(ctx context.Context) error {
 			followsSchema := c.GetOfSchema() && p.changedQuery
 			if i >= 0 && c.GetType() != "" && !followsSchema {
 				had := p.before.GetColumns()[i]
-				c.Type, c.TimeFormat, c.OrderGuessed = had.GetType(), had.TimeFormat, had.GetOrderGuessed()
+				c.Type = had.GetType()
+				c.TimeFormat = had.TimeFormat
+				c.OrderGuessed = had.GetOrderGuessed()
 			}
 		}
 	}
@@ -365,7 +372,10 @@ func (p *planner) declare(c *workpb.Column, typ string) {
 	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
 		c.TimeFormat = csv.TimestampFormat
 	default:
-		c.TimeFormat, c.OrderGuessed = nil, false
+		c.TimeFormat = nil
+		c.OrderGuessed = false
 	}
-	c.Type, c.Guessed, c.OfSchema = typ, false, false
+	c.Type = typ
+	c.Guessed = false
+	c.OfSchema = false
 }

@@ -46,7 +46,9 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 	if !b.mayDropContent() || b.usesContent(s) {
 		return
 	}
-	b.plan.Columns, b.columns, b.flow.columns = withoutContent(b.plan.GetColumns()), withoutContent(b.columns), withoutContent(b.flow.columns)
+	b.plan.Columns = withoutContent(b.plan.GetColumns())
+	b.columns = withoutContent(b.columns)
+	b.flow.columns = withoutContent(b.flow.columns)
 }
 
 // usesContent reports whether a stage may use the column content. A Python step reads it on demand.

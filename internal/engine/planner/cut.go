@@ -16,11 +16,14 @@ func (p *planner) cut() *workpb.Cut {
 	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
 	switch {
 	case batching.GetBatches() > 0:
-		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BATCHES, int64(batching.GetBatches())
+		cut.Rule = workpb.CutRule_CUT_RULE_BATCHES
+		cut.Size = int64(batching.GetBatches())
 	case batching.GetRecords() > 0:
-		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_RECORDS, int64(batching.GetRecords())
+		cut.Rule = workpb.CutRule_CUT_RULE_RECORDS
+		cut.Size = int64(batching.GetRecords())
 	case batching.GetBytes() > 0:
-		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BYTES, batching.GetBytes()
+		cut.Rule = workpb.CutRule_CUT_RULE_BYTES
+		cut.Size = batching.GetBytes()
 	}
 	return cut
 }
@@ -29,14 +32,19 @@ func (p *planner) cut() *workpb.Cut {
 // each batch gets whole files, unless the job sets a batch size. If the cut differs from what the job asked for,
 // settleCut explains why in the stage's Reason.
 func (b *builder) settleCut(stage *workpb.StagePlan) {
-	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
+	cut := stage.GetCut()
+	fragments := b.plan.GetFragments()
+	reason := ""
 	cut.Seen = b.bounds != boundsHidden
 	switch ofFiles := len(fragments) == 0 || fragments[0].Place() != ""; {
 	case jobspec.HasFilePerInput(b.spec):
-		cut.WholeFiles, cut.MaxFiles, stage.ByItem = true, 1, true
+		cut.WholeFiles = true
+		cut.MaxFiles = 1
+		stage.ByItem = true
 		reason = "one file per batch, because outputs are named after inputs"
 	case b.bounds == boundsMatter && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && ofFiles:
-		cut.WholeFiles, cut.MaxFiles = true, cmp.Or(cut.GetMaxFiles(), 1)
+		cut.WholeFiles = true
+		cut.MaxFiles = cmp.Or(cut.GetMaxFiles(), 1)
 		reason = "whole files, because the stage's result depends on batch boundaries"
 	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return !f.GetWhole() }):
 		reason = "files like these are read whole, so there may be fewer batches"

@@ -49,9 +49,11 @@ func (p *planner) readDatabase(ctx context.Context) (err error) {
 		return err
 	}
 	defer p.database.Close()
-	p.plan.Format, p.plan.Columns = pb.Format_FORMAT_ARROW, p.database.Columns()
+	p.plan.Format = pb.Format_FORMAT_ARROW
+	p.plan.Columns = p.database.Columns()
 	p.plan.Fragments = []*workpb.Fragment{source.DatabaseFragment(ctx, p.database)}
-	p.sniffed, p.columns = &source.Sniffed{Format: p.plan.Format, Columns: p.plan.Columns}, p.plan.Columns
+	p.sniffed = &source.Sniffed{Format: p.plan.Format, Columns: p.plan.Columns}
+	p.columns = p.plan.Columns
 	switch {
 	case p.increment != nil:
 		p.wantedRows().Cursor, err = p.nextCursor(ctx)
@@ -95,7 +97,8 @@ func (b *builder) copyDatabases(ctx context.Context) error {
 		stage := b.sourceCopy
 		if !b.isSource(t) {
 			b.name = "read"
-			stage, b.copiedTables = b.copyRows(b.scanTable(t)), append(b.copiedTables, t)
+			stage = b.copyRows(b.scanTable(t))
+			b.copiedTables = append(b.copiedTables, t)
 		}
 		b.tables[i] = &workpb.Table{Name: t.GetName(), Columns: t.GetColumns(), OfStages: true}
 		b.stored[sqlname.Fold(t.GetName())] = stored{[]uint32{stage}, estimate(t.GetFiles().GetFragments())}

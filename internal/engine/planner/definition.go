@@ -65,7 +65,8 @@ func (p *planner) noteChangedCode(s *pb.Stage) {
 		if version == "" {
 			return
 		}
-		entry, hash := "code of "+name, fmt.Sprintf("%.8x", sha256.Sum256([]byte(version)))
+		entry := "code of " + name
+		hash := fmt.Sprintf("%.8x", sha256.Sum256([]byte(version)))
 		if earlier := p.bookmark.Head.GetDefinition()[entry]; earlier != "" && earlier != hash {
 			p.addNote(note.CodeChanged.New("code", name))
 		}
@@ -151,14 +152,17 @@ func (p *planner) define(what string, spellings ...string) error {
 // keepDefinition removes from a stage the options that may change between runs. The remaining options are the
 // stage's definition.
 func keepDefinition(s *pb.Stage) {
-	s.Cpus, s.Gpus, s.Labels = 0, 0, nil
+	s.Cpus = 0
+	s.Gpus = 0
+	s.Labels = nil
 	if path, name, ok := jobspec.SplitPython(s.GetPython()); ok {
 		s.Processor = &pb.Stage_Python{Python: filepath.Base(path) + ":" + name}
 	}
 	python := s.GetPythonOptions()
 	s.PythonOptions = &pb.PythonOptions{Batches: python.GetBatches(), Args: python.GetArgs()}
 	s.CommandOptions = cmp.Or(s.CommandOptions, &pb.CommandOptions{})
-	s.CommandOptions.Env, s.CommandOptions.OkExit = nil, nil
+	s.CommandOptions.Env = nil
+	s.CommandOptions.OkExit = nil
 }
 
 // withoutFolder returns the base name of a word in a command, if the word names a file. Other words with slashes,

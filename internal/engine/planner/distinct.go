@@ -85,10 +85,13 @@ func (b *builder) addGroupTime(w *derive.Window) {
 		b.addTime(w)
 		return
 	}
-	stage, columns := b.open(), b.flow.columns
-	stage.Steps, b.flow.columns = stage.GetSteps()[:b.distinct.keyed], slices.Concat(columns, b.distinct.keyColumns())
+	stage := b.open()
+	columns := b.flow.columns
+	stage.Steps = stage.GetSteps()[:b.distinct.keyed]
+	b.flow.columns = slices.Concat(columns, b.distinct.keyColumns())
 	b.addTime(w)
-	b.distinct.before, b.flow.columns = len(stage.GetSteps()), columns
+	b.distinct.before = len(stage.GetSteps())
+	b.flow.columns = columns
 }
 
 // divideAtDistinct assigns the steps after the stream's DISTINCT to the keeper.
@@ -97,11 +100,16 @@ func (b *builder) divideAtDistinct(stage *workpb.StagePlan, step *workpb.StreamS
 		return
 	}
 	steps := slices.Concat(step.GetRows(), step.GetPartial())
-	step.Rows, step.Distinct, step.Partial = steps[:b.distinct.before], &workpb.Distinct{Rows: steps[b.distinct.before:]}, nil
+	step.Rows = steps[:b.distinct.before]
+	step.Distinct = &workpb.Distinct{Rows: steps[b.distinct.before:]}
+	step.Partial = nil
 	if b.groups == nil {
-		step.Kept, step.Window, step.Changes = b.distinct.keyColumns(), b.window, true
+		step.Kept = b.distinct.keyColumns()
+		step.Window = b.window
+		step.Changes = true
 		stage.Reason = "the first row of each key is emitted as it comes"
 	} else if b.groups.Window == nil && b.window != nil {
-		step.Changes, stage.Reason = true, "groups are emitted whenever they change"
+		step.Changes = true
+		stage.Reason = "groups are emitted whenever they change"
 	}
 }

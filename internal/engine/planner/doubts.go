@@ -45,7 +45,8 @@ func (p *planner) typeFlag(c *workpb.Column, typ string) string {
 // noteDialect adds a note if the guess of the preamble, the delimiter or the header is doubtful. It reports only
 // the first doubtful guess, because each guess depends on the previous ones.
 func (f *csvFiles) noteDialect() {
-	t, leader := f.table, f.starts[f.table.Leader]
+	t := f.table
+	leader := f.starts[f.table.Leader]
 	name := f.nameOf(leader.fragment)
 	if t.OtherSkip > 0 {
 		f.noteGuess(note.GuessedNoPreamble, "file", name, "lines", strconv.Itoa(t.OtherSkip))
@@ -74,7 +75,9 @@ func (f *csvFiles) noteDialect() {
 // noteColumns adds notes about doubtful guesses for the detected columns, unless the job's options already remove
 // the doubt.
 func (p *planner) noteColumns() {
-	doubts, order, century := 0, false, false
+	doubts := 0
+	order := false
+	century := false
 	for _, c := range p.plan.GetColumns() {
 		found := p.detected[c]
 		if found == nil {
@@ -105,7 +108,8 @@ func (p *planner) noteColumns() {
 // returns false if there is no doubt. Dates with dots are not doubtful, because the countries that use them put
 // the day first.
 func (p *planner) noteOrder(c *workpb.Column, date string) bool {
-	own, other := c.GetTimeFormat(), reader.OtherOrder(c.GetTimeFormat())
+	own := c.GetTimeFormat()
+	other := reader.OtherOrder(c.GetTimeFormat())
 	same := p.seen && p.spec.GetFollow() == nil && reader.ISODate(date, own) == reader.ISODate(date, other)
 	if !c.GetOrderGuessed() || same || strings.HasPrefix(own, "%d.") {
 		return false

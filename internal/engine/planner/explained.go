@@ -75,7 +75,8 @@ func (p *planner) explainMissing(ctx context.Context) string {
 // explainHeader is the part of explainMissing that checks a CSV file's header and delimiter. It returns "" if no
 // option is suspect.
 func (p *planner) explainHeader(s fileStart) string {
-	csv, name := p.plan.GetCsv(), p.nameOf(s.fragment)
+	csv := p.plan.GetCsv()
+	name := p.nameOf(s.fragment)
 	switch given := p.spec.GetSource().GetCsv(); {
 	case !csv.GetHeader() && (given == nil || given.Header == nil):
 		reason := fmt.Sprintf("The first line of %s was read as a record, so the columns have no names. If it is the header, use --csv-header; if it is a title, --csv-skip 1.", name)
@@ -124,7 +125,9 @@ func (p *planner) explainText(ctx context.Context, query string) string {
 // values would fit that type.
 func (p *planner) whyNot(c *workpb.Column, starts []fileStart, typ, noun string) string {
 	values, bad := p.decode(starts, &workpb.Column{Name: c.GetName(), Type: typ})
-	isCSV, flags, explained := p.plan.GetFormat() == pb.Format_FORMAT_CSV, "", 0
+	isCSV := p.plan.GetFormat() == pb.Format_FORMAT_CSV
+	flags := ""
+	explained := 0
 	if isCSV {
 		flags, explained = format.CSVAdvice(p.flagTable(), bad.misfits...)
 	}
@@ -191,7 +194,8 @@ func (p *planner) decode(starts []fileStart, column *workpb.Column) (values int,
 				misfits, isMisfit := errors.AsType[reader.Misfits](record.Err)
 				if bad.misfits == nil && (isMisfit || bad.reason == nil) {
 					line := 1 + bytes.Count(s.Text[:record.Offset], []byte{dialect.Newline()})
-					bad.place, bad.reason = fmt.Sprintf("%s, line %d", p.nameOf(s.fragment), line), record.Err
+					bad.place = fmt.Sprintf("%s, line %d", p.nameOf(s.fragment), line)
+					bad.reason = record.Err
 				}
 				if isMisfit {
 					bad.misfits = append(bad.misfits, misfits[0].Value)

@@ -20,7 +20,8 @@ import (
 // be final. runsOf returns nil if the stage has no program, or if the ledger may split a failed batch in half.
 func (b *builder) runsOf(index int) *workpb.Runs {
 	stage := b.stages[index]
-	cut, steps := stage.GetCut(), stage.GetSteps()
+	cut := stage.GetCut()
+	steps := stage.GetSteps()
 	if !slices.ContainsFunc(steps, isColdProgram) {
 		return nil
 	}
@@ -68,7 +69,8 @@ func (p *planner) wouldReplace(ctx context.Context) bool {
 	to := &pb.Sink{}
 	if table := p.spec.GetSink().GetPostgres(); table != nil {
 		to.Postgres = proto.CloneOf(jobspec.ResolvePostgres(table))
-		to.Postgres.IfExists, to.Postgres.Key = pb.IfExists_IF_EXISTS_UNSPECIFIED, nil
+		to.Postgres.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
+		to.Postgres.Key = nil
 	} else {
 		to.Files, to.Format = proto.CloneOf(p.spec.GetSink().GetFiles()), jobspec.TableFormat(p.spec.GetSink())
 		to.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED

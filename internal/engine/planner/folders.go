@@ -137,7 +137,8 @@ func (p *planner) addFolders(ctx context.Context) {
 		case at >= len(p.plan.Columns):
 			continue
 		default:
-			p.columns[at], p.plan.Columns[at] = folder, &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
+			p.columns[at] = folder
+			p.plan.Columns[at] = &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
 		}
 		p.folders = append(p.folders, folder)
 	}
@@ -182,7 +183,8 @@ func leftOutNote(left, all int) *pb.Note {
 func (p *planner) filterFiles(ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64) (kept, others []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // can't clash with a folder column, whose name has no slash
-	columns, names := folders, []string{index}
+	columns := folders
+	names := []string{index}
 	if format.Find(columns, "filename") == nil {
 		columns = slices.Concat(columns, format.LineColumns()[1:2])
 	}

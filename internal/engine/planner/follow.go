@@ -100,12 +100,14 @@ func (p *planner) planStream(ctx context.Context, start *Beginning) error {
 	if err := b.checkUnorderedStream(step); err != nil {
 		return err
 	}
-	step.Folders, step.Start = p.followedFolders(), start.Positions
+	step.Folders = p.followedFolders()
+	step.Start = start.Positions
 	if !start.Since.IsZero() {
 		step.Since = new(start.Since.UnixMicro())
 	}
 	p.plan.Stages = []*workpb.StagePlan{stage}
-	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
+	p.plan.ResultColumns = b.flow.columns
+	p.plan.ResultFormat = resultFormat
 	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
 	if p.unparsed != nil {
 		return p.unparsed
@@ -280,7 +282,8 @@ func lastOf[T any](list []T) T { return list[len(list)-1] }
 
 // streamStage merges the steps of all stages into the single stage of a stream, and returns that stage.
 func (b *builder) streamStage() *workpb.StagePlan {
-	first, rest := b.stages[0], b.stages[1:]
+	first := b.stages[0]
+	rest := b.stages[1:]
 	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.probe}
 	stage := &workpb.StagePlan{
 		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
@@ -289,9 +292,12 @@ func (b *builder) streamStage() *workpb.StagePlan {
 		Reason: "records are processed as they come",
 	}
 	if len(rest) > 0 {
-		step.Rows, step.Partial = first.GetSteps()[:b.timed], first.GetSteps()[b.timed:]
-		step.Combine, step.Kept = first.GetCombine(), b.kept
-		step.Keys, step.Window = uint32(b.groups.Keys), b.window
+		step.Rows = first.GetSteps()[:b.timed]
+		step.Partial = first.GetSteps()[b.timed:]
+		step.Combine = first.GetCombine()
+		step.Kept = b.kept
+		step.Keys = uint32(b.groups.Keys)
+		step.Window = b.window
 		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES || b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
 		stage.Reason = "a window's groups are emitted when the window closes"
 		if step.Changes {
@@ -465,7 +471,8 @@ func (b *builder) addState(d *derive.Derivation) error {
 		return b.addSplit(d)
 	}
 	_, window := timeColumns(b.flow.columns)
-	b.window.Start, b.kept = window.GetName(), append(slices.Clone(b.flow.columns), window)
+	b.window.Start = window.GetName()
+	b.kept = append(slices.Clone(b.flow.columns), window)
 	b.collect(d.Reason)
 	return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 }
@@ -523,7 +530,8 @@ func (b *builder) addTime(w *derive.Window) {
 	timed := append(slices.Clone(b.flow.columns), time, window)
 	steps := b.open().GetSteps()
 	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.Table {
-		steps[n-1].GetSql().Query, steps[n-1].GetSql().Result = query, timed
+		steps[n-1].GetSql().Query = query
+		steps[n-1].GetSql().Result = timed
 		b.setTraits(steps[n-1].GetSql())
 		return
 	}

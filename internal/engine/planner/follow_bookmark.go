@@ -39,7 +39,8 @@ func (p *planner) inheritName() {
 // checkMode fails if an incremental job uses a stream's bookmark, or a stream uses an incremental job's bookmark.
 // The two kinds of job store different parts in a bookmark.
 func (p *planner) checkMode() error {
-	head, mode := p.bookmark.Head, "incremental"
+	head := p.bookmark.Head
+	mode := "incremental"
 	wasStream := head.GetDefinition()[bookmark.StreamVersion] != ""
 	if head == nil || wasStream == (p.spec.GetFollow() != nil) {
 		return nil
@@ -78,7 +79,8 @@ func (p *planner) continueStream(ctx context.Context) error {
 		defer output.Close()
 	}
 	earlier, canLoad, err := p.deps.EarlierStream(ctx, p.deps.Store, d, output)
-	p.before, p.canLoad = cmp.Or(earlier, p.before), canLoad
+	p.before = cmp.Or(earlier, p.before)
+	p.canLoad = canLoad
 	return p.asOutage(err)
 }
 

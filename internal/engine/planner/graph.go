@@ -119,7 +119,8 @@ func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err erro
 			return nil, err
 		}
 	}
-	g.branches, g.repeats = true, true
+	g.branches = true
+	g.repeats = true
 	// Forget the readers inside the round. The final state must have a reader after the repeat.
 	n.readers = 0
 	return n, checkRead(n.round)
@@ -131,13 +132,15 @@ func (g *graph) connect(n, previous *node) error {
 	if err != nil {
 		return err
 	}
-	input, reads := previous, sqlname.Fold(n.stage.GetReads())
+	input := previous
+	reads := sqlname.Fold(n.stage.GetReads())
 	if reads == jobspec.SourceName {
 		input = g.source
 	} else if known := g.known[reads]; known != nil && !g.stream {
 		input = known
 	}
-	n.inputs, n.byName = []*node{input}, !readsInput && !g.stream && len(named) > 0
+	n.inputs = []*node{input}
+	n.byName = !readsInput && !g.stream && len(named) > 0
 	n.reads = slices.Clone(named)
 	switch {
 	case !n.byName:

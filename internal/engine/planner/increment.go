@@ -64,7 +64,8 @@ func (p *planner) openIncrement(ctx context.Context) (err error) {
 	} else {
 		err = p.bookmark.Read(ctx, columnsPart, n.earlier)
 	}
-	p.increment, p.source.EarlierFormat = n, n.earlier.GetFormat()
+	p.increment = n
+	p.source.EarlierFormat = n.earlier.GetFormat()
 	return cmp.Or(err, p.bookmark.Read(ctx, carriedPart, n.carried))
 }
 
@@ -91,7 +92,8 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 		} else if l != nil {
 			// Among several tables, one that is pinned to a version can't be the source, because it doesn't grow.
 			if len(l.Choices) == 0 || len(tables) == 1 {
-				t.Files, found = &workpb.Plan{}, append(found, t)
+				t.Files = &workpb.Plan{}
+				found = append(found, t)
 			}
 			continue
 		}
@@ -102,7 +104,9 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 		grows := slices.ContainsFunc(listing.Folders, func(in *bookmarkpb.InputFolder) bool { return !in.GetOfFiles() })
 		if grows || len(tables) == 1 {
 			t.Files = &workpb.Plan{Fragments: listing.files}
-			found, n.listing, n.selection.Table = append(found, t), listing, t.GetName()
+			found = append(found, t)
+			n.listing = listing
+			n.selection.Table = t.GetName()
 		}
 	}
 	if len(found) != 1 {
@@ -128,7 +132,9 @@ func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error
 // because the records could be duplicated. It checks only files that may grow. For other files, the batches detect
 // this when they read them.
 func (p *planner) checkNotTakenAgain(ctx context.Context) error {
-	known, ids, own := &bookmarkpb.KnownFiles{}, map[uint64]bool{}, p.increment.selection
+	known := &bookmarkpb.KnownFiles{}
+	ids := map[uint64]bool{}
+	own := p.increment.selection
 	if err := p.bookmark.Read(ctx, filesPart, known); err != nil {
 		return err
 	}
@@ -150,7 +156,8 @@ func (p *planner) followRenames(ctx context.Context) error {
 	if len(p.deps.Uploads.Inputs()) > 0 || checkBeginnings(ctx, own, p.deps) == nil {
 		return nil
 	}
-	s, paths := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}, map[uint64]string{}
+	s := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}
+	paths := map[uint64]string{}
 	if _, err := s.compare(ctx); err != nil {
 		return err
 	}
@@ -215,17 +222,20 @@ type growingListing struct {
 // listGrowing lists each of a source's files once. It skips the paths that no job can read, and the job's own files.
 func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Options) (*growingListing, error) {
 	var brokenLinks, misnamed []string
-	o.Growing, o.BrokenLink = true, func(path string) { brokenLinks = append(brokenLinks, path) }
+	o.Growing = true
+	o.BrokenLink = func(path string) { brokenLinks = append(brokenLinks, path) }
 	src, files, err := listArchivesWhole(ctx, src, o)
 	if err != nil {
 		return nil, err
 	}
-	l, seen := &growingListing{Inputs: source.InputsOf(src, files, o)}, make(map[string]bool, len(files))
+	l := &growingListing{Inputs: source.InputsOf(src, files, o)}
+	seen := make(map[string]bool, len(files))
 	for _, f := range files {
 		if path := l.Path(f); !utf8.ValidString(path) {
 			misnamed = append(misnamed, path)
 		} else if !seen[path] {
-			l.files, seen[path] = append(l.files, f), true
+			l.files = append(l.files, f)
+			seen[path] = true
 		}
 	}
 	if n := len(brokenLinks); n > 0 {
@@ -339,7 +349,8 @@ func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListi
 	if p.hasFilePerInput() {
 		return files
 	}
-	archives, waits := map[string]*workpb.Fragment{}, map[*workpb.Fragment]bool{}
+	archives := map[string]*workpb.Fragment{}
+	waits := map[*workpb.Fragment]bool{}
 	for _, f := range files {
 		if _, original := jobspec.CompressionOf(f.GetPath()); original != f.GetPath() && !isFinished(f) {
 			archives[original] = f

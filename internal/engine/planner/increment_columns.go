@@ -81,8 +81,11 @@ func (p *planner) inheritType(c, earlier *workpb.Column) {
 	switch detected := p.detected[c]; {
 	case earlier.GetEmpty():
 	case detected.Empty:
-		c.Type, c.TimeFormat, c.OrderGuessed = earlier.GetType(), earlier.TimeFormat, earlier.GetOrderGuessed()
-		c.Empty, detected.Empty = false, false
+		c.Type = earlier.GetType()
+		c.TimeFormat = earlier.TimeFormat
+		c.OrderGuessed = earlier.GetOrderGuessed()
+		c.Empty = false
+		detected.Empty = false
 	default:
 		if c.GetOrderGuessed() && swapsDayAndMonth(c.GetTimeFormat(), earlier.GetTimeFormat()) {
 			c.TimeFormat = new(reader.OtherOrder(c.GetTimeFormat()))
@@ -92,7 +95,8 @@ func (p *planner) inheritType(c, earlier *workpb.Column) {
 		}
 		c.Type = reader.Unite(earlier.GetType(), c.GetType())
 		if c.GetType() == "VARCHAR" {
-			c.TimeFormat, c.OrderGuessed = nil, false
+			c.TimeFormat = nil
+			c.OrderGuessed = false
 		}
 	}
 }
@@ -138,7 +142,8 @@ func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) er
 	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
 		return nil
 	}
-	p.plan.Columns, p.plan.Mixed = united, true
+	p.plan.Columns = united
+	p.plan.Mixed = true
 	return p.checkUniqueNames(own)
 }
 
@@ -180,7 +185,8 @@ func (p *planner) reportColumns() error {
 			continue
 		}
 		c := proto.CloneOf(own)
-		c.Empty, c.Versions = earlier.GetEmpty(), ""
+		c.Empty = earlier.GetEmpty()
+		c.Versions = ""
 		if detected := p.detected[own]; detected != nil {
 			c.Empty = detected.Empty
 		}
@@ -209,7 +215,9 @@ func (p *planner) reportColumns() error {
 // checkDateOrder fails if a column's dates have day and month in the opposite order from earlier jobs. It passes
 // if the job sets the date format explicitly.
 func (p *planner) checkDateOrder(c, earlier *workpb.Column) error {
-	own, old, csv := c.GetTimeFormat(), earlier.GetTimeFormat(), p.spec.GetSource().GetCsv()
+	own := c.GetTimeFormat()
+	old := earlier.GetTimeFormat()
+	csv := p.spec.GetSource().GetCsv()
 	isGiven := own == csv.GetDateFormat() || own == csv.GetTimestampFormat()
 	if isGiven || !swapsDayAndMonth(own, old) {
 		return nil

@@ -42,7 +42,8 @@ func (p *planner) nextCursor(ctx context.Context) (*workpb.Cursor, error) {
 		return nil, err
 	}
 	reached := proto.CloneOf(next)
-	reached.After, reached.Writers = "", nil
+	reached.After = ""
+	reached.Writers = nil
 	if !proto.Equal(reached, done) && (hasNew || done.GetIdentity() != "") {
 		p.bookmark.Replace(cursorPart, reached)
 	}
@@ -88,9 +89,11 @@ func (p *planner) checkCursorOutput(c *workpb.Cursor) error {
 }
 
 func (p *planner) noteUnseenChanges(c *workpb.Cursor) {
-	bound, unseen := "at least the greatest so far", "changes that leave that column as it is, or new rows with a smaller value"
+	bound := "at least the greatest so far"
+	unseen := "changes that leave that column as it is, or new rows with a smaller value"
 	if c.GetSerial() {
-		bound, unseen = "above the greatest so far", "changed rows, or new rows that bring a smaller value of their own"
+		bound = "above the greatest so far"
+		unseen = "changed rows, or new rows that bring a smaller value of their own"
 	}
 	p.addNote(note.UnseenChanges.New("table", p.database.Name(), "column", c.GetColumn(), "range", bound, "unseen", unseen))
 }

@@ -28,7 +28,8 @@ func (s *selector) compareEditions(ctx context.Context, compared *fileid.Compari
 		folder := compared.Moved(e.GetFolder())
 		editions[folder] = append(editions[folder], e.GetEdition())
 	}
-	parts, lost := s.newParts(), s.lostParts(compared.Missing, editions)
+	parts := s.newParts()
+	lost := s.lostParts(compared.Missing, editions)
 	folders := slices.Sorted(maps.Keys(parts))
 	present, err := s.readEditions(ctx, folders)
 	if err != nil {
@@ -99,7 +100,8 @@ func (s *selector) readEditions(ctx context.Context, folders []string) ([][]stri
 // takeRebuilt decides what to do with the new files of a folder whose content another job has replaced. Only a job
 // that upserts can read them safely. Any other job needs --if-changed.
 func (s *selector) takeRebuilt(folder string, files []*candidate) error {
-	kind, upserts := fileid.Changed, len(s.tableKey()) > 0 && !s.hasState()
+	kind := fileid.Changed
+	upserts := len(s.tableKey()) > 0 && !s.hasState()
 	switch {
 	case s.ifChanged(pb.IfChanged_IF_CHANGED_ADD):
 		kind = fileid.New
@@ -115,7 +117,8 @@ func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 // lostParts finds the folders without a known marker in which all known part files have disappeared since the last
 // run. It returns one missing part file for each such folder.
 func (s *selector) lostParts(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
-	lost, isMarked := map[string]string{}, func(folder string) bool { return len(editions[folder]) > 0 }
+	lost := map[string]string{}
+	isMarked := func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {
 		if path := k.GetPath(); source.IsPart(path) && !k.GetGone() && !slices.ContainsFunc(outputsOf(path), isMarked) {
 			lost[location.Dir(path)] = path

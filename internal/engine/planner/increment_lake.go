@@ -32,7 +32,8 @@ func (p *planner) listAppended(ctx context.Context, l *source.Lake) (*snapshot, 
 	if err != nil {
 		return nil, nil, err
 	}
-	done, checksum := &workpb.LakeSnapshot{}, &wrapperspb.UInt64Value{}
+	done := &workpb.LakeSnapshot{}
+	checksum := &wrapperspb.UInt64Value{}
 	if err := cmp.Or(p.bookmark.Read(ctx, snapshotPart, done), p.bookmark.Read(ctx, checksumPart, checksum)); err != nil {
 		return nil, nil, err
 	}

@@ -48,6 +48,7 @@ func (s *selector) findDirFolder(next *bookmarkpb.KnownFiles, moved func(path st
 			return refusal(note.DirMoved.New("old", moved(old), "folder", common))
 		}
 	}
-	s.increment.selection.DirFolder, next.DirFolder = folder, s.source.RealPath(folder)
+	s.increment.selection.DirFolder = folder
+	next.DirFolder = s.source.RealPath(folder)
 	return nil
 }

@@ -22,7 +22,8 @@ func (s *selector) cutSections(ctx context.Context) error {
 		return nil
 	}
 	text := &planner{spec: s.spec, plan: &workpb.Plan{}, source: s.sniffOptions()}
-	text.source.Note, text.source.OpenAll = nil, true
+	text.source.Note = nil
+	text.source.OpenAll = true
 	var cut []*candidate
 	for _, c := range s.where(func(c *candidate) bool { return c.isRead() || c.isSkipped() || c.Kind == fileid.Grown }) {
 		if formats.Of(source.FormatCalled(c.Path)).Binary() {
@@ -30,7 +31,8 @@ func (s *selector) cutSections(ctx context.Context) error {
 		}
 		c.fragment.Section = &workpb.Section{}
 		if c.Kind == fileid.Grown || !isFinished(c.fragment) {
-			cut, text.plan.Fragments = append(cut, c), append(text.plan.Fragments, source.MayGrow(c.fragment))
+			cut = append(cut, c)
+			text.plan.Fragments = append(text.plan.Fragments, source.MayGrow(c.fragment))
 		}
 	}
 	if len(cut) == 0 {
@@ -39,7 +41,8 @@ func (s *selector) cutSections(ctx context.Context) error {
 	if hasRecords, err := text.findDialect(ctx); err != nil || !hasRecords {
 		return err
 	}
-	r, sniffed := text.reader(), text.plan.GetFragments()
+	r := text.reader()
+	sniffed := text.plan.GetFragments()
 	err := s.source.ForEach(ctx, sniffed, func(i int) error { return cut[i].cutSection(ctx, r, sniffed[i]) })
 	if len(s.where((*candidate).continues)) > 0 {
 		s.increment.selection.Csv = text.plan.GetCsv()
@@ -87,7 +90,8 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	}
 	unread, err := r.Unread(ctx, sniffed, done, c.Unpacked || isFinished(sniffed))
 	if errors.Is(err, source.ErrRecordGrown) {
-		c.Kind, c.Unpacked = fileid.Changed, false
+		c.Kind = fileid.Changed
+		c.Unpacked = false
 		if c.action == leaves {
 			return nil
 		}
@@ -103,10 +107,12 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	}
 	f := c.fragment
 	if unread.From > unread.Head {
-		f.Compression, f.Section = sniffed.GetCompression(), &workpb.Section{Head: unread.Head, Skipped: unread.From - unread.Head}
+		f.Compression = sniffed.GetCompression()
+		f.Section = &workpb.Section{Head: unread.Head, Skipped: unread.From - unread.Head}
 	}
 	if !c.Unpacked {
-		c.end, f.SizeBytes = unread.To, unread.To-f.GetSection().GetSkipped()
+		c.end = unread.To
+		f.SizeBytes = unread.To - f.GetSection().GetSkipped()
 		f.Extent = max(f.SizeBytes, 1)
 	}
 	switch {
@@ -116,7 +122,8 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 		c.action = leaves
 	// The file has grown by just a line end, so it has no new record.
 	case done > 0:
-		c.Kind, c.action = fileid.Unchanged, passes
+		c.Kind = fileid.Unchanged
+		c.action = passes
 	}
 	return nil
 }
@@ -133,7 +140,13 @@ func (p *planner) withSectionsDialect(given reader.Given) (reader.Given, error) 
 	if err != nil {
 		return given, err
 	}
-	given.Dialect, given.HasDelimiter, given.HasQuote, given.HasLineEnd, given.HasSkip, given.HasHeader = *d, true, true, true, true, true
-	given.HasEscape, given.HasComment = given.HasEscape || csv.GetEscape() != csv.GetQuote(), given.HasComment || d.Comment != 0
+	given.Dialect = *d
+	given.HasDelimiter = true
+	given.HasQuote = true
+	given.HasLineEnd = true
+	given.HasSkip = true
+	given.HasHeader = true
+	given.HasEscape = given.HasEscape || csv.GetEscape() != csv.GetQuote()
+	given.HasComment = given.HasComment || d.Comment != 0
 	return given, nil
 }

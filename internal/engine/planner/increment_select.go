@@ -122,7 +122,8 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
 	s.listing = n.listing.Identify(ctx, files)
-	s.listing.NoRenames, s.listing.AcceptsInputs = s.hasFilePerInput(), s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
+	s.listing.NoRenames = s.hasFilePerInput()
+	s.listing.AcceptsInputs = s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
 	compared, err := fileid.Compare(s.known, s.listing)
 	if lost, ok := errors.AsType[*fileid.LostInput](err); ok {
 		return nil, refusal(note.InputsDiffer.New("folder", lost.Folder))
@@ -170,7 +171,8 @@ func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 	matched := map[*bookmarkpb.KnownFile]bool{}
 	for i, f := range files {
 		if k := left[plainPath(f.Path)]; k != nil && !matched[k] && c.Matches[i].Kind == fileid.New {
-			c.Matches[i], matched[k] = fileid.Match{Kind: fileid.Changed, Known: k}, true
+			c.Matches[i] = fileid.Match{Kind: fileid.Changed, Known: k}
+			matched[k] = true
 		}
 	}
 	c.Missing = slices.DeleteFunc(c.Missing, func(k *bookmarkpb.KnownFile) bool { return matched[k] })
@@ -258,11 +260,13 @@ func (s *selector) noteFiles() {
 	if len(some) == 0 {
 		return
 	}
-	kind, how := note.ChangedFiles, "changed"
+	kind := note.ChangedFiles
+	how := "changed"
 	if allGrown := !slices.ContainsFunc(some, func(c *candidate) bool { return c.Kind != fileid.Grown }); s.hasTotals() {
 		kind = note.ChangedInTotals
 	} else if allGrown && !s.hasResultPerFile() && s.programGetsFiles() {
-		kind, how = note.GrownFiles, "grown"
+		kind = note.GrownFiles
+		how = "grown"
 	}
 	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
 }
@@ -311,7 +315,8 @@ func (s *selector) makeEntries() error {
 // newEntry returns the file's next entry for the bookmark, still with the old fingerprint. If nothing changes, it
 // returns c.Known itself.
 func (c *candidate) newEntry() *bookmarkpb.KnownFile {
-	k, version := c.Known, c.Version
+	k := c.Known
+	version := c.Version
 	if c.action == leaves || c.waits() {
 		version = ""
 	}
@@ -370,7 +375,8 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 	}
 	for _, c := range s.files {
 		if c.entry != nil {
-			next.Files, differs = append(next.Files, c.entry), differs || c.entry != c.Known
+			next.Files = append(next.Files, c.entry)
+			differs = differs || c.entry != c.Known
 		}
 	}
 	for _, k := range missing {
@@ -381,7 +387,8 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 			isUnlisted, _ := s.source.HasContent(ctx, k.GetPath())
 			isGone = !isUnlisted
 		}
-		next.Files, differs = append(next.Files, k), differs || isGone != k.GetGone()
+		next.Files = append(next.Files, k)
+		differs = differs || isGone != k.GetGone()
 		k.Gone = isGone
 	}
 	return next, differs
@@ -390,7 +397,8 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 func (s *selector) keepSelection() error {
 	n := s.increment
 	for _, c := range s.where((*candidate).isRead) {
-		n.selection.Fragments, n.selection.Files = append(n.selection.Fragments, c.fragment), append(n.selection.Files, c.entry)
+		n.selection.Fragments = append(n.selection.Fragments, c.fragment)
+		n.selection.Files = append(n.selection.Files, c.entry)
 	}
 	switch {
 	case len(n.selection.Fragments) > 0:

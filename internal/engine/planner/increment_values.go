@@ -35,7 +35,8 @@ func (p *planner) knowsByValue() bool {
 	if p.bookmark == nil || !p.spec.GetIncremental() || jobspec.ReadsPostgres(p.spec.GetSource()) {
 		return false
 	}
-	first, src := p.graph.stages[0], p.spec.GetSource()
+	first := p.graph.stages[0]
+	src := p.spec.GetSource()
 	isOnlyReader := p.graph.source.readers == 1 && slices.Contains(first.inputs, p.graph.source)
 	hasRecords := len(src.GetLists()) > 0 || len(src.GetFiles()) > 0 && !p.hasResultPerFile()
 	return isOnlyReader && hasRecords && jobspec.RunsOf(p.spec, first.stage) == jobspec.RunsPerRecord
@@ -93,13 +94,22 @@ func (p *planner) readValues(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	p.sniffed, p.columns, p.newValues = &source.Sniffed{Format: pb.Format_FORMAT_LINES}, nil, own
+	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_LINES}
+	p.columns = nil
+	p.newValues = own
 	for _, name := range own.GetColumns() {
 		p.columns = append(p.columns, &workpb.Column{Name: name, Type: "VARCHAR"})
 	}
-	p.plan.Format, p.plan.Columns, p.plan.Fragments = p.sniffed.Format, p.columns, source.InlineFragment(int64(len(own.GetValues())))
-	p.plan.Csv, p.plan.Headers, p.plan.AssumedHeader, p.plan.Documents, p.plan.Mixed = nil, nil, nil, false, false
-	p.plan.LakeSchema, p.lake = nil, nil
+	p.plan.Format = p.sniffed.Format
+	p.plan.Columns = p.columns
+	p.plan.Fragments = source.InlineFragment(int64(len(own.GetValues())))
+	p.plan.Csv = nil
+	p.plan.Headers = nil
+	p.plan.AssumedHeader = nil
+	p.plan.Documents = false
+	p.plan.Mixed = false
+	p.plan.LakeSchema = nil
+	p.lake = nil
 	return nil
 }
 
@@ -114,7 +124,8 @@ func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, erro
 		return nil, err
 	}
 	s := values.NewSelection(known.GetHashes(), p.bookmark.FailedValues(), maxNewValueBytes)
-	hasSucceeded, lister := s.Count() > 0, &command.Lister{Visit: s.Add}
+	hasSucceeded := s.Count() > 0
+	lister := &command.Lister{Visit: s.Add}
 	switch err := p.listValues(ctx, p.graph.stages[0].stage, lister); {
 	case err != nil:
 		return nil, err
@@ -200,7 +211,8 @@ func (p *planner) listValues(ctx context.Context, stage *pb.Stage, lister *comma
 		return err
 	}
 	step.Options = stage.GetCommandOptions()
-	lister.Step, lister.Others = step, p.placeholdersOf(stage)
+	lister.Step = step
+	lister.Others = p.placeholdersOf(stage)
 	var links []chain.Link
 	for _, step := range b.current.GetSteps() {
 		links = append(links, chain.Link{Step: p.readerOf(step), Format: pb.Format_FORMAT_ARROW})
@@ -232,7 +244,8 @@ func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) err
 		return nil
 	}
 	fragments := p.plan.GetFragments()
-	listing, files := inputs.Identify(ctx, fragments), make([]*bookmarkpb.KnownFile, len(fragments))
+	listing := inputs.Identify(ctx, fragments)
+	files := make([]*bookmarkpb.KnownFile, len(fragments))
 	p.bookmark.Keep(filesPart, &bookmarkpb.FileSelection{Fragments: fragments, Files: files})
 	return listing.Each(len(files), func(i int) error {
 		content, err := listing.Open(i)

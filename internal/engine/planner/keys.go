@@ -48,7 +48,8 @@ func (b *builder) writersWith(n uint32) []uint32 {
 // plan, which may not have that copy, must begin with the same stages.
 func (b *builder) copiesOf(from uint32) []uint32 {
 	return slices.DeleteFunc(b.readersOf(from), func(n uint32) bool {
-		stage, readers := b.stages[n-1], b.readersOf(n)
+		stage := b.stages[n-1]
+		readers := b.readersOf(n)
 		onlyCopies := b.copies[stage] != "" && len(stage.GetSteps()) == 1 && len(b.producersOf(n)) == 1
 		return !onlyCopies || len(readers) == 0 || b.replansBetween(from, lastOf(readers))
 	})
@@ -65,7 +66,8 @@ func (b *builder) replansBetween(from, to uint32) bool {
 // giveKey makes the stages that write a table partition their output by a key, so that the stages that copy the
 // table just to add this key can be removed. It chooses the key that most of those copy stages use.
 func (b *builder) giveKey(writers []uint32) {
-	byKey, key := map[string][]uint32{}, ""
+	byKey := map[string][]uint32{}
+	key := ""
 	for _, w := range writers {
 		for _, n := range b.copiesOf(w) {
 			own := b.copies[b.stages[n-1]]
@@ -90,7 +92,8 @@ func (b *builder) giveKey(writers []uint32) {
 	for _, w := range writers {
 		query := lastQuery(b.stages[w-1])
 		query.Query, query.Result = derive.WithPartition(query.GetQuery(), query.GetResult(), key)
-		query.OnlySelects, b.stages[w-1].Output = false, workpb.OutputKind_OUTPUT_KIND_KEYED
+		query.OnlySelects = false
+		b.stages[w-1].Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	}
 	for _, n := range byKey[key] {
 		b.redirect(n, b.producersOf(n)[0])

@@ -73,7 +73,8 @@ func (all *lakes) open(ctx context.Context, l *source.Lake, zone string) (*snaps
 		return nil, err
 	}
 	pin := &workpb.LakeSnapshot{Table: l.Key, Format: l.Format, Id: s.ID, Version: s.Version}
-	all.plan.Snapshots, all.opened[l.Key] = append(all.plan.Snapshots, pin), &snapshot{Snapshot: s, pin: pin}
+	all.plan.Snapshots = append(all.plan.Snapshots, pin)
+	all.opened[l.Key] = &snapshot{Snapshot: s, pin: pin}
 	return all.opened[l.Key], nil
 }
 
@@ -137,7 +138,9 @@ func (p *planner) readLake(ctx context.Context, l *source.Lake) error {
 	for i, f := range files {
 		p.lake.fileOf[read.Fragments[i]] = f
 	}
-	p.plan.Format, p.plan.Columns, p.plan.LakeSchema = read.Format, read.Columns, read.LakeSchema
+	p.plan.Format = read.Format
+	p.plan.Columns = read.Columns
+	p.plan.LakeSchema = read.LakeSchema
 	p.sniffed = &source.Sniffed{Format: read.Format, Columns: read.Columns}
 	p.keepLakeFiles(read.Fragments)
 	p.source.Note(planDetail(describeSnapshot(l.Name, s.Snapshot)))

@@ -33,7 +33,8 @@ func (b *builder) skipLakeFiles(ctx context.Context, query string, d *derive.Der
 	}
 	scans, now := b.scansOf(ctx, d) // if scans is nil, all rows are needed
 	for _, files := range readers {
-		all, table := files.plan.GetFragments(), &derive.Relation{Name: files.tableName, Columns: files.columns}
+		all := files.plan.GetFragments()
+		table := &derive.Relation{Name: files.tableName, Columns: files.columns}
 		if b.isInput(files) {
 			table.Name = ""
 		}
@@ -73,9 +74,11 @@ func (b *builder) isInput(of *planner) bool {
 // selectionOf returns the columns and rows that the current query needs from the source that the given planner
 // describes.
 func (b *builder) selectionOf(of *planner, scans bound.Scans, d *derive.Derivation) *workpb.Selection {
-	name, columns := of.tableName, of.columns
+	name := of.tableName
+	columns := of.columns
 	if b.isInput(of) {
-		name, columns = "batch", d.BatchColumns
+		name = "batch"
+		columns = d.BatchColumns
 	}
 	return scans.Selection(name, columns, func(c *workpb.Column) bool { return format.Find(of.plan.GetColumns(), c.GetName()) != nil })
 }

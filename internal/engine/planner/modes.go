@@ -68,7 +68,8 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 	}
 	sorted := lastOf(b.current.GetSteps()).GetSql()
 	// Leave Result empty. The step finds the result's columns when it runs.
-	sorted.Query, sorted.Result = appendKey(sorted.GetQuery(), keys), nil
+	sorted.Query = appendKey(sorted.GetQuery(), keys)
+	sorted.Result = nil
 	b.add(&workpb.Step{Processor: &workpb.Step_Group{Group: &workpb.GroupStep{}}}, "", records(nil))
 	return nil
 }
@@ -77,7 +78,8 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 // declared holds that column, if its type is known.
 func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow, error) {
 	out := records(b.flow.shownColumns())
-	out.raw, out.varies = b.flow.raw, b.flow.varies
+	out.raw = b.flow.raw
+	out.varies = b.flow.varies
 	switch {
 	case o.GetFilter():
 		if b.replacesRows() {
@@ -85,7 +87,9 @@ func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow
 		}
 		out.lines = b.hasLines()
 	case len(declared) == 0:
-		out.columns, out.raw, out.varies = nil, true, true
+		out.columns = nil
+		out.raw = true
+		out.varies = true
 	case len(declared) > 1 || declared[0].GetName() != o.GetColumn():
 		return out, processor.Fatal("stage %s: columns must declare only the column that the function sets, as in '%s VARCHAR'", b.name, duckdb.QuoteName(o.GetColumn()))
 	case len(out.columns) == 0 && !python.Converts(declared):

@@ -26,7 +26,8 @@ var errHeldBack = errors.New("the plan lacks some objects")
 // holdBack finds the objects that the first query doesn't seem to need, and moves them from the plan to
 // p.heldBack.
 func (p *planner) holdBack(ctx context.Context) {
-	src, fragments := p.spec.GetSource(), p.plan.GetFragments()
+	src := p.spec.GetSource()
+	fragments := p.plan.GetFragments()
 	needsAll := p.opensAll || src.GetUnionByName() || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
 	if needsAll || p.onlyQuery() == "" || !slices.ContainsFunc(fragments, source.IsObject) {
 		return
@@ -39,7 +40,8 @@ func (p *planner) holdBack(ctx context.Context) {
 		p.plan.Fragments, p.heldBack = p.filterFiles(ctx, fragments, folders, condition, p.clock())
 	}
 	if len(p.plan.Fragments) == 0 { // keep one file, which provides the columns
-		p.plan.Fragments, p.heldBack = fragments[:1], fragments[1:]
+		p.plan.Fragments = fragments[:1]
+		p.heldBack = fragments[1:]
 	}
 }
 
@@ -132,7 +134,8 @@ func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holding
 // back objects, the new planner opens all objects of the tables. Otherwise it holds back nothing at all.
 func (p *planner) withMoreObjects() *planner {
 	again := p.again()
-	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
+	again.opensTables = true
+	again.opensAll = len(p.holdingTables()) == 0
 	return again
 }
 

@@ -90,7 +90,8 @@ func (b *builder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, column
 	if err != nil {
 		return flow{}, processor.Fatal("the command of stage %s %v", b.name, err)
 	}
-	out, made := flow{format: pb.Format_FORMAT_LINES}, &madeFiles{placeholder.Items{Names: items.Names, Files: true}, known}
+	out := flow{format: pb.Format_FORMAT_LINES}
+	made := &madeFiles{placeholder.Items{Names: items.Names, Files: true}, known}
 	switch step.Out {
 	case workpb.OutUse_OUT_USE_RESULT, workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		out.made = made
@@ -124,7 +125,9 @@ func formatOf(out *placeholder.Out) pb.Format {
 // checkOut refuses an {out} that has no destination, or whose options would have no effect. The error's text is
 // meant to continue a sentence about the command.
 func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out) error {
-	to, options, isResult := b.spec.GetSink(), s.GetCommandOptions(), use == workpb.OutUse_OUT_USE_RESULT
+	to := b.spec.GetSink()
+	options := s.GetCommandOptions()
+	isResult := use == workpb.OutUse_OUT_USE_RESULT
 	if out == nil {
 		return errors.New("has an {out} that its quotes divide")
 	}
@@ -167,7 +170,8 @@ func (b *builder) cutByItem(hasPositions bool) error {
 	case !hasPositions, b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE:
 		return processor.Fatal("stage %s needs a batch for each of its runs: leave out its exchange and the job's batch size", b.name)
 	case scansInput(stage) && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
-		stage.Cut.WholeFiles, stage.Cut.MaxFiles = true, 1
+		stage.Cut.WholeFiles = true
+		stage.Cut.MaxFiles = 1
 		return nil
 	case scansInput(stage):
 		b.numbered = b.numbered || slices.ContainsFunc(b.plan.GetFragments(), (*workpb.Fragment).GetWhole)

@@ -50,7 +50,8 @@ func (p *planner) look(ctx context.Context) (err error) {
 }
 
 func (p *planner) takePartitions() error {
-	files, theirs := p.spec.GetSink().GetFiles(), p.held.PartitionBy
+	files := p.spec.GetSink().GetFiles()
+	theirs := p.held.PartitionBy
 	how := "not partitioned"
 	if len(theirs) > 0 {
 		how = "partitioned by " + strings.Join(theirs, ", ")
@@ -203,7 +204,8 @@ func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 		b.plan.PartExtension = name
 	}
 	called := format.OptionsCalled(name)
-	step.Delimiter, step.ArrowFile = uint32(called.Delimiter), called.ArrowFile && want == pb.Format_FORMAT_ARROW
+	step.Delimiter = uint32(called.Delimiter)
+	step.ArrowFile = called.ArrowFile && want == pb.Format_FORMAT_ARROW
 	if b.passesText(want) && b.convertsText(step) {
 		err = b.table(ctx, nil)
 	}
@@ -237,7 +239,8 @@ func (b *builder) extension(want pb.Format) string {
 		model = b.held.Files[0].GetName()
 	}
 	_, plain := jobspec.CompressionOf(model)
-	ext, suffix := path.Ext(plain), model[len(plain):]
+	ext := path.Ext(plain)
+	suffix := model[len(plain):]
 	switch codec := path.Ext(strings.TrimSuffix(plain, ext)); {
 	case files.GetExtension() != "":
 		return files.GetExtension()
@@ -253,7 +256,8 @@ func (b *builder) extension(want pb.Format) string {
 // compress chooses the compression, which must match the folder's existing files. It returns the extension for
 // that compression.
 func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) {
-	files, row := b.spec.GetSink().GetFiles(), formats.Of(step.GetFormat())
+	files := b.spec.GetSink().GetFiles()
+	row := formats.Of(step.GetFormat())
 	named, plain := jobspec.CompressionOf(ext)
 	own := files.GetCompression()
 	if row.ID == pb.Format_FORMAT_PARQUET && named == pb.Compression_COMPRESSION_UNSPECIFIED {

@@ -107,7 +107,9 @@ func (b *builder) takeDialect(step *workpb.EncodeStep) error {
 	case len(csv.Delimiter) != 1, csv.Quoted && csv.Quote != '"', csv.CarriageReturn:
 		return format.Misfit("Millrace writes CSV only with a delimiter of one byte, double quotes and newlines; convert them")
 	default:
-		step.Delimiter, step.Escape, step.Existing.Headerless = uint32(csv.Delimiter[0]), uint32(csv.Escape), !csv.Header
+		step.Delimiter = uint32(csv.Delimiter[0])
+		step.Escape = uint32(csv.Escape)
+		step.Existing.Headerless = !csv.Header
 	}
 	return nil
 }
@@ -126,7 +128,8 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})
 	}
 	for _, name := range step.GetPartitionBy() {
-		values, typ := p.folderValues(name), ""
+		values := p.folderValues(name)
+		typ := ""
 		// DuckDB is open only if the files store their types. Only then can they record the partition column's
 		// type.
 		if p.queries != nil {

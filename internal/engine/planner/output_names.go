@@ -83,7 +83,8 @@ func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
 		folder, _ = filepath.Abs(folder) // on failure, the sink reports the error later
 	}
 	folder = p.source.RealPath(folder)
-	inputs, isOutput := source.InputsOf(p.spec.GetSource(), files, p.source), map[string]bool{}
+	inputs := source.InputsOf(p.spec.GetSource(), files, p.source)
+	isOutput := map[string]bool{}
 	for i, f := range files {
 		output := location.Join(folder, sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder()).Name)
 		if _, holdsItsInput := location.Inside(output, inputs.Path(f)); !holdsItsInput {
@@ -115,7 +116,8 @@ func (p *planner) namesOutputs(s *pb.Stage) bool {
 // placeholdersOf returns all texts that may have placeholders for the items of a stage. These are the stage's
 // command, the commands of later programs that get the stage's files, and the output's name.
 func (p *planner) placeholdersOf(s *pb.Stage) string {
-	texts, all := []string{s.GetCommand()}, jobspec.Stages(p.realSpec())
+	texts := []string{s.GetCommand()}
+	all := jobspec.Stages(p.realSpec())
 	for i := slices.Index(jobspec.Stages(p.spec), s) + 1; i < len(all) && jobspec.FollowsOut(p.realSpec(), all[i]); i++ {
 		texts = append(texts, all[i].GetCommand())
 	}
@@ -132,7 +134,8 @@ func (b *builder) makeDry(s *pb.Stage, step *workpb.CommandStep) {
 	if len(real.GetStages()) > len(b.spec.GetStages()) {
 		b.addNote(note.DryRunEnds.New("stage", b.name))
 	}
-	step.Prints, step.NamesOutput = true, b.namesOutputs(s) || jobspec.HasFilePerInput(real)
+	step.Prints = true
+	step.NamesOutput = b.namesOutputs(s) || jobspec.HasFilePerInput(real)
 	if !step.NamesOutput {
 		return
 	}

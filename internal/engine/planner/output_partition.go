@@ -46,7 +46,8 @@ func splitPartition(folder string) (lake, partition string, columns []string) {
 		if !hasValue {
 			break
 		}
-		partition, columns = location.Base(lake)+"/"+partition, slices.Insert(columns, 0, column)
+		partition = location.Base(lake) + "/" + partition
+		columns = slices.Insert(columns, 0, column)
 	}
 	return lake, partition, columns
 }

@@ -34,7 +34,8 @@ func (p *planner) findOutputTable(ctx context.Context) error {
 	}
 	p.copySpec()
 	p.job = proto.CloneOf(p.job)
-	p.spec.Sink.Format, p.job.Spec.Sink.Format = found, found
+	p.spec.Sink.Format = found
+	p.job.Spec.Sink.Format = found
 	p.useOutputOf(p.job)
 	return nil
 }
@@ -42,7 +43,8 @@ func (p *planner) findOutputTable(ctx context.Context) error {
 // lookAtTable is like look, but for an output table. If the table exists, the job takes over its columns and
 // partition columns.
 func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) {
-	found, theirs := proto.CloneOf(p.job.GetPlan().GetOutputTable()), p.job.GetPlan().GetFileEncoding().GetPartitionBy()
+	found := proto.CloneOf(p.job.GetPlan().GetOutputTable())
+	theirs := p.job.GetPlan().GetFileEncoding().GetPartitionBy()
 	// Don't inspect the table again when a running job is replanned. That job keeps the description from its first
 	// plan.
 	if isRunning := p.measured != nil || p.grown != nil; !isRunning {
@@ -52,7 +54,8 @@ func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) 
 	if err != nil || found.GetId() == "" {
 		return p.asOutage(err)
 	}
-	files, how := p.spec.GetSink().GetFiles(), "not partitioned"
+	files := p.spec.GetSink().GetFiles()
+	how := "not partitioned"
 	if len(theirs) > 0 {
 		how = "partitioned by " + strings.Join(theirs, ", ")
 	}
@@ -69,7 +72,8 @@ func (p *planner) lookAtTable(ctx context.Context, to *table.Table) (err error) 
 
 // planTable decides how a table's files are written, and which columns a new table gets.
 func (b *builder) planTable(ctx context.Context) (err error) {
-	to, planned := b.spec.GetSink(), b.plan.GetOutputTable()
+	to := b.spec.GetSink()
+	planned := b.plan.GetOutputTable()
 	b.plan.FileEncoding = &workpb.EncodeStep{Format: pb.Format_FORMAT_PARQUET, PartitionBy: to.GetFiles().GetPartitionBy(), Parquet: to.GetParquet()}
 	if err := cmp.Or(b.chooseCodec(b.plan.FileEncoding), b.table(ctx, nil)); err != nil {
 		return err

@@ -12,7 +12,8 @@ import (
 func (b *builder) linkPipelines() {
 	hasGPUs := false
 	for i := 1; i < len(b.stages); i++ {
-		producer, consumer := b.stages[i-1], b.stages[i]
+		producer := b.stages[i-1]
+		consumer := b.stages[i]
 		hasGPUs = hasGPUs || needs.Of(producer).GPUs > 0
 		competes := hasGPUs && needs.Of(consumer).GPUs > 0
 		producer.Feeds = !competes && mayFeed(producer, consumer) && b.onlyNextReads(uint32(i))

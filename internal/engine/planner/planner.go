@@ -120,7 +120,8 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads, TempDir: deps.TempDir, MaxCopyBytes: deps.TempBytes},
 		described: map[*workpb.Table]*planner{}, listings: map[*workpb.Table]*workpb.ListedTable{},
 	}
-	p.source.Note, p.lakes = p.addNote, newLakes(p.plan, p.before)
+	p.source.Note = p.addNote
+	p.lakes = newLakes(p.plan, p.before)
 	if p.spec.GetFollow() != nil {
 		p.source.NoMembers = "--follow"
 	}
@@ -132,7 +133,11 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 func (p *planner) again() *planner {
 	next := newPlanner(p.job, p.deps)
 	next.lakes.pinned = slices.Concat(p.plan.GetSnapshots(), p.lakes.pinned)
-	next.now, next.planOnly, next.measured, next.finished, next.linesAs = p.now, p.planOnly, p.measured, p.finished, p.linesAs
+	next.now = p.now
+	next.planOnly = p.planOnly
+	next.measured = p.measured
+	next.finished = p.finished
+	next.linesAs = p.linesAs
 	return next
 }
 
@@ -478,9 +483,11 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 }
 
 func (p *planner) sniffOptions() source.Options {
-	options, stages := p.source, p.spec.GetStages()
+	options := p.source
+	stages := p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
-	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(cmp.Or(p.deps.DryRunOf, p.spec)), p.flagTable()
+	options.AsLines = options.AsLines || source.TakesBytes(cmp.Or(p.deps.DryRunOf, p.spec))
+	options.FlagTable = p.flagTable()
 	options.NumbersColumns = p.tableName == "" && source.NumbersColumns(cmp.Or(p.deps.DryRunOf, p.spec))
 	options.LinesAs = p.linesAs[p.tableName]
 	return options
@@ -492,7 +499,9 @@ func (p *planner) sniff(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
+	p.plan.Format = p.sniffed.Format
+	p.plan.Columns = p.sniffed.Columns
+	p.plan.Documents = p.sniffed.Documents
 	p.plan.Mixed = p.sniffed.Mixed
 	if p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.sniffed.Packed == nil {
 		return p.readCSV(ctx)

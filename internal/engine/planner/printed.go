@@ -48,7 +48,8 @@ func (p *printing) suitsRuns(placeholders string) bool {
 
 // programFlow describes the output of a program. The job may have left its format and columns undeclared.
 func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, columns []*workpb.Column) flow {
-	out, p := flow{format: step.GetOptions().GetOutputFormat(), columns: columns}, &printing{step, declared, columns}
+	out := flow{format: step.GetOptions().GetOutputFormat(), columns: columns}
+	p := &printing{step, declared, columns}
 	if declared == pb.Format_FORMAT_UNSPECIFIED && slices.Equal(format.NamesOf(columns), []string{"line"}) {
 		p.format = pb.Format_FORMAT_LINES
 	}
@@ -188,7 +189,8 @@ func errTagsUnknown() error {
 
 // fitPrinted converts a program's text for a CSV or JSON output. The values keep their spelling.
 func (b *builder) fitPrinted(ctx context.Context) error {
-	p, to := b.flow.printed, b.spec.GetSink()
+	p := b.flow.printed
+	to := b.spec.GetSink()
 	if p == nil {
 		if source.FormatCalled(cmp.Or(to.GetExtension(), to.GetFiles().GetExtension())) == pb.Format_FORMAT_CSV {
 			b.noteLines("--columns")
@@ -212,7 +214,8 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 // printForSink is like printAs, but for the job's result. The argument name is the name of the result's files. The
 // argument isJoined says whether all batches go to one file.
 func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error {
-	p, to := b.flow.printed, b.spec.GetSink()
+	p := b.flow.printed
+	to := b.spec.GetSink()
 	delimiter := format.OptionsCalled(name).Delimiter
 	keepsText := !p.isTagged() && cmp.Or(to.GetFormat(), p.format) == pb.Format_FORMAT_UNSPECIFIED
 	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
@@ -231,7 +234,8 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	}
 	onlyJoins := want == b.flow.format && delimiter == 0 && !b.spec.GetIncremental()
 	how := b.printAs(want)
-	how.KeepsText, how.Delimiter = keepsText || onlyJoins, uint32(delimiter)
+	how.KeepsText = keepsText || onlyJoins
+	how.Delimiter = uint32(delimiter)
 	if keepsText || delimiter != 0 && to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
 		b.flow.format = pb.Format_FORMAT_LINES // call it lines, so that the sink writes it unchanged
 	}
@@ -241,7 +245,8 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 // formatForPrinted returns the format to which a program's text must be converted for the job's output. It also
 // returns an example name of the output's files.
 func (b *builder) formatForPrinted() (want pb.Format, name string) {
-	to, isTagged := b.spec.GetSink(), b.flow.printed.isTagged()
+	to := b.spec.GetSink()
+	isTagged := b.flow.printed.isTagged()
 	name = cmp.Or(to.GetExtension(), to.GetFiles().GetExtension(), to.GetFiles().GetName())
 	if isTagged && name == "" && b.held != nil {
 		name = b.held.Files[0].GetName()

@@ -17,7 +17,8 @@ import (
 // addPassage records that a stream's latest step passes column values through unchanged.
 func (b *builder) addPassage(p derive.Passage) {
 	if b.spec.GetFollow() != nil {
-		b.passages, b.passageSteps = append(b.passages, p), append(b.passageSteps, len(b.current.GetSteps())-1)
+		b.passages = append(b.passages, p)
+		b.passageSteps = append(b.passageSteps, len(b.current.GetSteps())-1)
 	}
 }
 
@@ -51,7 +52,8 @@ func tried(time string) string { return "list_transform([0], lambda __unused: TR
 func forgiving(d *derive.Derivation) *derive.Window {
 	w := *d.Groups.Window // copy, because d may be shared
 	if w.Computed && d.Filters && keepsPartials(d) {
-		w.Time, w.In = tried(w.Time), tried(w.In)
+		w.Time = tried(w.Time)
+		w.In = tried(w.In)
 	}
 	return &w
 }

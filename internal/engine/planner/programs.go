@@ -114,7 +114,8 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	step.Options, step.NamesOutput = options, jobspec.NamingStage(b.spec) == s
+	step.Options = options
+	step.NamesOutput = jobspec.NamingStage(b.spec) == s
 	if b.deps.DryRunOf != nil {
 		b.makeDry(s, step)
 	}
@@ -137,7 +138,8 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 // commandStep returns the step for a stage's program, without its options. Set getsFiles if the program runs once
 // for each file that the previous program has written.
 func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
-	line, hasArguments := s.GetCommand(), jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
+	line := s.GetCommand()
+	hasArguments := jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
 	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
 	switch {
 	case hasArguments:
@@ -171,7 +173,8 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(), Tag: given.GetTag(),
 	}
 	if o.GetWarm() {
-		o.InputFormat, o.OutputFormat = pb.Format_FORMAT_ARROW, pb.Format_FORMAT_ARROW
+		o.InputFormat = pb.Format_FORMAT_ARROW
+		o.OutputFormat = pb.Format_FORMAT_ARROW
 	}
 	return o
 }
@@ -235,7 +238,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	}
 	how := caller{records: jobspec.CallRecords(step.GetOptions()), shared: jobspec.SharesProcess(step), timed: true}
 	splits := step.GetOptions().GetSplits()
-	how.oneCall, how.numbered = splits, splits
+	how.oneCall = splits
+	how.numbered = splits
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
@@ -246,8 +250,10 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if splits {
 		step.Unused = b.unusedColumns(ctx, columns)
 	}
-	out, batches := records(columns), s.GetPythonOptions().GetBatches()
-	out.raw, out.varies = len(columns) == 0, len(columns) == 0
+	out := records(columns)
+	batches := s.GetPythonOptions().GetBatches()
+	out.raw = len(columns) == 0
+	out.varies = len(columns) == 0
 	step.Columns = columns
 	getsUsersBatches := batches && how.records == 0 && b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE
 	if getsUsersBatches && !b.isOneBatch() {
@@ -260,7 +266,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		}
 	}
 	if out.raw && !writesTables && b.nextReadsJSON() {
-		step.Json, out = true, flow{format: pb.Format_FORMAT_JSON}
+		step.Json = true
+		out = flow{format: pb.Format_FORMAT_JSON}
 	}
 	arguments := b.flow.shownColumns()
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
@@ -319,7 +326,8 @@ func (b *builder) uniteAll() {
 	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
 		// Remove the UniteStep that unites each batch by itself. The UniteStep that is added below makes it
 		// redundant.
-		b.current.Steps, b.flow.raw = steps[:len(steps)-1], true
+		b.current.Steps = steps[:len(steps)-1]
+		b.flow.raw = true
 	}
 	if !b.hasOutputNames {
 		b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")

@@ -103,7 +103,8 @@ func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.D
 	if len(d.ResultColumns) == 0 || !sql.ReadsForms(step) {
 		return d
 	}
-	formed, shown := *d, false
+	formed := *d
+	shown := false
 	formed.ResultColumns, shown = b.queries.WithForms(ctx, step)
 	if !shown {
 		b.addNote(note.LostForms.New())
@@ -317,7 +318,8 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 		return nil, err
 	}
 	table := b.flowTable()
-	table.Endless, table.Grows = b.spec.GetFollow() != nil, b.last.covers == newInput
+	table.Endless = b.spec.GetFollow() != nil
+	table.Grows = b.last.covers == newInput
 	table.Earlier = b.passages
 	table.NoPartials = noPartials && !table.Grows
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
@@ -344,7 +346,8 @@ func (p *planner) inputTable(columns []*workpb.Column) derive.Table {
 func (p *planner) sourceTable(columns []*workpb.Column) derive.Table {
 	table := p.inputTable(columns)
 	table.Absent = p.readsNothing()
-	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(slices.Concat(p.folders, p.listed())), "filename")
+	table.Virtual = p.virtual()
+	table.PerFile = append(format.NamesOf(slices.Concat(p.folders, p.listed())), "filename")
 	return table
 }
 
@@ -418,19 +421,22 @@ func (b *builder) addSQL(step *workpb.SqlStep, out flow) *workpb.StagePlan {
 			b.broadcast(t.GetName())
 		}
 	}
-	step.Members, step.Unread = b.flow.members, b.flow.unread
+	step.Members = b.flow.members
+	step.Unread = b.flow.unread
 	b.setTraits(step)
 	return b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}, "sql", out)
 }
 
 // setTraits copies the traits of the user's query to a step that implements a part of that query.
 func (b *builder) setTraits(step *workpb.SqlStep) {
-	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
+	step.Recursive = b.traits.Recursive
+	step.SetsSeed = b.traits.SetsSeed
 	if b.traits.Volatile {
 		b.volatile = append(b.volatile, step)
 	}
 	if b.traits.ReadsClock {
-		step.NowUnixMicros, b.clocked = b.clock(), append(b.clocked, step)
+		step.NowUnixMicros = b.clock()
+		b.clocked = append(b.clocked, step)
 	}
 }
 

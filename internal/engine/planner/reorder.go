@@ -52,11 +52,14 @@ func (b *builder) reorder(stages []*workpb.StagePlan) {
 		}
 		for _, step := range stage.GetSteps() {
 			if r := step.GetRepeat(); r != nil {
-				r.Before, r.After, r.Last = moved(r.GetBefore()), moved(r.GetAfter()), moved(n)
+				r.Before = moved(r.GetBefore())
+				r.After = moved(r.GetAfter())
+				r.Last = moved(n)
 			} else if r := step.GetReplan(); r != nil {
 				r.Stage = moved(n)
 			}
 		}
 	}
-	b.stages, b.stored = stages, nil
+	b.stages = stages
+	b.stored = nil
 }

@@ -21,7 +21,8 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	}
 	b.inRound = true
 	defer func() { b.inRound = false }()
-	before, result := uint32(len(b.stages)), lastOf(n.round)
+	before := uint32(len(b.stages))
+	result := lastOf(n.round)
 	if err := b.addNodes(ctx, n.round, asTable); err != nil {
 		return err
 	}
@@ -41,10 +42,13 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	}
 	b.name = n.name
 	stage := b.add(&workpb.Step{Processor: &workpb.Step_Repeat{Repeat: step}}, "", flow{})
-	stage.Replans, stage.Output, step.Last = true, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, uint32(len(b.stages))
+	stage.Replans = true
+	stage.Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+	step.Last = uint32(len(b.stages))
 	explain(stage, "the round ends here, and up to "+plural(int64(step.GetMaxRounds()), "round")+" run")
 	b.end()
-	b.last, n.output = n, result.output
+	b.last = n
+	n.output = result.output
 	if result.covers == allInput || n.until != nil && n.until.covers == allInput {
 		n.covers = allInput
 	}
@@ -110,7 +114,8 @@ func (b *builder) hoist(step *workpb.RepeatStep) {
 		stage := b.stages[n-1]
 		readsChanges := slices.ContainsFunc(b.producersOf(n), func(from uint32) bool { return changes[from] })
 		if readsChanges || n == step.GetAfter() || slices.ContainsFunc(stage.GetSteps(), b.mayVary) {
-			changes[n], round = true, append(round, stage)
+			changes[n] = true
+			round = append(round, stage)
 		} else {
 			explain(stage, "it runs once, because no round changes its input")
 			once = append(once, stage)

@@ -54,7 +54,8 @@ func (p *planner) markReplans() {
 			sum = hash.Sum(nil)
 		}
 		if step != nil {
-			step.Files, step.NowUnixMicros = sum, p.now
+			step.Files = sum
+			step.NowUnixMicros = p.now
 		}
 	}
 }
@@ -76,10 +77,14 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	}
 	deps := r.Deps(ctx)
 	defer deps.Uploads.Close()
-	deps.FleetSlots, deps.SlotBytes = int(r.Step.GetFleetSlots()), r.Step.GetSlotBytes()
-	p, done, old := newPlanner(r.Job, deps), int(r.Step.GetStage()), r.Job.GetPlan()
+	deps.FleetSlots = int(r.Step.GetFleetSlots())
+	deps.SlotBytes = r.Step.GetSlotBytes()
+	p := newPlanner(r.Job, deps)
+	done := int(r.Step.GetStage())
+	old := r.Job.GetPlan()
 	p.now = r.Step.GetNowUnixMicros()
-	p.planOnly, p.measured = true, append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
+	p.planOnly = true
+	p.measured = append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
 	if a.Reads[0].Bytes <= p.large() {
 		return nil
 	}

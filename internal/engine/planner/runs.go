@@ -49,7 +49,8 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	if namesOutputs && b.deps.DryRunOf == nil {
-		b.hasOutputNames, b.namedStage = true, len(b.stages)-1
+		b.hasOutputNames = true
+		b.namedStage = len(b.stages) - 1
 	}
 	if b.keepsItems() {
 		return cmp.Or(b.cutByItem(hasPositions), b.addSideTables(ctx, false))
@@ -76,7 +77,8 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	case b.flow.printed.suitsRuns(b.placeholdersOf(s)):
 		return b.printedTable(ctx, true)
 	}
-	b.flow.printed, b.flow.undeclared = nil, false
+	b.flow.printed = nil
+	b.flow.undeclared = false
 	return b.table(ctx, nil)
 }
 
@@ -92,7 +94,8 @@ func (p *planner) sourceToSniff() *pb.Source {
 // unpackArchives replaces archives by their members, if all listed files are archives and the job reads records
 // from them. Otherwise it returns the files unchanged.
 func (p *planner) unpackArchives(ctx context.Context, files []*workpb.Fragment) ([]*workpb.Fragment, error) {
-	src, options := p.sourceToSniff(), p.source
+	src := p.sourceToSniff()
+	options := p.source
 	takesArchives := src.GetFormat() == pb.Format_FORMAT_FILES || src.GetFormat() == pb.Format_FORMAT_WEBDATASET || jobspec.HasProgramOnSource(p.spec)
 	isOther := func(f *workpb.Fragment) bool { return f.GetMember() != nil || !source.IsArchive(f.GetPath()) }
 	members, isNamed := source.MembersIn(src, files)
@@ -131,7 +134,9 @@ func (p *planner) readLists(fragments []*workpb.Fragment) {
 		p.columns = append(p.columns, &workpb.Column{Name: name, Type: p.listType(name, list)})
 	}
 	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_CSV}
-	p.plan.Fragments, p.plan.Format, p.plan.Columns = fragments, pb.Format_FORMAT_CSV, p.columns
+	p.plan.Fragments = fragments
+	p.plan.Format = pb.Format_FORMAT_CSV
+	p.plan.Columns = p.columns
 	p.plan.Csv = &pb.Csv{Delimiter: proto.String(","), Quote: proto.String(`"`), Header: proto.Bool(false)}
 }
 

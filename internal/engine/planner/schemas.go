@@ -57,7 +57,9 @@ func (p *planner) readSchemas(ctx context.Context, sample []*kgo.Record) error {
 
 // useSchemaColumns sets up the plan for a source with the given columns, which come from a schema registry.
 func (p *planner) useSchemaColumns(columns []*workpb.Column) error {
-	p.topics, p.plan.Format, p.plan.Columns = true, pb.Format_FORMAT_JSON, columns
+	p.topics = true
+	p.plan.Format = pb.Format_FORMAT_JSON
+	p.plan.Columns = columns
 	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
 	if size := proto.Size(&workpb.Plan{Columns: columns}); size > maxSchemaColumnBytes {
 		return processor.Fatal("the names and types of the schemas' fields have %d bytes, and %d are allowed: read fewer topics in one job", size, maxSchemaColumnBytes)
@@ -135,7 +137,9 @@ func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column,
 	if !p.hasRegistry() || len(columns) == 0 {
 		return nil, Forged("it gains columns without a schema")
 	}
-	p.planOnly, p.grown, p.before = true, proto.CloneOf(&workpb.Plan{Columns: columns}).Columns, nil
+	p.planOnly = true
+	p.grown = proto.CloneOf(&workpb.Plan{Columns: columns}).Columns
+	p.before = nil
 	plan, err := p.run(ctx)
 	if err != nil {
 		return nil, reword(err, func(message string) string {
@@ -155,7 +159,8 @@ func (p *planner) followGrown(ctx context.Context) error {
 		}
 	} else if p.spec.GetSink().GetFiles() != nil {
 		p.copySpec()
-		p.spec.Sink.Format, p.spec.Sink.Files.PartitionBy = running.GetResultFormat(), running.GetFileEncoding().GetPartitionBy()
+		p.spec.Sink.Format = running.GetResultFormat()
+		p.spec.Sink.Files.PartitionBy = running.GetFileEncoding().GetPartitionBy()
 	}
 	if err := p.useSchemaColumns(p.grown); err != nil {
 		return err

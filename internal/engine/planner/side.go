@@ -35,7 +35,8 @@ func (b *builder) addSideTables(ctx context.Context, records bool) error {
 	step := lastOf(b.current.GetSteps())
 	for _, t := range named {
 		fragments := t.GetFiles().GetFragments()
-		size, many := total(fragments), len(fragments) > protocol.MaxInlineFiles
+		size := total(fragments)
+		many := len(fragments) > protocol.MaxInlineFiles
 		queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName()
 		needsLog := !records && t.GetFiles().GetLakeSchema() != nil
 		if unfit := size > maxSharedBytes || many || needsLog; queried && unfit {

@@ -47,7 +47,8 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	if err := b.divideIntoFiles(want); err != nil {
 		return err
 	}
-	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
+	b.plan.ResultColumns = b.flow.columns
+	b.plan.ResultFormat = want
 	switch {
 	// No encoding step is needed, because a table's sink converts and encodes the records itself.
 	case b.plan.GetOutputTable() != nil:
@@ -151,7 +152,8 @@ func (b *builder) writeToClient(want pb.Format) (err error) {
 		lastOf(b.current.GetSteps()).GetEncode().Parquet = b.spec.GetSink().GetParquet()
 	}
 	if last := lastOf(b.stages); want == pb.Format_FORMAT_ARROW {
-		last.Output, last.Exports = workpb.OutputKind_OUTPUT_KIND_ARROW, true
+		last.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
+		last.Exports = true
 	}
 	b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
 	return err
@@ -181,7 +183,8 @@ func (b *builder) tableSink(ctx context.Context) error {
 	if err := b.endWithRecords(ctx); err != nil {
 		return err
 	}
-	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, pb.Format_FORMAT_ARROW
+	b.plan.ResultColumns = b.flow.columns
+	b.plan.ResultFormat = pb.Format_FORMAT_ARROW
 	b.addCommit()
 	b.settleStages()
 	return b.checkResultColumns(ctx)
@@ -223,7 +226,9 @@ func (b *builder) messageSink(ctx context.Context) error {
 	} else if len(b.current.GetSteps()) == 0 {
 		b.encode(flow{format: b.flow.format}, false)
 	}
-	b.plan.ResultColumns, b.plan.ResultFormat, b.plan.SinkMarker = b.flow.columns, b.flow.format, rand.Text()
+	b.plan.ResultColumns = b.flow.columns
+	b.plan.ResultFormat = b.flow.format
+	b.plan.SinkMarker = rand.Text()
 	b.stages = append(b.stages,
 		commit(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the result is sent in order"))
 	b.settleStages()

@@ -23,7 +23,8 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
-	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
+	query := "SELECT * FROM batch AS " + sql.SortAlias + " ORDER BY " + strings.Join(keys, ", ") + ", row_number() OVER ()"
+	columns := b.flow.columns
 	// Open the stage before the check below. If that begins a stage that collects all outputs, the sort runs as
 	// one batch.
 	b.open()

@@ -135,11 +135,13 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 // offerSourceAsTable lets stages read a query's whole input as a table, if the input is Parquet files. DuckDB then
 // skips the data that a batch doesn't need, which is often faster than an exchange.
 func (b *builder) offerSourceAsTable(input *derive.Relation) {
-	t, fragments := b.plan.GetTable(), b.plan.GetFragments()
+	t := b.plan.GetTable()
+	fragments := b.plan.GetFragments()
 	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > protocol.MaxInlineFiles || len(input.Columns) != len(b.columns) {
 		return
 	}
-	input.Name, input.Whole = t.GetName(), true
+	input.Name = t.GetName()
+	input.Whole = true
 	if !slices.ContainsFunc(b.tables, func(known *workpb.Table) bool { return known.GetName() == t.GetName() }) {
 		files := &workpb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed(), LakeSchema: b.plan.GetLakeSchema()}
 		b.tables = append(b.tables, &workpb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
@@ -166,7 +168,8 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	switch {
 	case fused, b.flow.source && b.current == nil:
 	case b.current != nil && len(b.current.GetSteps()) == 0:
-		s.reader, b.stages = b.current, b.stages[:len(b.stages)-1]
+		s.reader = b.current
+		b.stages = b.stages[:len(b.stages)-1]
 	default:
 		s.reader = b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD})
 	}
@@ -211,7 +214,8 @@ func (b *builder) gather() {
 // begin begins one stage of the query, and sets the stage's input. If ofInput is true, the stage scans the query's
 // own input.
 func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
-	b, in := s.builder, stage.Input
+	b := s.builder
+	in := stage.Input
 	switch {
 	case ofInput && s.reader == nil:
 		b.scanInput()

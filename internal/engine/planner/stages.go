@@ -144,8 +144,10 @@ func (b *builder) isOneBatch() bool {
 
 func (p *planner) newBuilder() *builder {
 	b := &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
-	b.stored, b.copies = map[string]stored{}, map[*workpb.StagePlan]string{}
-	b.last, b.hasOutputNames = p.graph.source, jobspec.HasFilePerInput(p.spec)
+	b.stored = map[string]stored{}
+	b.copies = map[*workpb.StagePlan]string{}
+	b.last = p.graph.source
+	b.hasOutputNames = jobspec.HasFilePerInput(p.spec)
 	return b
 }
 
@@ -201,8 +203,11 @@ func (b *builder) keepsName() bool {
 // begin appends a stage whose inputs are already set, and makes it the current stage. The second argument
 // describes the input of the stage's first step.
 func (b *builder) begin(stage *workpb.StagePlan, in flow) {
-	stage.Name, stage.InputFormat = b.name, in.format
-	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
+	stage.Name = b.name
+	stage.InputFormat = in.format
+	b.stages = append(b.stages, stage)
+	b.current = stage
+	b.flow = in
 	b.spreadAnswer = false
 }
 
@@ -220,7 +225,8 @@ func (b *builder) partitions() uint32 {
 func (b *builder) partitioned(reads ...*workpb.Read) *workpb.StagePlan {
 	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
-		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BATCHES, int64(n)
+		cut.Rule = workpb.CutRule_CUT_RULE_BATCHES
+		cut.Size = int64(n)
 	}
 	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
 }
@@ -266,7 +272,9 @@ func (b *builder) makeOneBatch() {
 	stage := b.current
 	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
 	if in := stage.GetInput(); in == workpb.StageInput_STAGE_INPUT_PARTITIONS || in == workpb.StageInput_STAGE_INPUT_RECORDS {
-		stage.Input, stage.Partitions, stage.Reads[0].Mode = workpb.StageInput_STAGE_INPUT_COLLECT, 0, workpb.ReadMode_READ_MODE_ALL
+		stage.Input = workpb.StageInput_STAGE_INPUT_COLLECT
+		stage.Partitions = 0
+		stage.Reads[0].Mode = workpb.ReadMode_READ_MODE_ALL
 	}
 }
 

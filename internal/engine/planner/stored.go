@@ -31,7 +31,8 @@ func (b *builder) store(ctx context.Context, name string, columns []*workpb.Colu
 // broadcast lets every batch of the current stage read all of a stored table, unless the stage has
 // its own Read of that name.
 func (b *builder) broadcast(name string) {
-	stage, s := b.open(), b.stored[sqlname.Fold(name)]
+	stage := b.open()
+	s := b.stored[sqlname.Fold(name)]
 	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}

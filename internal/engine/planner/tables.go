@@ -35,7 +35,8 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	p.spec, p.plan.Notes = p.catalog.Spec, note.Add(p.plan.Notes, p.catalog.Notes...)
+	p.spec = p.catalog.Spec
+	p.plan.Notes = note.Add(p.plan.Notes, p.catalog.Notes...)
 	all := p.catalog.Tables
 	for _, t := range all {
 		if jobspec.IsInputName(t.GetName()) {
@@ -131,7 +132,9 @@ func (p *planner) chooseSource(ctx context.Context) error {
 		return processor.Fatal("%v", err)
 	}
 	if len(read) == 0 {
-		p.plan.Table, p.plan.Encoding, p.spec.Source = noTable(), "", noTable().GetSource()
+		p.plan.Table = noTable()
+		p.plan.Encoding = ""
+		p.spec.Source = noTable().GetSource()
 		return nil
 	}
 	if p.increment != nil {
@@ -156,7 +159,8 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	}
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	p.plan.Table = &workpb.Table{Name: t.GetName(), Source: t.GetSource()}
-	p.plan.Fragments, p.plan.Encoding = t.GetFiles().GetFragments(), t.GetSource().GetEncoding()
+	p.plan.Fragments = t.GetFiles().GetFragments()
+	p.plan.Encoding = t.GetSource().GetEncoding()
 	// Clear the table's files, which are now the source's. If a later query reads the table, it is listed again.
 	t.Files = nil
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
@@ -195,7 +199,8 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	}
 	p.described[t] = files
 	if p.mayHoldBack(t) {
-		files.tableQuery, files.now = p.onlyReaderOf(t), p.clock()
+		files.tableQuery = p.onlyReaderOf(t)
+		files.now = p.clock()
 	}
 	defer files.source.Uploads.Close()
 	if err := files.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]); err != nil {
@@ -222,7 +227,8 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 // table's fragments must already be in the plan. A default option of the job is dropped if it can only be meant
 // for other tables, such as a CSV option for Parquet files. The argument own holds the table's own options.
 func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Source) (err error) {
-	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
+	src := proto.CloneOf(t.GetSource())
+	fragments := p.plan.GetFragments()
 	// Keep all options if there are no files yet. An incremental job's files may arrive later.
 	if len(fragments) == 0 {
 		p.spec.Source = src
@@ -241,10 +247,14 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 		shown, err = p.formatOfContent(ctx, src, proto.CloneOf(first))
 	}
 	if f := cmp.Or(src.GetFormat(), shown); p.defaults != nil && formats.Of(f).HasColumns() && f != pb.Format_FORMAT_CSV {
-		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
+		src.Csv = own.GetCsv()
+		src.RecordStart = own.GetRecordStart()
 		if formats.Of(f).Binary() {
-			src.Types, src.Encoding, src.Compression = own.GetTypes(), own.GetEncoding(), own.GetCompression()
-			src.AllText, src.IgnoreErrors = own.GetAllText(), own.GetIgnoreErrors()
+			src.Types = own.GetTypes()
+			src.Encoding = own.GetEncoding()
+			src.Compression = own.GetCompression()
+			src.AllText = own.GetAllText()
+			src.IgnoreErrors = own.GetIgnoreErrors()
 		}
 	}
 	p.spec.Source = src

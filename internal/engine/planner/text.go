@@ -55,9 +55,11 @@ func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	if p.plan.GetDocuments() {
 		read = source.ReadDocuments
 	}
-	starts, sampled := make([]fileStart, len(picked)), make([]*workpb.Fragment, len(picked))
+	starts := make([]fileStart, len(picked))
+	sampled := make([]*workpb.Fragment, len(picked))
 	for k, i := range picked {
-		starts[k].fragment, sampled[k] = i, fragments[i]
+		starts[k].fragment = i
+		sampled[k] = fragments[i]
 	}
 	err := p.source.ForEach(ctx, sampled, func(k int) (err error) {
 		starts[k].Sample, err = read(ctx, p.spec.GetSource(), sampled[k], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
@@ -146,8 +148,13 @@ func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
 	if d.Comment != 0 && csv.Comment == nil && csv.CheckComments == nil {
 		csv.CheckComments = new(true)
 	}
-	csv.Delimiter, csv.Quote, csv.Escape, csv.Comment = &d.Delimiter, text(d.Quote), text(cmp.Or(d.Escape, d.Quote)), text(d.Comment)
-	csv.Skip, csv.Header, csv.Strict = new(uint32(d.Skip)), &d.Header, new(!d.Lenient)
+	csv.Delimiter = &d.Delimiter
+	csv.Quote = text(d.Quote)
+	csv.Escape = text(cmp.Or(d.Escape, d.Quote))
+	csv.Comment = text(d.Comment)
+	csv.Skip = new(uint32(d.Skip))
+	csv.Header = &d.Header
+	csv.Strict = new(!d.Lenient)
 	if d.CarriageReturn {
 		csv.NewLine = new("\r")
 	}
@@ -175,7 +182,10 @@ func (f *csvFiles) keepDoubtfulHeader(samples []reader.Sample, settled reader.Gi
 	passesNames := len(f.spec.GetStages()) > 1 && f.spec.GetStages()[0].GetCommandOptions().GetTag()
 	needsHeader := f.spec.GetIncremental() || passesNames
 	if isDoubtful && f.runsEachLine() && !needsHeader {
-		settled.Header, settled.HasHeader, f.given.Header, f.given.HasHeader = false, true, false, true
+		settled.Header = false
+		settled.HasHeader = true
+		f.given.Header = false
+		f.given.HasHeader = true
 		f.table = reader.DetectCSV(samples, settled)
 		f.table.HeaderInDoubt = true
 	}
@@ -187,14 +197,16 @@ func (p *planner) nameOf(fragment int) string {
 }
 
 func (f *csvFiles) conflict(first, second int, text string, args ...any) error {
-	a, b := f.plan.GetFragments()[first].GetPath(), f.plan.GetFragments()[second].GetPath()
+	a := f.plan.GetFragments()[first].GetPath()
+	b := f.plan.GetFragments()[second].GetPath()
 	return source.Problemf("%s: %s", a, fmt.Sprintf(text, append([]any{b}, args...)...))
 }
 
 // checkQuotes refuses an input in which one file uses single quotes and another uses double quotes.
 func (f *csvFiles) checkQuotes() error {
 	given := f.given
-	given.Delimiter, given.HasDelimiter = f.table.Delimiter, true
+	given.Delimiter = f.table.Delimiter
+	given.HasDelimiter = true
 	quotedBy := func(quote byte) int {
 		return slices.IndexFunc(f.starts, func(s fileStart) bool {
 			if bytes.IndexByte(s.Text, quote) < 0 {
@@ -221,11 +233,13 @@ func (f *csvFiles) checkNoHeader() error {
 	if f.table.Header || f.given.HasHeader {
 		return nil
 	}
-	leader, sampled := f.starts[f.table.Leader].fragment, f.starts
+	leader := f.starts[f.table.Leader].fragment
+	sampled := f.starts
 	for i, line := range f.sniffed.FirstLines {
 		start := reader.Sample{Text: []byte(line), Whole: true}
 		if len(sampled) > 0 && sampled[0].fragment == i {
-			start, sampled = sampled[0].Sample, sampled[1:]
+			start = sampled[0].Sample
+			sampled = sampled[1:]
 		}
 		if i != leader && f.table.StartsWithHeader(start) {
 			return f.conflict(i, leader, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
@@ -241,11 +255,14 @@ func (f *csvFiles) unite(ctx context.Context) error {
 	var headers []*workpb.Header
 	numbers := map[string]uint32{} // the number of each header, by its column names
 	byLine := map[string]uint32{}  // the number of each header, by the first line of its files
-	first, sampled := -1, f.starts
+	first := -1
+	sampled := f.starts
 	for i, fragment := range f.plan.GetFragments() {
-		s, line := fileStart{fragment: i}, f.headerLine(i)
+		s := fileStart{fragment: i}
+		line := f.headerLine(i)
 		if len(sampled) > 0 && sampled[0].fragment == i {
-			s, sampled = sampled[0], sampled[1:]
+			s = sampled[0]
+			sampled = sampled[1:]
 		} else if fragment.GetAssumed() {
 			continue
 		} else {
@@ -368,7 +385,8 @@ func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 
 // noteSkipped tells the user about a detected preamble, detected comments, and a header that gets no run.
 func (f *csvFiles) noteSkipped() {
-	t, leader := f.table, f.starts[f.table.Leader]
+	t := f.table
+	leader := f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
 		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
 		f.source.Note(note.SkippedPreamble.New("lines", plural(int64(t.Skip), "line"),

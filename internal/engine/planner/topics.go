@@ -44,7 +44,8 @@ func (p *planner) readTopics(ctx context.Context) error {
 		return err
 	}
 	defer client.Close()
-	done, next := &bookmarkpb.Offsets{}, &bookmarkpb.Offsets{Format: p.before.GetFormat()}
+	done := &bookmarkpb.Offsets{}
+	next := &bookmarkpb.Offsets{Format: p.before.GetFormat()}
 	isFirstPlan := len(p.before.GetPartitions()) == 0
 	selects := isFirstPlan && p.bookmark != nil
 	if selects {
@@ -116,7 +117,8 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 		} else if gap != nil {
 			p.addNote(gap.Skipped())
 		}
-		part.From, next.Next[kafka.Key(part)] = from, part.To
+		part.From = from
+		next.Next[kafka.Key(part)] = part.To
 		if from < part.To {
 			p.plan.Partitions = append(p.plan.Partitions, part)
 		}
@@ -177,9 +179,11 @@ func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client, parts []
 	if s.hasNew {
 		return s, nil
 	}
-	earlier, part := &topicSample{}, parts[0]
+	earlier := &topicSample{}
+	part := parts[0]
 	err := earlier.add(ctx, p.spec.GetSource(), kafka.Read(ctx, client, part, max(part.From-newestSampled, 0), part.From), size)
-	s.text, s.messages = earlier.text, earlier.messages
+	s.text = earlier.text
+	s.messages = earlier.messages
 	return s, err
 }
 
@@ -212,7 +216,8 @@ func (s *topicSample) add(ctx context.Context, src *pb.Source, read iter.Seq2[[]
 // formatOfMessages returns the format that the job sets, or else the format of earlier runs, or else a guess.
 func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
 	// lead is the number of messages that are JSON objects, minus the number of other messages.
-	src, lead := p.spec.GetSource(), 0
+	src := p.spec.GetSource()
+	lead := 0
 	for line := range bytes.Lines(sample[:min(len(sample), smallSource)]) {
 		if source.FormatOfText(line, true) == pb.Format_FORMAT_JSON {
 			lead++
@@ -241,7 +246,8 @@ func (p *planner) describeMessages(ctx context.Context, sample *topicSample) err
 	if p.hasRegistry() {
 		return p.readSchemas(ctx, sample.messages)
 	}
-	p.topics, p.seen = true, !sample.partial
+	p.topics = true
+	p.seen = !sample.partial
 	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
 	if len(bytes.TrimSpace(sample.text)) > 0 {
 		p.messages = []fileStart{{Sample: reader.Sample{Text: sample.text, Whole: true}}}

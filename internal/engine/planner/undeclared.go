@@ -61,7 +61,8 @@ func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added b
 // findFlowing reports whether the next queries process each row independently, and lead to a function or a LIMIT.
 // If so, it sets node.flowing for each of these queries.
 func (b *builder) findFlowing(ctx context.Context) bool {
-	steps, leads := map[*node]*workpb.SqlStep{}, false
+	steps := map[*node]*workpb.SqlStep{}
+	leads := false
 	for n := range b.chain() {
 		usage := derive.UsageOf(ctx, b.queries, n.stage.GetSql())
 		if usage == nil {
@@ -113,7 +114,8 @@ func (b *builder) uniteInBatches() {
 	if !b.flow.varies || !b.exchangesValues() || keepsBatches {
 		return
 	}
-	results, in := b.forwarded(), b.flow
+	results := b.forwarded()
+	in := b.flow
 	step := func(how *workpb.UniteStep) *workpb.Step {
 		return &workpb.Step{Processor: &workpb.Step_Unite{Unite: how}}
 	}

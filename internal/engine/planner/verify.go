@@ -201,9 +201,14 @@ func asksForCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
 	want, err := commandStep(spec, s, p.GetGetsFiles() && jobspec.FollowsOut(spec, s))
 	want.Options = commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
 	if placeholder.Names(nil).HasOut(s.GetCommand()) {
-		want.Out, want.Options.OutputFormat, want.Options.Tag = p.GetOut(), p.GetOptions().GetOutputFormat(), p.GetOptions().GetTag()
+		want.Out = p.GetOut()
+		want.Options.OutputFormat = p.GetOptions().GetOutputFormat()
+		want.Options.Tag = p.GetOptions().GetTag()
 	}
-	want.Header, want.Framed, want.Unchecked, want.NamesOutput = p.GetHeader(), p.GetFramed(), p.GetUnchecked(), jobspec.NamingStage(spec) == s
+	want.Header = p.GetHeader()
+	want.Framed = p.GetFramed()
+	want.Unchecked = p.GetUnchecked()
+	want.NamesOutput = jobspec.NamingStage(spec) == s
 	return err == nil && proto.Equal(want, p)
 }
 

@@ -72,7 +72,9 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 		// The column was empty in the sample, but has values after all. Start from BIGINT, which text still widens
 		// to VARCHAR.
 		if c.GetEmpty() {
-			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
+			c.Type = "BIGINT"
+			c.Empty = false
+			p.plan.PassedOn = append(p.plan.PassedOn, c.GetName())
 		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
 			continue
 		}
@@ -88,7 +90,9 @@ func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 func (p *planner) reorder() (changed []*workpb.Column) {
 	for _, c := range p.plan.GetColumns() {
 		if c.GetOrderGuessed() {
-			c.TimeFormat, c.OrderGuessed, changed = new(reader.OtherOrder(c.GetTimeFormat())), false, append(changed, c)
+			c.TimeFormat = new(reader.OtherOrder(c.GetTimeFormat()))
+			c.OrderGuessed = false
+			changed = append(changed, c)
 		}
 	}
 	return changed
@@ -103,7 +107,8 @@ func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
 		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
 	}
 	for len(columns) > 0 {
-		found, read := &source.Widenings{Plan: p.plan, Table: p.tableName, Splits: splits}, int64(0)
+		found := &source.Widenings{Plan: p.plan, Table: p.tableName, Splits: splits}
+		read := int64(0)
 		scan, stop := context.WithCancel(ctx)
 		request := format.Request{
 			Columns: columns, TimeZone: p.spec.GetTimeZone(), Threads: p.deps.Threads,

@@ -47,8 +47,10 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	if len(records) == 0 {
 		return l
 	}
-	names, rows := records[0], records[1:]
-	l.first, l.hasRows = strings.Join(names, l.Delimiter), len(rows) > 0
+	names := records[0]
+	rows := records[1:]
+	l.first = strings.Join(names, l.Delimiter)
+	l.hasRows = len(rows) > 0
 	switch hasNumbers := slices.ContainsFunc(rows, hasNumber); {
 	case hasNumber(names), guesses && !isEven, guesses && !areNames(names):
 		return l
@@ -78,8 +80,10 @@ func isJSON(s reader.Sample) bool {
 	if !objectStart.Match(sample) {
 		return false
 	}
-	d, isCut := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: sampleBytes}, !s.Whole
-	scanner, buffer := reader.NewScanner(d, bytes.NewReader(sample), -1), make([]byte, len(sample)+1)
+	d := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: sampleBytes}
+	isCut := !s.Whole
+	scanner := reader.NewScanner(d, bytes.NewReader(sample), -1)
+	buffer := make([]byte, len(sample)+1)
 	for {
 		block, err := scanner.Next(buffer)
 		if err != nil {
@@ -161,7 +165,8 @@ func (h *headers) add(l layout) {
 		return
 	}
 	if l.proven && !h.proven[l.header] && h.provenBytes < maxHeaderBytes {
-		h.proven[l.header], h.provenBytes = true, h.provenBytes+len(l.header)
+		h.proven[l.header] = true
+		h.provenBytes += len(l.header)
 	}
 	h.runs++
 	if h.runs == 1 {
@@ -175,7 +180,8 @@ func (h *headers) add(l layout) {
 // settle returns the final dialect of a run's output, including whether it has a header. An output without a
 // header is read as plain lines, unless the job asks for CSV.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
-	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
+	d := l.Dialect
+	isCSV := step.GetFrom() == pb.Format_FORMAT_CSV
 	needsTable := isCSV && !step.GetKeepsText()
 	isCommon := h.common != "" && (h.hasRows || needsTable)
 	switch {

@@ -61,7 +61,8 @@ func (f *framer) checkFirstLine(p []byte) {
 	if fields, err := d.Fields(reader.TrimLineEnd(append(f.first, '\n'))); err == nil && areNames(fields) && f.isData(fields) {
 		f.pending = appendFrame(f.pending, dataFrame, nil)
 	}
-	f.isData, f.first = nil, nil
+	f.isData = nil
+	f.first = nil
 }
 
 func (f *framer) Write(p []byte) (int, error) {
@@ -125,7 +126,9 @@ func (f *frames) nextRun() (tags []Tag, err error) {
 	if _, err := io.ReadFull(f.from, head); err != nil {
 		return nil, errors.Join(errFrame, err)
 	}
-	f.kind, f.left, f.beginsWithData = textFrame, 0, false
+	f.kind = textFrame
+	f.left = 0
+	f.beginsWithData = false
 	for rest := string(head); rest != ""; {
 		var t Tag
 		for _, text := range []*string{&t.Name, &t.Value} {
@@ -166,7 +169,8 @@ func (f *frames) nextFrame() error {
 		case err != nil:
 			return err
 		case c == runFrame, c == textFrame:
-			f.kind, f.left = c, size
+			f.kind = c
+			f.left = size
 			return context.Cause(f.ctx)
 		case c == dataFrame && size == 0:
 			f.beginsWithData = true

@@ -56,14 +56,16 @@ func (t *table) columnOf(key columnKey) *column {
 	if c == nil {
 		c = &column{columnKey: key, index: len(t.columns)}
 		c.title = t.newTitle(cmp.Or(strings.ReplaceAll(key.name, "\x00", ""), "column"+strconv.Itoa(c.index)))
-		t.columns, t.byKey[key] = append(t.columns, c), c
+		t.columns = append(t.columns, c)
+		t.byKey[key] = c
 	}
 	return c
 }
 
 // newTitle returns a unique column name. It numbers a duplicate name, as is done for a file's header.
 func (t *table) newTitle(name string) string {
-	title, key := name, sqlname.Fold(name)
+	title := name
+	key := sqlname.Fold(name)
 	for ; t.titles[sqlname.Fold(title)] > 0; t.titles[key]++ {
 		title = name + "_" + strconv.Itoa(t.titles[key])
 	}

@@ -138,7 +138,8 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 	if !t.step.GetKeepsText() || toCSV && t.hasJSON {
 		return false, nil
 	}
-	hasText, fits := false, t.headers.runs == 0 || toCSV && t.headers.common != ""
+	hasText := false
+	fits := t.headers.runs == 0 || toCSV && t.headers.common != ""
 	err := t.eachRun(ctx, func(r run) error {
 		if d := t.dialectOf(r); !r.isBlank && d.Format != reader.JSON {
 			hasText = hasText || !d.Header
@@ -153,7 +154,8 @@ func (t *table) keepsText(ctx context.Context) (bool, error) {
 
 // copyText concatenates the outputs unchanged, except that a common header is written only once.
 func (t *table) copyText(ctx context.Context, out io.Writer) error {
-	joined, hasHeader := &protocol.Joiner{To: out}, false
+	joined := &protocol.Joiner{To: out}
+	hasHeader := false
 	return t.eachRun(ctx, func(r run) error {
 		if d := t.dialectOf(r); d.Header && t.headers.common != "" && !r.isBlank {
 			if hasHeader {
@@ -213,7 +215,8 @@ func (t *table) writeRows(ctx context.Context, out io.Writer, appendRow func([]b
 }
 
 func (t *table) writeCSV(ctx context.Context, out io.Writer) error {
-	d, fields := reader.Dialect{Format: reader.CSV, Delimiter: t.delimiter(), Quote: '"'}, make([]string, len(t.columns))
+	d := reader.Dialect{Format: reader.CSV, Delimiter: t.delimiter(), Quote: '"'}
+	fields := make([]string, len(t.columns))
 	for i, c := range t.columns {
 		fields[i] = c.title
 	}

@@ -131,14 +131,16 @@ func (c *Calls) Later() *Calls {
 		return c
 	}
 	later := *c
-	later.rules.MayStop, later.rules.FirstRetry = false, 0
+	later.rules.MayStop = false
+	later.rules.FirstRetry = 0
 	return &later
 }
 
 // WithLimits returns the Calls for a step that has its own retries and timeout.
 func (c *Calls) WithLimits(retries int, timeout time.Duration) *Calls {
 	own := *c
-	own.rules.Retries, own.rules.Timeout = retries, timeout
+	own.rules.Retries = retries
+	own.rules.Timeout = timeout
 	return &own
 }
 
@@ -168,7 +170,8 @@ func (c *Calls) Report() (r CallReport) {
 func (c *Calls) Begin() {
 	c.locked(func() {
 		if c.report.Began.IsZero() {
-			c.report.Began, c.report.LoadingFirst = time.Now(), c.report.Loading
+			c.report.Began = time.Now()
+			c.report.LoadingFirst = c.report.Loading
 			c.retryAt = c.report.Began
 		}
 	})
@@ -181,7 +184,8 @@ func (c *Calls) Loaded(took time.Duration) { c.locked(func() { c.report.Loading 
 // Left returns how much longer the batch may keep starting calls. The second result is false if there is no limit.
 // The time starts to run only at Begin, so the first call is always made.
 func (c *Calls) Left() (left time.Duration, limited bool) {
-	rules, r := c.Rules(), c.Report()
+	rules := c.Rules()
+	r := c.Report()
 	left = rules.For
 	if !r.Began.IsZero() {
 		left += r.Loading - r.LoadingFirst - time.Since(r.Began)
@@ -210,7 +214,10 @@ func (c *Calls) stop(at Mark, failure *Failure) bool {
 		c.refused.Store(true)
 		return false
 	}
-	c.locked(func() { c.report.Stop, c.report.Failure = &at, failure })
+	c.locked(func() {
+		c.report.Stop = &at
+		c.report.Failure = failure
+	})
 	return true
 }
 
@@ -235,7 +242,10 @@ func (c *Calls) Slow(record string) {
 // Failed records a failed call. It does nothing if the job doesn't retry calls.
 func (c *Calls) Failed(took time.Duration, message string) {
 	if c.Rules().Retries > 0 {
-		c.locked(func() { c.report.RetryTime, c.report.RetriedError = c.report.RetryTime+took, message })
+		c.locked(func() {
+			c.report.RetryTime += took
+			c.report.RetriedError = message
+		})
 	}
 }
 
@@ -257,7 +267,8 @@ func (c *Calls) pause(retry int) time.Duration {
 func (c *Calls) Pause(retry int) time.Duration {
 	pause := c.pause(retry)
 	c.locked(func() {
-		c.retryAt, c.report.RetryTime = time.Now().Add(pause), c.report.RetryTime+pause
+		c.retryAt = time.Now().Add(pause)
+		c.report.RetryTime += pause
 		c.report.Retries++
 	})
 	return pause
@@ -270,7 +281,10 @@ const instant = 10 * time.Millisecond
 // call succeeded, which affects the length of later pauses.
 func (c *Calls) Retried(records int64, succeeded bool) {
 	var lastCall time.Duration
-	c.locked(func() { c.report.Repeated, lastCall = c.report.Repeated+records, time.Since(c.retryAt) })
+	c.locked(func() {
+		c.report.Repeated += records
+		lastCall = time.Since(c.retryAt)
+	})
 	switch futile := c.Rules().Futile; {
 	case futile == nil:
 	case succeeded:

@@ -38,7 +38,9 @@ func (c *Calls) Item(record *pb.BadRecord) (it *Item) {
 // Called records one call for the item. The reason is the call's error, or empty if it succeeded.
 func (it *Item) Called(took time.Duration, reason string) *Item {
 	it.locked(func() {
-		it.attempts, it.took, it.since = it.attempts+1, it.took+took, time.Now()
+		it.attempts++
+		it.took += took
+		it.since = time.Now()
 		if reason != "" {
 			it.reason = reason
 		}
@@ -118,7 +120,8 @@ func (c *Calls) Running() (running *pb.Item) {
 		// Count the call in progress. If the age is negative, no call is in progress, because the step is pausing
 		// before a retry.
 		if age := min(time.Since(it.since), time.Since(c.retryAt)); age >= 0 {
-			it.attempts, it.took = it.attempts+1, it.took+age
+			it.attempts++
+			it.took += age
 		}
 		running = it.message(pb.ItemState_ITEM_STATE_RUNNING)
 	})

@@ -58,7 +58,9 @@ var falseAlarm atomic.Pointer[time.Time]
 // signalLag returns how long Check should wait, after a failure, to see whether the worker gets a signal.
 func signalLag(f *pb.Failure, ran time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
-	signal, status, last := f.GetSignal(), f.GetExitStatus(), falseAlarm.Load()
+	signal := f.GetSignal()
+	status := f.GetExitStatus()
+	last := falseAlarm.Load()
 	switch {
 	case last != nil && time.Since(*last) < falseAlarmFor:
 	case signal == "SIGTERM", signal == "SIGHUP", status == afterSIGTERM, status == afterSIGHUP:

@@ -104,7 +104,8 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 			b.versions = newVersions(column.Versions)
 		}
 	case typ == "HUGEINT":
-		b.kind, b.field.Metadata = kindDecimal, HugeInt
+		b.kind = kindDecimal
+		b.field.Metadata = HugeInt
 	case strings.HasPrefix(typ, "DECIMAL(") && t.ID() == arrow.DECIMAL128:
 		b.kind = kindDecimal
 	case t.ID() == arrow.DATE32, t.ID() == arrow.TIMESTAMP, typ == "TIME", typ == "TIME_NS":
@@ -115,7 +116,8 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	case o.Fallback != nil && (typ == "BLOB" || typ == "INTERVAL"):
 		b.kind = kindFallback
 	case o.Format == JSON && typ == "JSON":
-		b.kind, b.field.Metadata = kindJSON, JSONText
+		b.kind = kindJSON
+		b.field.Metadata = JSONText
 	case o.Format == JSON && arrow.IsNested(t.ID()):
 		b.nest()
 	default:
@@ -124,7 +126,8 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	if fixed, ok := b.field.Type.(arrow.FixedWidthDataType); ok {
 		b.width = max(fixed.BitWidth()/8, 1)
 	}
-	b.spareData, b.spareEnds = newSpares(), newSpares()
+	b.spareData = newSpares()
+	b.spareEnds = newSpares()
 	b.reset()
 	return b
 }
@@ -138,7 +141,9 @@ func (b *builder) nest() {
 	switch n := ParseNested(b.typ); n.Kind {
 	case "LIST":
 		if fixed, ok := b.field.Type.(*arrow.FixedSizeListType); ok {
-			b.kind, b.size, b.field.Type = kindList, int(fixed.Len()), arrow.FixedSizeListOfField(fixed.Len(), child("", n.Types[0]))
+			b.kind = kindList
+			b.size = int(fixed.Len())
+			b.field.Type = arrow.FixedSizeListOfField(fixed.Len(), child("", n.Types[0]))
 		} else {
 			b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", n.Types[0]))
 		}
@@ -147,13 +152,16 @@ func (b *builder) nest() {
 		entries := b.children[0]
 		entries.children[0].field.Nullable = false
 		t := arrow.MapOfFields(entries.children[0].field, entries.children[1].field)
-		b.kind, b.field.Type, entries.field.Type = kindMap, t, t.Elem()
+		b.kind = kindMap
+		b.field.Type = t
+		entries.field.Type = t.Elem()
 	default:
 		fields := make([]arrow.Field, len(n.Types))
 		for i, t := range n.Types {
 			fields[i] = child(n.Name(i), t)
 		}
-		b.kind, b.field.Type = kindStruct, arrow.StructOf(fields...)
+		b.kind = kindStruct
+		b.field.Type = arrow.StructOf(fields...)
 	}
 }
 
@@ -170,7 +178,8 @@ func (b *builder) reset() {
 	if b.width == 0 && b.kind != kindStruct {
 		b.ends = append(arrow.Int32Traits.CastFromBytes(b.spareEnds.take(4*len(b.ends))), 0)
 	}
-	b.rows, b.nulls = 0, b.nulls[:0]
+	b.rows = 0
+	b.nulls = b.nulls[:0]
 }
 
 // appendValue parses and appends a value that is not nested. If the value doesn't fit the type,

@@ -53,7 +53,8 @@ func shortNumber(text []byte) (digits uint64, places int, ok bool) {
 func shortBits(text []byte, float bool) (value uint64, ok bool) {
 	var minus uint64
 	if len(text) > 0 && text[0] == '-' {
-		text, minus = text[1:], 1
+		text = text[1:]
+		minus = 1
 	}
 	digits, places, ok := shortNumber(text)
 	if float { // both operands are exact, so the division rounds correctly
@@ -214,7 +215,9 @@ type numeral struct {
 // parseNumeral reads a decimal number with an optional sign, point and exponent.
 func parseNumeral(text []byte) (n numeral, ok bool) {
 	if len(text) > 0 && (text[0] == '-' || text[0] == '+') {
-		n.negative, n.plus, text = text[0] == '-', text[0] == '+', text[1:]
+		n.negative = text[0] == '-'
+		n.plus = text[0] == '+'
+		text = text[1:]
 	}
 	n.whole, text = cutDigits(text)
 	n.integer = len(text) == 0
@@ -227,7 +230,8 @@ func parseNumeral(text []byte) (n numeral, ok bool) {
 		if err != nil {
 			return numeral{}, false
 		}
-		n.exponent, text = int(exponent), nil
+		n.exponent = int(exponent)
+		text = nil
 	}
 	return n, len(text) == 0 && len(n.whole)+len(n.fraction) > 0
 }
@@ -280,7 +284,8 @@ func (d *Dialect) plainNumber(to, text []byte) (plain []byte, ok bool) {
 				return nil, false
 			}
 		case c == d.DecimalMark && c != 0, c == '.' && d.DecimalMark == 0:
-			to, fraction = append(to, '.'), true
+			to = append(to, '.')
+			fraction = true
 		case c == '.':
 			return nil, false
 		default:

@@ -71,7 +71,8 @@ func (f *formatted) read(format string, all bool) {
 				i++
 			}
 			if i == len(format) || !f.readPart(format[i]) {
-				f.unknown, f.failed = format[start:min(i+1, len(format))], true
+				f.unknown = format[start:min(i+1, len(format))]
+				f.failed = true
 			}
 		default:
 			f.expect(c)
@@ -119,9 +120,11 @@ func (f *formatted) readPart(specifier byte) bool {
 	case 'n':
 		f.nanos = f.fraction(9)
 	case 'z':
-		f.zoned, f.moment.offset = true, f.timeText.offset()
+		f.zoned = true
+		f.moment.offset = f.timeText.offset()
 	case 'Z':
-		f.zoned, f.location = true, f.zone()
+		f.zoned = true
+		f.location = f.zone()
 	case 'X', 'T':
 		f.read("%H:%M:%S", false)
 	default:

@@ -68,7 +68,8 @@ func (b *builder) mixesZones(m moment) bool {
 // appendTicks subtracts a moment's UTC offset, and appends the result in the given unit. As in DuckDB, a type in
 // microseconds drops any finer digits. A type with a coarser unit refuses a value that has finer digits.
 func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
-	seconds, nanos := m.seconds-int64(m.offset), int64(m.nanos)
+	seconds := m.seconds - int64(m.offset)
+	nanos := int64(m.nanos)
 	var ticks int64
 	switch {
 	case m.infinite != 0:
@@ -95,7 +96,8 @@ func (b *builder) appendTicks(m moment, unit arrow.TimeUnit) bool {
 // It returns the type of the builder that did, or "" if none did.
 func (b *builder) takeDroppedNanos() (typ string) {
 	if b.droppedNanos {
-		typ, b.droppedNanos = b.typ, false
+		typ = b.typ
+		b.droppedNanos = false
 	}
 	for _, child := range b.children {
 		typ = cmp.Or(typ, child.takeDroppedNanos())
@@ -111,7 +113,8 @@ func parseMoment(text []byte, format string) (m moment, ok bool) {
 	if len(text) >= 19 && (text[10] == ' ' || text[10] == 'T') {
 		days, isDate := usualDate(text)
 		if seconds, isClock := usualClock(text[11:]); isDate && isClock {
-			m.seconds, m.clock = days*daySeconds+seconds, true
+			m.seconds = days*daySeconds + seconds
+			m.clock = true
 			if len(text) == 19 {
 				return m, true
 			}
@@ -172,7 +175,8 @@ func parseTimeOfDay(text []byte, format string) (m moment, ok bool) {
 // usualDate reads YYYY-MM-DD at the start of text, as days since 1970.
 func usualDate(text []byte) (days int64, ok bool) {
 	x := binary.LittleEndian.Uint64(text) ^ 0x2d_3030_2d_30303030 // XOR with "0000-00-" turns digits into their values
-	tens, units := text[8]-'0', text[9]-'0'
+	tens := text[8] - '0'
+	units := text[9] - '0'
 	if (x|(x+ones*6))&(ones*0xf0)|x&0xff_0000_ff_00000000 != 0 || tens > 9 || units > 9 {
 		return 0, false
 	}
@@ -185,7 +189,9 @@ func usualClock(text []byte) (seconds int64, ok bool) {
 	x := binary.LittleEndian.Uint64(text) ^ 0x3030_3a_3030_3a_3030 // XOR with "00:00:00" turns digits into their values
 	ok = (x|(x+ones*6))&(ones*0xf0)|x&0xff_0000_ff_0000 == 0
 	x = x*10 + x>>8
-	hour, minute, second := x&0xff, x>>24&0xff, x>>48&0xff
+	hour := x & 0xff
+	minute := x >> 24 & 0xff
+	second := x >> 48 & 0xff
 	return int64(hour*3600 + minute*60 + second), ok && hour < 24 && minute < 60 && second < 60
 }
 
@@ -259,7 +265,8 @@ func (p *timeText) number(fewest, most, limit int) (value int) {
 	for ; n < min(most, len(p.rest)) && p.rest[n]-'0' <= 9; n++ {
 		value = 10*value + int(p.rest[n]-'0')
 	}
-	p.rest, p.failed = p.rest[n:], p.failed || n < fewest || value > limit
+	p.rest = p.rest[n:]
+	p.failed = p.failed || n < fewest || value > limit
 	return value
 }
 

@@ -142,7 +142,9 @@ func (n Nested) String() string {
 // commas inside quotes and parentheses. It returns false if the quotes or parentheses are unbalanced.
 func SplitTypes(list string) ([]string, bool) {
 	var parts []string
-	depth, from, quoted := 0, 0, byte(0)
+	depth := 0
+	from := 0
+	quoted := byte(0)
 	for i := range len(list) {
 		switch c := list[i]; {
 		case quoted != 0:
@@ -161,7 +163,8 @@ func SplitTypes(list string) ([]string, bool) {
 				return nil, false
 			}
 		case c == ',' && depth == 0:
-			parts, from = append(parts, strings.TrimSpace(list[from:i])), i+1
+			parts = append(parts, strings.TrimSpace(list[from:i]))
+			from = i + 1
 		}
 	}
 	return append(parts, strings.TrimSpace(list[from:])), depth == 0 && quoted == 0

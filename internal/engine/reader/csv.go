@@ -98,14 +98,16 @@ func (d *Decoder) addCSV(block Block) (used int) {
 // matchFields finds the index of each column among the fields of the current file. It assumes that no two field
 // names differ only in case.
 func (d *Decoder) matchFields() {
-	s, fields := &d.csv, d.file.Fields
+	s := &d.csv
+	fields := d.file.Fields
 	if fields == nil {
 		fields = d.options.Fields
 	}
 	if s.places != nil && slices.Equal(fields, s.fields) {
 		return
 	}
-	s.fields, s.places = fields, make([]int, len(d.builders))
+	s.fields = fields
+	s.places = make([]int, len(d.builders))
 	numbers := make(map[string]int, len(fields)) // holds index+1, so that 0 means not found
 	for i, name := range fields {
 		numbers[sqlname.Fold(name)] = i + 1
@@ -118,7 +120,8 @@ func (d *Decoder) matchFields() {
 // start empties the table.
 func (s *csvState) start(text []byte, raw bool) *table {
 	s.table = table{text: text, ends: append(s.table.ends[:0], math.MaxUint32), rows: s.table.rows[:0], raw: raw}
-	s.bad, s.surplus = s.bad[:0], false
+	s.bad = s.bad[:0]
+	s.surplus = false
 	return &s.table
 }
 
@@ -139,7 +142,9 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 		w.separators |= 1 << (n % wordBytes)
 		w.newlines |= 1 << (n % wordBytes)
 	}
-	t, width, room := s.start(text, true), uint32(len(s.fields)), d.room()
+	t := s.start(text, true)
+	width := uint32(len(s.fields))
+	room := d.room()
 	t.ends, s.lines = s.masks.places(t.ends, s.lines[:0])
 	var r row
 	for lines := s.lines[:min(room, len(s.lines))]; len(lines) > 0; lines = lines[1:] {
@@ -151,7 +156,8 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 		if !d.addOddRow(r) {
 			return 0, false
 		}
-		r.first, r.from = r.first+1+uint32(slices.Index(t.ends[r.first+1:], lines[0])), r.to
+		r.first = r.first + 1 + uint32(slices.Index(t.ends[r.first+1:], lines[0]))
+		r.from = r.to
 	}
 	return int(r.from), true
 }
@@ -161,14 +167,19 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 // the next row.
 func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row) {
 	t.rows = slices.Grow(t.rows, len(lines))
-	rows, ends, size, n := t.rows[len(t.rows):][:len(lines)], t.ends, uint32(len(t.text)), 0
+	rows := t.rows[len(t.rows):][:len(lines)]
+	ends := t.ends
+	size := uint32(len(t.text))
+	n := 0
 	for ; n < len(lines); n++ {
 		last := r.first + width
 		if int(last) >= len(ends) || ends[last] != lines[n] {
 			break
 		}
 		r.to = min(lines[n]+1, size)
-		rows[n], r.first, r.from = r, last, r.to
+		rows[n] = r
+		r.first = last
+		r.from = r.to
 	}
 	t.rows = t.rows[:len(t.rows)+n]
 	return lines[n:], r
@@ -177,7 +188,9 @@ func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row
 // addOddRow handles a record with the wrong number of fields. It returns false if the record is valid but needs
 // splitByScanning, as when missing fields must be padded.
 func (d *Decoder) addOddRow(r row) bool {
-	s, fields, filled := &d.csv, 0, 0
+	s := &d.csv
+	fields := 0
+	filled := 0
 	record := s.table.text[r.from:r.to]
 	if d.isBlank(record) {
 		return true
@@ -193,7 +206,8 @@ func (d *Decoder) addOddRow(r row) bool {
 		s.bad = append(s.bad, badRow{r, err})
 		return true
 	}
-	s.table.rows, s.surplus = append(s.table.rows, r), s.surplus || filled > len(s.fields)
+	s.table.rows = append(s.table.rows, r)
+	s.surplus = s.surplus || filled > len(s.fields)
 	return fields > len(s.fields) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
@@ -221,7 +235,9 @@ func (d *Decoder) couldBeRecord(line []byte) bool {
 
 // splitByScanning is the slow way to fill the table. It works for any dialect, and copies each value.
 func (d *Decoder) splitByScanning(text []byte) (used int) {
-	s, fields, filled := &d.csv, 0, 0
+	s := &d.csv
+	fields := 0
+	filled := 0
 	t := s.start(s.copied[:0], false)
 	add := func(raw []byte, quoted bool) {
 		fields++
@@ -233,11 +249,13 @@ func (d *Decoder) splitByScanning(text []byte) (used int) {
 		} else {
 			t.text = append(t.text, raw...)
 		}
-		t.ends, t.text = append(t.ends, uint32(len(t.text))), append(t.text, 0)
+		t.ends = append(t.ends, uint32(len(t.text)))
+		t.text = append(t.text, 0)
 	}
 	for room := d.room(); room > 0 && used < len(text); room-- {
 		r := row{first: uint32(len(t.ends) - 1), from: uint32(used)}
-		fields, filled = 0, 0
+		fields = 0
+		filled = 0
 		size, err := d.options.scanCSV(text[used:], true, add)
 		used += size
 		r.to = uint32(used)

@@ -139,11 +139,14 @@ func (c *cells) appendDates(b *builder, row int) int {
 }
 
 func (c *cells) appendTexts(b *builder, row int) int {
-	data, ends := b.data, slices.Grow(b.ends, len(c.rows)-row)
+	data := b.data
+	ends := slices.Grow(b.ends, len(c.rows)-row)
 	for short := c.ascii && !c.doubled; row < len(c.rows); row++ {
 		if short && len(c.raw(row)) <= shortText {
 			n, size := c.shortTexts(data, ends[len(ends):cap(ends)], c.rows[row:])
-			data, ends, row = data[:size], ends[:len(ends)+n], row+n
+			data = data[:size]
+			ends = ends[:len(ends)+n]
+			row += n
 			if row == len(c.rows) {
 				break
 			}
@@ -155,7 +158,9 @@ func (c *cells) appendTexts(b *builder, row int) int {
 		data = append(data, cell...)
 		ends = append(ends, int32(len(data)))
 	}
-	b.data, b.ends, b.rows = data, ends, len(ends)-1
+	b.data = data
+	b.ends = ends
+	b.rows = len(ends) - 1
 	return row
 }
 
@@ -166,15 +171,19 @@ const shortText = 16
 // full. It returns the number of copied cells and the new size of data. It calls no functions, so its variables
 // stay in registers.
 func (c *cells) shortTexts(data []byte, ends []int32, rows []row) (n, size int) {
-	ends, size, data = ends[:len(rows)], len(data), data[:cap(data)]
+	ends = ends[:len(rows)]
+	size = len(data)
+	data = data[:cap(data)]
 	for i := range rows {
 		first := int(rows[i].first)
-		from, to := int(c.ends[first]+1), int(c.ends[first+1])
+		from := int(c.ends[first] + 1)
+		to := int(c.ends[first+1])
 		for c.returns && to > from && c.text[to-1] == '\r' {
 			to--
 		}
 		if c.quoted && to > from && c.text[from] == c.Quote {
-			from, to = from+1, to-1
+			from++
+			to--
 		}
 		if uint(to-from-1) >= shortText || from+shortText > len(c.text) || size+shortText > len(data) {
 			return i, size
@@ -189,7 +198,8 @@ func (c *cells) shortTexts(data []byte, ends []int32, rows []row) (n, size int) 
 func (c *cells) appendNumbers(b *builder, row int) int {
 	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
 	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])[:len(c.rows)-row]
-	float, n := b.kind == kindFloat, 0
+	float := b.kind == kindFloat
+	n := 0
 	for ok, again := false, 0; ; n++ {
 		if n >= again {
 			n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float)
@@ -205,7 +215,8 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 			break
 		}
 	}
-	b.data, b.rows = b.data[:len(b.data)+8*n], b.rows+n
+	b.data = b.data[:len(b.data)+8*n]
+	b.rows += n
 	return row + n
 }
 
@@ -220,7 +231,8 @@ func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, f
 		if uint(size-1) >= 8 || from > len(text)-8 {
 			return i
 		}
-		x, places := binary.LittleEndian.Uint64(text[from:from+8])^ones*'0', 0
+		x := binary.LittleEndian.Uint64(text[from:from+8]) ^ ones*'0'
+		places := 0
 		if byte(x) == 0 && size > 1 && byte(x>>8) != point { // leave a number with a leading zero to the slow path
 			return i
 		}

@@ -39,7 +39,9 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 	// before this offset.
 	searched := 0
 	for at := d.skipIndent(text); ; {
-		start, open, closing := at, d.openingQuote(text, at), -1
+		start := at
+		open := d.openingQuote(text, at)
+		closing := -1
 		if open >= 0 {
 			closing = d.closingQuote(text, open)
 			if closing < 0 {
@@ -134,7 +136,8 @@ func (d *Dialect) isEscaped(text []byte, at int) bool {
 	if at+1 == len(text) {
 		return false
 	}
-	c, next := text[at], text[at+1]
+	c := text[at]
+	next := text[at+1]
 	return c == d.Quote && next == d.Quote || d.escapes() && c == d.Escape && (next == d.Quote || next == d.Escape)
 }
 

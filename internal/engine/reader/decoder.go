@@ -210,7 +210,8 @@ type Decoder struct {
 // NewDecoder returns a decoder with an empty batch.
 func NewDecoder(o Options) *Decoder {
 	d := &Decoder{batch: Batch{spares: newSpares()}, options: o}
-	fields, leaves := make([]arrow.Field, len(o.Columns)), 1
+	fields := make([]arrow.Field, len(o.Columns))
+	leaves := 1
 	for i := range o.Columns {
 		c := &o.Columns[i]
 		options := &d.options
@@ -218,9 +219,12 @@ func NewDecoder(o Options) *Decoder {
 			options = &Options{Dialect: Dialect{Format: JSON}}
 		}
 		b := newBuilder(c.Name, c.Type, c, options)
-		d.builders, fields[i], leaves = append(d.builders, b), b.field, leaves+b.leaves()
+		d.builders = append(d.builders, b)
+		fields[i] = b.field
+		leaves += b.leaves()
 	}
-	d.schema, d.limit = arrow.NewSchema(fields, nil), min(max(batchBytes/8/leaves, minRows), maxRows)
+	d.schema = arrow.NewSchema(fields, nil)
+	d.limit = min(max(batchBytes/8/leaves, minRows), maxRows)
 	d.prepareEnvelopes()
 	return d
 }
@@ -297,7 +301,8 @@ func (d *Decoder) room() int { return d.limit - len(d.batch.offsets) - len(d.bat
 
 // Take returns the batch and starts a new one. The batch is valid until it is recycled.
 func (d *Decoder) Take() *Batch {
-	batch, rows := d.batch, len(d.batch.offsets)
+	batch := d.batch
+	rows := len(d.batch.offsets)
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
 		if typ := b.takeDroppedNanos(); typ != "" && (b.column.Guessed || b.column.OfSchema) {

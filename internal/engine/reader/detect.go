@@ -45,7 +45,9 @@ func DetectCSV(samples []Sample, given Given) *Table {
 		d.CarriageReturn = endsInReturns(samples)
 	}
 	if m := excelDelimiter.FindSubmatch(samples[0].Text); m != nil && !d.HasSkip {
-		d.Skip, d.HasSkip, d.HasDelimiter = 1, true, true
+		d.Skip = 1
+		d.HasSkip = true
+		d.HasDelimiter = true
 		if !given.HasDelimiter {
 			d.Delimiter = string(m[1])
 		}
@@ -67,13 +69,16 @@ func DetectCSV(samples []Sample, given Given) *Table {
 		trials = append(trials, d.tryQuotes(delimiter))
 	}
 	best := slices.MaxFunc(trials, d.compare)
-	other, skip := d.otherDelimiter(best, trials), d.otherSkip(best, trials)
+	other := d.otherDelimiter(best, trials)
+	skip := d.otherSkip(best, trials)
 	if d.needsCloserLook(best) {
 		d.window = math.MaxInt
 		best = d.tryQuotes(best.Delimiter)
 	}
 	t := d.table(best)
-	t.Leader, t.OtherDelimiter, t.OtherSkip = leader, other, skip
+	t.Leader = leader
+	t.OtherDelimiter = other
+	t.OtherSkip = skip
 	return t
 }
 
@@ -110,7 +115,8 @@ func endsInReturns(samples []Sample) bool {
 		}
 		text = quotedField.ReplaceAll(text, []byte("${1}x"))
 		first, _, _ := bytes.Cut(text, []byte("\n"))
-		lines, alone := bytes.Count(text, []byte("\n")), 0
+		lines := bytes.Count(text, []byte("\n"))
+		alone := 0
 		if bytes.IndexByte(TrimLineEnd(first), '\r') >= 0 {
 			for line := range bytes.Lines(text) {
 				alone += bytes.Count(TrimLineEnd(line), []byte("\r"))
@@ -136,9 +142,11 @@ func (d *detector) delimiters() (list []string) {
 	}
 	absent := false
 	for _, delimiter := range delimiters {
-		c, occurs := delimiter[0], d.contains(delimiter)
+		c := delimiter[0]
+		occurs := d.contains(delimiter)
 		if c != d.Quote && c != d.Comment && (occurs || !absent) && !(d.inNumbers(delimiter) && d.startsWithOneField(c)) {
-			list, absent = append(list, delimiter), absent || !occurs
+			list = append(list, delimiter)
+			absent = absent || !occurs
 		}
 	}
 	// No candidate is left, because the job's options give each of them another meaning.
@@ -155,7 +163,8 @@ func (d *detector) inNumbers(delimiter string) bool {
 // startsWithOneField reports whether the first line looks like a single field: either the whole line is a number,
 // or it doesn't contain the delimiter.
 func (d *detector) startsWithOneField(delimiter byte) bool {
-	text, plain := d.samples[0].Text, d.Dialect
+	text := d.samples[0].Text
+	plain := d.Dialect
 	plain.Header = false
 	start, _ := plain.Head(text, true)
 	first := bytes.TrimSpace(text[start:d.lineEnd(text, start, true)])
@@ -199,16 +208,21 @@ func (d *detector) tryEscapes(delimiter string, quote byte) *trial {
 
 func (d *detector) try(delimiter string, quote, escape byte) *trial {
 	given := d.Given
-	given.Delimiter, given.Quote, given.Escape = delimiter, quote, escape
+	given.Delimiter = delimiter
+	given.Quote = quote
+	given.Escape = escape
 	t := &trial{Dialect: given.Dialect}
 	for _, s := range d.samples {
 		l := newLayout(&given, s, d.window)
-		t.layouts, t.lost, t.fields = append(t.layouts, l), t.lost+l.lost(), t.fields+l.width
+		t.layouts = append(t.layouts, l)
+		t.lost += l.lost()
+		t.fields += l.width
 		for _, r := range l.records {
 			if r.flawed {
 				t.flawed++
 			} else {
-				t.quoted, t.spans = t.quoted+r.quoted, t.spans || r.spans
+				t.quoted += r.quoted
+				t.spans = t.spans || r.spans
 			}
 		}
 	}
@@ -291,7 +305,8 @@ func (d *detector) table(best *trial) *Table {
 		// fewer comment lines, and would silently lose records.
 		varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0
 		if varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
-			t.Comment, t.Skip = '#', d.Skip
+			t.Comment = '#'
+			t.Skip = d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {
 			t.Comment = '#'
 			if !leader.hasTitle() {

@@ -44,7 +44,8 @@ func (l *layout) doubtsHeader(is, evident bool) bool {
 
 // sameFirstRecords reports whether all samples begin with the same record, but differ after it.
 func (t *trial) sameFirstRecords() bool {
-	first, differ := t.layouts[0].body(), false
+	first := t.layouts[0].body()
+	differ := false
 	for _, l := range t.layouts[1:] {
 		other := l.body()
 		if len(first) == 0 || len(other) == 0 || !bytes.Equal(TrimLineEnd(first[0].text), TrimLineEnd(other[0].text)) {
@@ -94,7 +95,8 @@ func standsOut(field string, values []string) bool {
 		return !slices.ContainsFunc(values, func(value string) bool { return !are(strings.TrimSpace(value)) })
 	}
 	if len(values) >= manyValues {
-		size, distinct := len(strings.TrimSpace(values[0])), slices.Compact(slices.Sorted(slices.Values(values)))
+		size := len(strings.TrimSpace(values[0]))
+		distinct := slices.Compact(slices.Sorted(slices.Values(values)))
 		sameSize := size != len(field) && all(func(value string) bool { return len(value) == size })
 		if sameSize || manyValues*len(distinct) <= len(values) {
 			return true
@@ -143,7 +145,8 @@ func (d *detector) otherDelimiter(best *trial, trials []*trial) string {
 // layoutWith reads the start of the first sample with the given delimiter, and returns the resulting layout.
 func (d *detector) layoutWith(delimiter string) *layout {
 	given := d.Given
-	given.Delimiter, given.Quote = delimiter, '"'
+	given.Delimiter = delimiter
+	given.Quote = '"'
 	return newLayout(&given, d.samples[0], min(d.window, windowBytes/8))
 }
 
@@ -225,7 +228,8 @@ func (l *layout) laterTable(chosen *layout) int {
 	for i := max(from, 1); i < min(len(l.records)-1, longestPreamble); i++ {
 		r := l.records[i]
 		at := r.end - len(r.text)
-		afterBlank, isWider := at > l.records[i-1].end, i == from && r.fields > chosen.width
+		afterBlank := at > l.records[i-1].end
+		isWider := i == from && r.fields > chosen.width
 		if at < top.end || r.fields < 2 || !afterBlank && !isWider || bytes.Equal(r.text, top.text) {
 			continue
 		}

@@ -125,19 +125,23 @@ func (g *guess) addNumber(value []byte) typeSet {
 	types, fraction := d.numberTypes(value)
 	switch {
 	case types == 0 && d.Format == CSV && hasOddExponent(value):
-		g.seen, g.fraction, g.code = true, true, cmp.Or(g.code, string(value))
+		g.seen = true
+		g.fraction = true
+		g.code = cmp.Or(g.code, string(value))
 		return asLongNumber
 	case types == 0:
 	// Treat the value as a number without further checks. JSON's syntax, or the job's options for number
 	// separators, show that it is meant as one.
 	case d.Format == JSON || d.DecimalMark|d.Thousands != 0:
-		g.seen, g.fraction = true, g.fraction || fraction
+		g.seen = true
+		g.fraction = g.fraction || fraction
 	case !fraction:
 		g.seen = true
 	case mayBeName(value):
 		g.name = cmp.Or(g.name, string(value))
 	default:
-		g.seen, g.fraction = true, true
+		g.seen = true
+		g.fraction = true
 		if !g.decimals.done() {
 			digits, places, _ := shortNumber(unsigned(value))
 			g.decimals.add(value, digits, places)
@@ -160,8 +164,11 @@ func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) 
 // merge combines another guess with the same rules into g. It doesn't merge the data about version numbers,
 // because it is used only for JSON, where that data is not needed.
 func (g *guess) merge(other guess) {
-	g.rules, g.name = cmp.Or(g.rules, other.rules), cmp.Or(g.name, other.name)
-	g.ruledOut, g.seen, g.fraction = g.ruledOut|other.ruledOut, g.seen || other.seen, g.fraction || other.fraction
+	g.rules = cmp.Or(g.rules, other.rules)
+	g.name = cmp.Or(g.name, other.name)
+	g.ruledOut |= other.ruledOut
+	g.seen = g.seen || other.seen
+	g.fraction = g.fraction || other.fraction
 }
 
 // left returns the types that all values fit. The set is empty if there were no values.

@@ -50,12 +50,14 @@ func (l *layout) compareFirst(records []shape) (is, evident bool) {
 		return false, false
 	}
 	names, _ := l.Fields(records[0].text)
-	columns, is := l.columnsBelow(records, len(names)), true
+	columns := l.columnsBelow(records, len(names))
+	is = true
 	if namesYears(names, columns) || numbersColumns(names, columns) {
 		return true, true
 	}
 	for i, name := range names {
-		own, usual := l.lookOf(name), l.usualLook(columns[i])
+		own := l.lookOf(name)
+		usual := l.usualLook(columns[i])
 		switch {
 		// An empty name is plausible above text, or above the row numbers that pandas writes in the first column.
 		case l.isNull([]byte(name)):
@@ -78,7 +80,8 @@ func (l *layout) compareFirst(records []shape) (is, evident bool) {
 func (l *layout) columnsBelow(records []shape, width int) [][]string {
 	below := records[1:min(len(records), headerRecords)]
 	good := func(r shape) bool { return !r.flawed && l.fits(r, width) }
-	onlyGood, columns := slices.ContainsFunc(below, good), make([][]string, width)
+	onlyGood := slices.ContainsFunc(below, good)
+	columns := make([][]string, width)
 	for _, r := range below {
 		if onlyGood && !good(r) {
 			continue
@@ -192,7 +195,8 @@ func (l *layout) rules() *guessRules {
 // looks at the columns of numbers, times and booleans. In each of these columns, the first record must have a word
 // that doesn't occur among the column's values.
 func (t *Table) StartsWithHeader(s Sample) bool {
-	text, l := t.Records(s).Text, t.leader
+	text := t.Records(s).Text
+	l := t.leader
 	names, _ := t.Fields(text[:max(t.End(text, true), 0)])
 	if t.typed == nil {
 		t.typed = map[int][]string{}

@@ -75,7 +75,8 @@ func isHash(r shape) bool { return r.hash }
 // dialect, because quoting errors help to tell dialects apart.
 func (l *layout) scan(sample Sample, window int) {
 	d := l.Dialect
-	d.Header, d.Lenient = false, false
+	d.Header = false
+	d.Lenient = false
 	start, _ := d.Head(sample.Text, true)
 	l.text = sample.Text[start:]
 	var r shape
@@ -94,11 +95,14 @@ func (l *layout) scan(sample Sample, window int) {
 		if size < 0 {
 			return
 		}
-		r.text, r.end, r.flawed = l.text[at:at+size], at+size, flaw != nil
+		r.text = l.text[at : at+size]
+		r.end = at + size
+		r.flawed = flaw != nil
 		if flaw == ErrOpenQuote {
 			r.fields++
 		}
-		r.spans, r.hash = r.quoted > 0 && d.lineEnd(r.text, 0, true) < size, !l.HasComment && r.text[0] == '#'
+		r.spans = r.quoted > 0 && d.lineEnd(r.text, 0, true) < size
+		r.hash = !l.HasComment && r.text[0] == '#'
 		if !d.IsComment(r.text) && len(TrimLineEnd(r.text[d.skipIndent(r.text):])) > 0 {
 			l.records = append(l.records, r)
 		}
@@ -112,7 +116,8 @@ func (l *layout) fits(r shape, width int) bool { return r.filled <= width && wid
 // They also must not look like a table: no two of them may have the same number of fields, unless that number is
 // 1.
 func (l *layout) preamble(records []shape) int {
-	seen, widest := map[int]bool{}, 0
+	seen := map[int]bool{}
+	widest := 0
 	for i, r := range records[:min(len(records), longestPreamble)] {
 		if i > 0 && r.fields > widest && l.beginsTable(records[i:], i, widest) {
 			return i
@@ -120,7 +125,8 @@ func (l *layout) preamble(records []shape) int {
 		if r.fields > 1 && seen[r.fields] {
 			break
 		}
-		seen[r.fields], widest = true, max(widest, r.fields)
+		seen[r.fields] = true
+		widest = max(widest, r.fields)
 	}
 	return 0
 }
@@ -173,7 +179,8 @@ func usualWidth(records []shape) (width, count int) {
 	for _, r := range records {
 		counts[r.fields]++
 		if counts[r.fields] > count {
-			width, count = r.fields, counts[r.fields]
+			width = r.fields
+			count = counts[r.fields]
 		}
 	}
 	return width, count

@@ -19,7 +19,8 @@ const (
 
 func orderOf(format string) dateOrder {
 	format = strings.ReplaceAll(format, "%-", "%")
-	day, month := strings.Index(format, "%d"), strings.Index(format, "%m")
+	day := strings.Index(format, "%d")
+	month := strings.Index(format, "%m")
 	switch {
 	case day < 0 || month < 0 || strings.ContainsAny(format[:min(day, month)], "Yy"):
 		return noOrder
@@ -63,7 +64,8 @@ type tableOrder struct {
 // format decides. Otherwise the first column that fits only one order decides. If there is no such column, the day
 // comes first, unless the times use AM and PM.
 func (r *guessRules) orderIn(columns []guess) tableOrder {
-	day, month := r.having(dayFirst), r.having(monthFirst)
+	day := r.having(dayFirst)
+	month := r.having(monthFirst)
 	evidence := []typeSet{r.first & (day | month) & -(r.first & (day | month))}
 	for i := range columns {
 		evidence = append(evidence, columns[i].left())
@@ -99,7 +101,8 @@ func (o tableOrder) apply(g *guess, c *Column) {
 		left &= o.same
 	}
 	c.Type, c.TimeFormat = g.rules.typeAt(bits.TrailingZeros64(uint64(left)))
-	c.Date, c.OrderGuessed = g.date, !o.shown && left&-left&o.same != 0
+	c.Date = g.date
+	c.OrderGuessed = !o.shown && left&-left&o.same != 0
 }
 
 // hidesOrder reports whether a date's first two numbers are equal, so that it reads the same in both orders.

@@ -88,7 +88,8 @@ func (t *Table) Add(s Sample, names []string) {
 		}
 		places[i] = place
 	}
-	d, file := NewDecoder(Options{Dialect: t.Dialect, Fields: names}), &File{}
+	d := NewDecoder(Options{Dialect: t.Dialect, Fields: names})
+	file := &File{}
 	d.limit = min(max(batchBytes/8/max(len(names), 1), 1), maxRows)
 	for block, cells := t.Records(s), 0; len(block.Text) > 0 && cells < mostCells; d.Take() {
 		block = d.Add(block, file)
@@ -142,9 +143,12 @@ const mostVersionBytes = 32 << 10
 
 // Columns returns the columns of all files that were added, in the order of their first appearance.
 func (t *Table) Columns() []Column {
-	columns, order, room := make([]Column, len(t.names)), t.leader.rules().orderIn(t.guesses), mostVersionBytes
+	columns := make([]Column, len(t.names))
+	order := t.leader.rules().orderIn(t.guesses)
+	room := mostVersionBytes
 	for i, name := range t.names {
-		g, c := &t.guesses[i], &columns[i]
+		g := &t.guesses[i]
+		c := &columns[i]
 		*c = Column{Name: name, Key: name, Guessed: true, Empty: !g.seen, Ambiguity: g.ambiguity()}
 		c.Type, c.TimeFormat = g.result()
 		order.apply(g, c)
@@ -152,7 +156,8 @@ func (t *Table) Columns() []Column {
 			c.Ambiguity = g.decimals.ambiguityByName(name)
 		}
 		if list := strings.Join(g.decimals.texts, " "); c.Type == "DOUBLE" && g.decimals.mayBeVersions() && len(list) <= room {
-			c.Versions, room = list, room-len(list)
+			c.Versions = list
+			room -= len(list)
 		}
 	}
 	return columns
@@ -198,7 +203,8 @@ func isShortestFloat(text string) bool {
 	if err != nil {
 		return false
 	}
-	plain, exponent := strconv.FormatFloat(f, 'f', -1, 64), strconv.FormatFloat(f, 'e', -1, 64)
+	plain := strconv.FormatFloat(f, 'f', -1, 64)
+	exponent := strconv.FormatFloat(f, 'e', -1, 64)
 	return slices.Contains([]string{plain, plain + ".0", exponent, "nan", "inf", "-inf"}, text)
 }
 

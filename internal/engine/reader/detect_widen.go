@@ -35,7 +35,8 @@ func Widen(a, b string) string {
 			return t
 		}
 	}
-	x, y := ParseNested(a), ParseNested(b)
+	x := ParseNested(a)
+	y := ParseNested(b)
 	if x.Kind == "" || x.Kind != y.Kind || x.Size != y.Size || !slices.Equal(x.Labels, y.Labels) {
 		return ""
 	}
@@ -51,7 +52,8 @@ func Widen(a, b string) string {
 // Unite returns a type that holds the values of two guessed types. If there is no such type, it returns `later`.
 // If both types are structs, the result has the fields of both.
 func Unite(earlier, later string) string {
-	a, b := ParseNested(earlier), ParseNested(later)
+	a := ParseNested(earlier)
+	b := ParseNested(later)
 	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
 		return cmp.Or(Widen(earlier, later), later)
 	}
@@ -59,7 +61,8 @@ func Unite(earlier, later string) string {
 		if at := slices.Index(a.Labels, label); at >= 0 {
 			a.Types[at] = Unite(a.Types[at], b.Types[i])
 		} else {
-			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
+			a.Labels = append(a.Labels, label)
+			a.Types = append(a.Types, b.Types[i])
 		}
 	}
 	return a.String()

@@ -64,7 +64,8 @@ func (n numeral) isRounded(value float64) bool {
 	if value != 0 && len(n.whole)+len(n.fraction) <= limit {
 		return false
 	}
-	whole, fraction := bytes.TrimLeft(n.whole, "0"), n.fraction
+	whole := bytes.TrimLeft(n.whole, "0")
+	fraction := n.fraction
 	if len(whole) == 0 {
 		fraction = bytes.TrimLeft(fraction, "0")
 	}
@@ -92,7 +93,8 @@ func (n numeral) hasDigitsOf(value float64) bool {
 	if !exact || places < 0 || places > exactPowers || digits.HighBits() != 0 || digits.LowBits() > 1e19 {
 		return false
 	}
-	value, power := math.Abs(value), math.Pow10(places)
+	value = math.Abs(value)
+	power := math.Pow10(places)
 	product := float64(value * power)
 	rest := product - math.Trunc(product) + math.FMA(value, power, -product)
 	return math.Abs(float64(int64(uint64(product)-digits.LowBits()))+rest) <= 0.5
@@ -124,7 +126,8 @@ func (d *decimals) add(text []byte, digits uint64, places int) {
 		if d.known == nil {
 			d.known = map[uint64]bool{}
 		}
-		d.known[key], d.texts = true, append(d.texts, string(text))
+		d.known[key] = true
+		d.texts = append(d.texts, string(text))
 		d.amount = d.amount || places > 1 && text[len(text)-places] == '0'
 	}
 }

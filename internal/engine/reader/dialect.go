@@ -143,7 +143,8 @@ func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
 // whole is like Whole, but also returns the text's masks if it had to compute them.
 func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 	if d.lineRecords(text) {
-		size, records = bytes.LastIndexByte(text, d.Newline())+1, bytes.Count(text, []byte{d.Newline()})
+		size = bytes.LastIndexByte(text, d.Newline()) + 1
+		records = bytes.Count(text, []byte{d.Newline()})
 	} else if d.Format == CSV {
 		size, records, m = d.wholeByMasks(text)
 	}
@@ -152,7 +153,9 @@ func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 		if end < 0 {
 			return size, records, m
 		}
-		size, records, m = size+end, records+1, nil
+		size += end
+		records++
+		m = nil
 	}
 }
 

@@ -61,7 +61,8 @@ func (s *jsonState) prepare(d *Decoder) {
 
 // addJSON adds records until the batch is full, and returns how many bytes it has used.
 func (d *Decoder) addJSON(block Block) (used int) {
-	s, text := &d.json, block.Text
+	s := &d.json
+	text := block.Text
 	if s.fields == nil && s.whole == nil {
 		s.prepare(d)
 	}
@@ -108,7 +109,12 @@ func (s *jsonState) wantsLayout() bool {
 // begin starts a record at the given offset.
 func (s *jsonState) begin(at int) {
 	s.undecided = false
-	s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = at, 0, nil, nil, 0, 0
+	s.start = at
+	s.depth = 0
+	s.err = nil
+	s.misfits = nil
+	s.misfitBytes = 0
+	s.padding = 0
 }
 
 // dropRows truncates the batch to the given number of rows.
@@ -142,7 +148,8 @@ func (d *Decoder) addJSONLine(block Block) (end int) {
 // addDocument adds a row for the next value, and returns the value's end.
 func (d *Decoder) addDocument(block Block) (end int) {
 	s := &d.json
-	s.text, s.start = block.Text, skipSpace(block.Text, s.start)
+	s.text = block.Text
+	s.start = skipSpace(block.Text, s.start)
 	if s.start == len(s.text) {
 		return s.start
 	}
@@ -159,7 +166,8 @@ func (d *Decoder) addDocument(block Block) (end int) {
 
 // addJSONRow adds the value at offset `at` as a row, and returns the value's end.
 func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
-	s, row := &d.json, len(d.batch.offsets)
+	s := &d.json
+	row := len(d.batch.offsets)
 	d.batch.offsets = append(d.batch.offsets, offset)
 	first := s.text[at]
 	switch {

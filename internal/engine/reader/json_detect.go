@@ -65,7 +65,8 @@ func (d *jsonDetector) addRecord(record []byte) {
 		}
 	}
 	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
-		at, d.good = d.add(&d.root, at), true
+		at = d.add(&d.root, at)
+		d.good = true
 	}
 }
 
@@ -95,7 +96,8 @@ func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
 	case 't', 'f':
 		s.kinds |= isBoolean
 	default:
-		s.kinds, s.numbers.rules = s.kinds|isNumber, &numberRules
+		s.kinds |= isNumber
+		s.numbers.rules = &numberRules
 		s.numbers.add(d.text[at:end])
 	}
 	return end
@@ -139,7 +141,8 @@ func (s *jsonShape) columns() []Column {
 			taken[name] = f
 		}
 	}
-	columns, suffixes := make([]Column, len(s.fields)), map[string]int{}
+	columns := make([]Column, len(s.fields))
+	suffixes := map[string]int{}
 	for i, f := range s.fields {
 		base := f.key
 		if !isName(base) {

@@ -97,7 +97,8 @@ func (f *framer) end(text []byte) int {
 		case c == '{' || c == '[':
 			f.depth++
 		case c != ',':
-			f.depth, f.nested = f.depth-1, true
+			f.depth--
+			f.nested = true
 		}
 		if f.depth <= 0 && !f.quoted {
 			return at + 1
@@ -171,24 +172,34 @@ func (u *unwrapper) blank(text []byte) (at int, err error) {
 			u.wrapped = u.wrapped || bytes.Contains(text[at:at+end], newline)
 			at += end
 		case isJSONSpace(c):
-			at, u.wrapped = at+1, u.wrapped || c == '\n'
+			at++
+			u.wrapped = u.wrapped || c == '\n'
 		case u.long != nil && u.wrapped:
 			return at, u.long
 		case c == '[' && !u.inArray:
-			u.inArray, u.arrayStart, u.wrapped, u.long, text[at] = true, offset, false, nil, ' '
+			u.inArray = true
+			u.arrayStart = offset
+			u.wrapped = false
+			u.long = nil
+			text[at] = ' '
 		case c == ']' && u.inArray:
 			if !u.wrapped && offset-u.arrayStart >= u.maxRecord {
 				u.long = &TooLong{u.arrayStart, u.maxRecord}
 			}
-			u.inArray, u.needComma, text[at] = false, false, ' '
+			u.inArray = false
+			u.needComma = false
+			text[at] = ' '
 		case c == ',' && u.needComma:
-			u.needComma, text[at] = false, ' '
+			u.needComma = false
+			text[at] = ' '
 		case u.needComma:
 			return at, &BrokenJSON{offset, "a comma"}
 		case c == ',' && u.inArray:
 			return at, &BrokenJSON{offset, "an element"}
 		default:
-			u.value, u.inValue, u.needComma = framer{}, true, u.inArray
+			u.value = framer{}
+			u.inValue = true
+			u.needComma = u.inArray
 		}
 	}
 	return at, nil

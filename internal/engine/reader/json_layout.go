@@ -46,14 +46,16 @@ func (l *jsonLayout) restart() {
 	if !l.pays() {
 		l.pieces = l.pieces[:0]
 	}
-	l.hits, l.misses = 0, 0
+	l.hits = 0
+	l.misses = 0
 }
 
 // add splits a fixed text into pieces, appends them to the layout, and returns the last piece.
 func (l *jsonLayout) add(text []byte) *jsonPiece {
 	for {
 		l.pieces = append(l.pieces, jsonPiece{})
-		piece, size := &l.pieces[len(l.pieces)-1], min(len(text), 16)
+		piece := &l.pieces[len(l.pieces)-1]
+		size := min(len(text), 16)
 		piece.setText(text[:size])
 		if size == len(text) {
 			return piece
@@ -66,7 +68,8 @@ func (l *jsonLayout) add(text []byte) *jsonPiece {
 // belongs to a single column and matches it exactly, including case. If no column wants a nested object, that
 // object's keys become part of the layout's fixed text.
 func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
-	p, last := jsonParser{text: line}, 0
+	p := jsonParser{text: line}
+	last := 0
 	l.absent = len(fields.nodes)
 	var object func(at int) int
 	object = func(at int) int {
@@ -82,7 +85,8 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 				return object(at)
 			}
 			piece := l.add(line[last:at])
-			piece.node, piece.depth = n, p.depth
+			piece.node = n
+			piece.depth = p.depth
 			switch {
 			case n == nil:
 				piece.value = unwantedValue
@@ -105,13 +109,15 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 			return
 		}
 	}
-	l.pieces, l.misses = l.pieces[:0], l.misses+1
+	l.pieces = l.pieces[:0]
+	l.misses++
 }
 
 // addMatchingLine adds the next line if it matches the layout and is a valid record, and returns the line's end.
 // Otherwise it adds nothing, and returns the constant `failed`.
 func (d *Decoder) addMatchingLine(block Block) (end int) {
-	s, row := &d.json, len(d.batch.offsets)
+	s := &d.json
+	row := len(d.batch.offsets)
 	end = s.addPieces(block.Text, s.start)
 	if end == failed || s.misfits != nil || s.layout.absent > 0 && s.pad(s.fields, row, end) == failed {
 		d.dropRows(row)
@@ -208,7 +214,8 @@ func usualSize(w *window) int {
 // escapes, and returns the string's length including the quotes. For other values, it appends nothing and returns
 // 0.
 func (b *builder) appendShortString(w *window) int {
-	x, y := w.word(1), w.word(9)
+	x := w.word(1)
+	y := w.word(9)
 	n := bits.TrailingZeros64(specialBytes(x)|x&(ones<<7)) / 8
 	n += n / 8 * (bits.TrailingZeros64(specialBytes(y)|y&(ones<<7)) / 8)
 	used := len(b.data)
@@ -226,7 +233,8 @@ func (b *builder) appendShortString(w *window) int {
 func (b *builder) appendTinyNumber(w *window) int {
 	x := w.word(0)
 	whole := leadingDigits(x)
-	digits, size := whole, whole
+	digits := whole
+	size := whole
 	if b.kind == kindFloat && w[whole] == '.' && w[whole+1]-'0' <= 9 {
 		before := uint64(1)<<(8*whole&63) - 1
 		x = x&before | x>>8&^before // remove the decimal point

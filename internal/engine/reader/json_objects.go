@@ -82,7 +82,8 @@ func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {
 		o.named[key] = nil
 	}
 	for _, n := range slices.Backward(nodes) {
-		n.twin, o.named[n.key] = o.named[n.key], n
+		n.twin = o.named[n.key]
+		o.named[n.key] = n
 	}
 	return o
 }
@@ -96,7 +97,8 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 	var inexact []jsonValue
 	for step, text := &o.start, s.text; ; {
 		if next := step.next; next != nil && (next.isShortAt(text, at) || hasAt(text, at, next.text)) {
-			step, at = next, skipSpace(text, at+len(next.text))
+			step = next
+			at = skipSpace(text, at+len(next.text))
 		} else if s.peek(at) == '}' {
 			at++
 			break
@@ -186,7 +188,8 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 		o.cached += len(text) + 128
 		if o.cached > maxCachedSteps+256*len(o.named) {
 			clear(o.steps)
-			o.cached, o.start.next = 0, nil
+			o.cached = 0
+			o.start.next = nil
 		}
 		step.setText(text)
 		o.steps[step.text] = step

@@ -76,7 +76,8 @@ func (s *jsonShape) field(key string) int {
 			s.index = map[string]int{}
 		}
 		f := &shapeField{key: strings.Clone(key), backslash: strings.Contains(key, `\`)}
-		i, s.fields = len(s.fields), append(s.fields, f)
+		i = len(s.fields)
+		s.fields = append(s.fields, f)
 		s.index[f.key] = i
 	}
 	return i
@@ -102,7 +103,9 @@ func mayBeTime(text []byte) bool {
 
 // merge adds the values of another shape.
 func (s *jsonShape) merge(other *jsonShape) {
-	s.kinds, s.notUUID, s.objects = s.kinds|other.kinds, s.notUUID || other.notUUID, s.objects+other.objects
+	s.kinds |= other.kinds
+	s.notUUID = s.notUUID || other.notUUID
+	s.objects += other.objects
 	s.numbers.merge(other.numbers)
 	s.times.merge(other.times)
 	if other.element != nil {
@@ -174,7 +177,8 @@ func (s *jsonShape) column(c Column) Column {
 	if c.Source == Record && s.kinds == 0 {
 		c.Type = "JSON"
 	}
-	c.Guessed, c.Empty = true, c.Source == Field && s.kinds == 0
+	c.Guessed = true
+	c.Empty = c.Source == Field && s.kinds == 0
 	return c
 }
 

@@ -326,13 +326,17 @@ func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
 		if at < 0 {
 			return append(to, text...), true
 		}
-		to, text = append(to, text[:at]...), text[at:]
-		r, size := rune(escapes[text[1]]), 2
+		to = append(to, text[:at]...)
+		text = text[at:]
+		r := rune(escapes[text[1]])
+		size := 2
 		if r == 0 {
-			r, size = escapedRune(text), 6
+			r = escapedRune(text)
+			size = 6
 		}
 		if utf16.IsSurrogate(r) {
-			r, size = utf16.DecodeRune(r, escapedRune(text[size:])), 12
+			r = utf16.DecodeRune(r, escapedRune(text[size:]))
+			size = 12
 			if r == utf8.RuneError {
 				return to, false
 			}

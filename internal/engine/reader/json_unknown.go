@@ -43,18 +43,22 @@ func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int)
 	field := Ignored{Path: key, Column: key, Type: columns[0].Type}
 	if n := o.parent; n != nil {
 		wider := ParseNested(n.typ)
-		wider.Labels, wider.Types = append(wider.Labels, `"`+strings.ReplaceAll(key, `"`, `""`)+`" `), append(wider.Types, field.Type)
+		wider.Labels = append(wider.Labels, `"`+strings.ReplaceAll(key, `"`, `""`)+`" `)
+		wider.Types = append(wider.Types, field.Type)
 		field = Ignored{Path: n.column.Name + "." + key, Column: n.column.Name, Type: n.root.typeWith(n.builder, wider.String())}
 	}
 	if o.reported == nil {
 		o.reported = map[string]bool{}
 	}
-	s.ignored, o.reported[key], step.unknown = append(s.ignored, field), true, nil
+	s.ignored = append(s.ignored, field)
+	o.reported[key] = true
+	step.unknown = nil
 	return end
 }
 
 // takeIgnored returns the unknown fields that were found since the previous call of takeIgnored.
 func (s *jsonState) takeIgnored() (fields []Ignored) {
-	fields, s.taken = s.ignored[s.taken:], len(s.ignored)
+	fields = s.ignored[s.taken:]
+	s.taken = len(s.ignored)
 	return fields
 }

@@ -30,7 +30,8 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 			fields[i] = newJSONNode(child, root, child.field.Name)
 		}
 		n.fields = newJSONObject(fields, nil, b.column.Closed)
-		n.fields.parent, n.fields.notesUnknown = n, b.column.Closed && b.options.NotesUnknown
+		n.fields.parent = n
+		n.fields.notesUnknown = b.column.Closed && b.options.NotesUnknown
 	case kindList:
 		n.element = newJSONNode(b.children[0], root, "")
 	case kindMap:
@@ -191,7 +192,8 @@ func (s *jsonState) listValue(n *jsonNode, at int) int {
 
 func (s *jsonState) mapValue(n *jsonNode, at int) int {
 	entries := n.children[0]
-	keys, before := &jsonNode{builder: entries.children[0], root: n.root}, entries.rows
+	keys := &jsonNode{builder: entries.children[0], root: n.root}
+	before := entries.rows
 	end := s.members(at, func(key []byte, at int) int {
 		var ok bool
 		s.scratch, ok = unescapeJSON(s.scratch[:0], key, false)
@@ -246,7 +248,8 @@ func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
 	if s.misfits != nil && s.lastNode == n && s.lastWider == wider || s.misfitBytes > maxMisfitBytes {
 		return
 	}
-	s.lastNode, s.lastWider = n, wider
+	s.lastNode = n
+	s.lastWider = wider
 	if wider != "" {
 		wider = n.root.typeWith(n.builder, wider)
 	}

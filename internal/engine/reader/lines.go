@@ -17,11 +17,13 @@ func (d *Decoder) addLines(block Block) (used int) {
 			lines = append(lines, b)
 		}
 	}
-	text, valid := block.Text, utf8.Valid(block.Text)
+	text := block.Text
+	valid := utf8.Valid(block.Text)
 	for room := d.room(); room > 0 && used < len(text); room-- {
 		from := used
 		if block.Messages != nil {
-			used, block.Messages = used+block.Messages[0].Bytes, block.Messages[1:]
+			used = used + block.Messages[0].Bytes
+			block.Messages = block.Messages[1:]
 		} else if d.options.RecordStart != nil {
 			used += d.options.End(text[used:], true)
 		} else {

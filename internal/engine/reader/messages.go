@@ -32,12 +32,17 @@ type Message = struct {
 func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
 	if len(b.Messages) > 0 {
 		m := b.Messages[0]
-		record, b.Text, b.Messages = b.Text[:m.Bytes-1], b.Text[m.Bytes:], b.Messages[1:]
+		record = b.Text[:m.Bytes-1]
+		b.Text = b.Text[m.Bytes:]
+		b.Messages = b.Messages[1:]
 		return record, m.Position - 1
 	}
 	size := d.End(b.Text, true)
-	record, offset = TrimLineEnd(b.Text[:size]), b.Offset
-	b.Text, b.Offset, b.masks = b.Text[size:], b.OffsetOf(size), nil
+	record = TrimLineEnd(b.Text[:size])
+	offset = b.Offset
+	b.Text = b.Text[size:]
+	b.Offset = b.OffsetOf(size)
+	b.masks = nil
 	return record, offset
 }
 
@@ -45,7 +50,8 @@ func (b *Block) Next(d *Dialect) (record []byte, offset int64) {
 // Decoding gives each row its byte offset in the block. addMessages then replaces that with the message's offset
 // in the topic.
 func (d *Decoder) addMessages(block Block) (rest Block) {
-	rows, bad := len(d.batch.offsets), len(d.batch.Bad)
+	rows := len(d.batch.offsets)
+	bad := len(d.batch.Bad)
 	used := d.addValues(Block{Text: block.Text, Messages: block.Messages})
 	cursor := messageCursor{rest: block.Messages}
 	for i := bad; i < len(d.batch.Bad); i++ {
@@ -103,7 +109,8 @@ type messageCursor struct {
 // seek returns the remaining messages, starting with the one that contains the given offset.
 func (c *messageCursor) seek(place int64) []Message {
 	for len(c.rest) > 0 && c.at+int64(c.rest[0].Bytes) <= place {
-		c.at, c.rest = c.at+int64(c.rest[0].Bytes), c.rest[1:]
+		c.at += int64(c.rest[0].Bytes)
+		c.rest = c.rest[1:]
 	}
 	return c.rest
 }

@@ -68,7 +68,8 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 	text := append(buffer[:0:len(buffer)], s.rest.Text...)
 	for {
 		text = s.fill(text)
-		size, m := len(text), (*masks)(nil)
+		size := len(text)
+		m := (*masks)(nil)
 		if s.err != io.EOF {
 			size, _, m = s.dialect.whole(text, false)
 		}
@@ -78,7 +79,8 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 		allowed := s.dialect.allowed(text[:size])
 		switch {
 		case endless || allowed == 0 && size > 0:
-			s.rest.Text, s.err = nil, &TooLong{s.rest.Offset, s.dialect.MaxRecord}
+			s.rest.Text = nil
+			s.err = &TooLong{s.rest.Offset, s.dialect.MaxRecord}
 			return Block{}, s.err
 		case allowed > 0:
 			block := Block{Text: text[:allowed], Offset: s.rest.Offset, masks: m}

@@ -42,7 +42,8 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	quoted, high := classify(text[:whole*wordBytes], d.Delimiter[0], d.Newline(), d.Quote, m.words)
 	_, tailHigh := classify(tail[:], d.Delimiter[0], d.Newline(), d.Quote, m.words[whole:])
 	m.cut(len(text))
-	m.quoted, m.ascii = d.Quote != 0 && (quoted || m.words[whole].quotes != 0), !high && !tailHigh
+	m.quoted = d.Quote != 0 && (quoted || m.words[whole].quotes != 0)
+	m.ascii = !high && !tailHigh
 	m.doubled = false
 	if !m.quoted {
 		return true
@@ -55,8 +56,10 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 
 // cut truncates the masks to the first size bytes. The cut must lie outside quotes.
 func (m *masks) cut(size int) {
-	m.words, m.open = m.words[:size/wordBytes+1], false
-	end, used := &m.words[size/wordBytes], uint64(1)<<(size%wordBytes)-1
+	m.words = m.words[:size/wordBytes+1]
+	m.open = false
+	end := &m.words[size/wordBytes]
+	used := uint64(1)<<(size%wordBytes) - 1
 	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
 }
 
@@ -68,7 +71,8 @@ func (d *Dialect) hasComments(text []byte) bool {
 // neither opens a field, closes a field, nor is doubled.
 func (m *masks) dropQuoted(text []byte) bool {
 	var inside, afterClose uint64 // the quoting state at the end of the previous word
-	afterSeparator, doubled := uint64(1), uint64(0)
+	afterSeparator := uint64(1)
+	doubled := uint64(0)
 	for i := range m.words {
 		w := &m.words[i]
 		// Compute the prefix XOR of the quote bits. It sets all bits from each opening quote up to its closing
@@ -81,7 +85,8 @@ func (m *masks) dropQuoted(text []byte) bool {
 		in ^= in<<32 ^ inside
 		w.separators &^= in
 		w.newlines &^= in
-		opens, closes := w.quotes&in, w.quotes&^in
+		opens := w.quotes & in
+		closes := w.quotes &^ in
 		afterClose |= closes << 1
 		doubled |= opens & afterClose
 		if opens&^(w.separators<<1|afterSeparator|afterClose) != 0 {
@@ -93,9 +98,12 @@ func (m *masks) dropQuoted(text []byte) bool {
 				return false
 			}
 		}
-		inside, afterClose, afterSeparator = uint64(int64(in)>>63), closes>>63, w.separators>>63
+		inside = uint64(int64(in) >> 63)
+		afterClose = closes >> 63
+		afterSeparator = w.separators >> 63
 	}
-	m.open, m.doubled = inside != 0, doubled != 0
+	m.open = inside != 0
+	m.doubled = doubled != 0
 	return true
 }
 
@@ -105,7 +113,8 @@ func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
 	const strip = 64
 	for at := 0; at < len(m.words); at += strip {
 		words := m.words[at:min(at+strip, len(m.words))]
-		separators, newlines = slices.Grow(separators, (strip+1)*wordBytes), slices.Grow(newlines, (strip+1)*wordBytes)
+		separators = slices.Grow(separators, (strip+1)*wordBytes)
+		newlines = slices.Grow(newlines, (strip+1)*wordBytes)
 		separators, newlines = appendPlaces(words, uint32(at*wordBytes), separators, newlines)
 	}
 	return separators, newlines
@@ -138,7 +147,8 @@ func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
 	}
 	for i, w := range m.words {
 		if w.newlines != 0 {
-			size, records = i*wordBytes+bits.Len64(w.newlines), records+bits.OnesCount64(w.newlines)
+			size = i*wordBytes + bits.Len64(w.newlines)
+			records += bits.OnesCount64(w.newlines)
 		}
 	}
 	return size, records, m
@@ -151,7 +161,9 @@ const ones = 0x0101010101010101
 // reports whether the text has quotes, and whether it has non-ASCII bytes.
 func classifyPlain(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
 	var quotes, all uint64
-	d, n, q := ones*uint64(delimiter), ones*uint64(newline), ones*uint64(quote)
+	d := ones * uint64(delimiter)
+	n := ones * uint64(newline)
+	q := ones * uint64(quote)
 	for i := range len(text) / wordBytes {
 		var w word
 		chunk := (*[wordBytes]byte)(text[i*wordBytes:])

@@ -23,7 +23,9 @@ func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]u
 	if !vectors || len(words) == 0 {
 		return appendPlacesPlain(words, base, separators, newlines)
 	}
-	s, n, room := len(separators), len(newlines), (len(words)+1)*wordBytes
+	s := len(separators)
+	n := len(newlines)
+	room := (len(words) + 1) * wordBytes
 	s += placesBMI(&words[0].separators, len(words), &separators[s : s+room][0], base)
 	n += placesBMI(&words[0].newlines, len(words), &newlines[n : n+room][0], base)
 	return separators[:s], newlines[:n]

@@ -120,7 +120,8 @@ func (r *Roots) inStore(l location.Location) bool {
 		if store.WithKey("") != l.WithKey("") {
 			continue
 		}
-		folder, names := store.Names(), l.Names()
+		folder := store.Names()
+		names := l.Names()
 		if len(names) >= len(folder) && slices.EqualFunc(folder, names[:len(folder)], sameName) {
 			return true
 		}

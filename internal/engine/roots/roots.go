@@ -125,7 +125,8 @@ func (r *Roots) CheckFixed(path string) error {
 		return err
 	}
 	const maxLinks = 255 // a path with a longer chain of links can't be opened anyway
-	dir, rest := "/", strings.Split(absolute, "/")
+	dir := "/"
+	rest := strings.Split(absolute, "/")
 	for links := 0; len(rest) > 0 && links <= maxLinks; {
 		next := filepath.Join(dir, rest[0])
 		rest = rest[1:]
@@ -286,7 +287,8 @@ func (r *Roots) find(path string) (place, error) {
 	if err := r.checkLocal(path); err != nil {
 		return place{}, err
 	}
-	there, rest := filepath.Clean(path), ""
+	there := filepath.Clean(path)
+	rest := ""
 	real, err := filepath.EvalSymlinks(there)
 	for missing(err) && there != "/" {
 		if info, failed := os.Lstat(there); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
@@ -328,7 +330,8 @@ func (r *Roots) below(real string) (at place, found bool) {
 	for i := range r.folders {
 		f := &r.folders[i]
 		if rel, ok := location.Inside(f.real, real); ok && (!found || at.readOnly) {
-			at, found = place{f, rel}, true
+			at = place{f, rel}
+			found = true
 		}
 	}
 	return at, found

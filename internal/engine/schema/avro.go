@@ -216,7 +216,8 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 			t.addName(f.Name, i == 0)
 		}
 	case "enum":
-		t.kind, t.sql = avroEnum, "VARCHAR"
+		t.kind = avroEnum
+		t.sql = "VARCHAR"
 		for _, symbol := range n.Symbols {
 			t.texts = append(t.texts, string(format.AppendJSONString(nil, symbol)))
 		}
@@ -235,7 +236,8 @@ func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
 	default:
 		t = cmp.Or(c.named[namespace+"."+n.Type], c.named[n.Type])
 		if t == nil {
-			t, c.err = &avroType{}, fmt.Errorf("it uses the type %.100q before its definition", n.Type)
+			t = &avroType{}
+			c.err = fmt.Errorf("it uses the type %.100q before its definition", n.Type)
 		}
 	}
 	return t
@@ -249,13 +251,15 @@ func (t *avroType) addName(name string, opensObject bool) {
 	if opensObject {
 		before = "{"
 	}
-	t.names, t.texts = append(t.names, name), append(t.texts, before+string(format.AppendJSONString(nil, name))+":")
+	t.names = append(t.names, name)
+	t.texts = append(t.texts, before+string(format.AppendJSONString(nil, name))+":")
 }
 
 // nameBranches names the branches of a union with several non-null types, so that the union becomes a record with
 // one field per branch. A name includes its namespace only if the short name is ambiguous.
 func (t *avroType) nameBranches() {
-	uses, values := map[string]int{}, 0
+	uses := map[string]int{}
+	values := 0
 	for _, branch := range t.parts {
 		uses[shortName(branch.name)]++
 		if branch.kind != avroNull {
@@ -282,7 +286,9 @@ func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 	case n.LogicalType == "uuid" && n.Type == "fixed":
 		row.kind = avroUUID
 	}
-	row.name, row.isFixed, row.size = t.name, n.Type == "fixed", n.Size
+	row.name = t.name
+	row.isFixed = n.Type == "fixed"
+	row.size = n.Size
 	*t = row
 }
 
@@ -306,7 +312,8 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 		}
 		types = append(types, c.sqlType(part, append(outer, t)))
 		if t.names != nil {
-			names, c.nameBytes = append(names, t.names[i]), c.nameBytes+len(t.names[i])
+			names = append(names, t.names[i])
+			c.nameBytes += len(t.names[i])
 		}
 	}
 	switch {

@@ -23,7 +23,8 @@ type avroDecoder struct {
 
 func (d *avroDecoder) check(err error) {
 	if err != nil && d.err == nil {
-		d.err, d.data = err, nil
+		d.err = err
+		d.data = nil
 	}
 }
 
@@ -44,7 +45,8 @@ func (d *avroDecoder) take(n int64) (taken []byte) {
 		d.check(errShort)
 		return nil
 	}
-	taken, d.data = d.data[:n], d.data[n:]
+	taken = d.data[:n]
+	d.data = d.data[n:]
 	return taken
 }
 
@@ -190,7 +192,8 @@ func (d *avroDecoder) logical(t *avroType) {
 		}
 		d.to = time.Unix(0, ticks*t.tick).UTC().AppendFormat(d.to, `"15:04:05.999999"`)
 	case avroTimestamp:
-		ticks, perSecond := d.long(), 1e9/t.tick
+		ticks := d.long()
+		perSecond := 1e9 / t.tick
 		d.to = appendTime(d.to, time.Unix(ticks/perSecond, ticks%perSecond*t.tick), t.zoned)
 	case avroDecimal:
 		d.to, err = appendDecimal(d.to, d.bytes(t), t.scale)

@@ -35,13 +35,15 @@ type object = map[string]any
 
 // NewAvroWriter returns a writer whose records are named after a topic or a file.
 func NewAvroWriter(name string, batch arrow.RecordBatch) (*AvroWriter, error) {
-	w, fields := &AvroWriter{}, batch.Schema().Fields()
+	w := &AvroWriter{}
+	fields := batch.Schema().Fields()
 	for i, distinct := range format.Distinct(batch.Schema()) {
 		fields[i].Name = distinct
 	}
 	typ, write := w.record("millrace."+avroName(name), fields, batch.Column)
 	text, _ := json.Marshal(typ) // can't fail: typ has only maps, lists, strings and integers
-	w.Schema, w.write = string(text), write
+	w.Schema = string(text)
+	w.write = write
 	return w, w.err
 }
 
@@ -76,7 +78,8 @@ func avroName(name string) string {
 // record returns the Avro type and the encoder of a record. Each nested record is named after its path of field
 // names.
 func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) arrow.Array) (any, avroEncoder) {
-	list, encoders := make([]object, len(fields)), make([]avroEncoder, len(fields))
+	list := make([]object, len(fields))
+	encoders := make([]avroEncoder, len(fields))
 	for i, f := range fields {
 		if w.err == nil {
 			w.err = CheckAvroName(f.Name)
@@ -228,7 +231,8 @@ func (w *AvroWriter) times(column arrow.Array) (any, avroEncoder) {
 			return logicalType("long", "time-micros"), func(to []byte, row int) []byte { return binary.AppendVarint(to, int64(c.Value(row))) }
 		}
 	case *array.Timestamp:
-		t, factor := c.DataType().(*arrow.TimestampType), int64(1)
+		t := c.DataType().(*arrow.TimestampType)
+		factor := int64(1)
 		name := [...]string{arrow.Second: "millis", arrow.Millisecond: "millis", arrow.Microsecond: "micros", arrow.Nanosecond: "nanos"}[t.Unit]
 		name = "timestamp-" + name
 		if t.TimeZone == "" {

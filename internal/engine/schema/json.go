@@ -81,7 +81,8 @@ func (c *jsonCompiler) typeOf(text json.RawMessage, document string, outer []str
 // alternatives returns the types that a schema allows, other than null.
 func (c *jsonCompiler) alternatives(text json.RawMessage, document string, outer []string) (types []string) {
 	var k jsonKeywords
-	c.types, c.parsed = c.types+1, c.parsed+len(text)
+	c.types++
+	c.parsed += len(text)
 	if c.tooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
 		return []string{"JSON"}
 	}
@@ -169,7 +170,8 @@ func (c *jsonCompiler) follow(reference, document string, outer []string) []stri
 	if name != "" {
 		document = name
 	}
-	text, place := c.documents[document], document+"#"
+	text := c.documents[document]
+	place := document + "#"
 	pointer, _ = url.PathUnescape(pointer)
 	if isAnchor := pointer != "" && pointer[0] != '/'; isAnchor || slices.Contains(outer, place+pointer) {
 		return []string{"JSON"}
@@ -179,7 +181,8 @@ func (c *jsonCompiler) follow(reference, document string, outer []string) []stri
 		if !known && json.Unmarshal(text, &members) == nil {
 			c.objects[place] = members
 		}
-		text, place = members[strings.ReplaceAll(strings.ReplaceAll(key, "~1", "/"), "~0", "~")], place+"/"+key
+		text = members[strings.ReplaceAll(strings.ReplaceAll(key, "~1", "/"), "~0", "~")]
+		place = place + "/" + key
 	}
 	return c.alternatives(text, document, append(outer, place))
 }

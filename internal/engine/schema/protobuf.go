@@ -94,7 +94,8 @@ func (f *ProtoFile) Name(indexes []int) (name string, err error) {
 		if i < 0 || i >= within.Len() {
 			return "", fmt.Errorf("the schema has no message type at the indexes %v", indexes)
 		}
-		name, within = string(within.Get(i).FullName()), within.Get(i).Messages()
+		name = string(within.Get(i).FullName())
+		within = within.Get(i).Messages()
 	}
 	return name, nil
 }
@@ -102,7 +103,8 @@ func (f *ProtoFile) Name(indexes []int) (name string, err error) {
 // MainName returns the name of the first message type that no other message uses as a field. If all types are used
 // that way, it returns the name of the first type.
 func (f *ProtoFile) MainName() string {
-	all, isPart := allMessages(f.file.Messages()), map[protoreflect.FullName]bool{}
+	all := allMessages(f.file.Messages())
+	isPart := map[protoreflect.FullName]bool{}
 	for _, m := range all {
 		for i := range m.Fields().Len() {
 			if part := m.Fields().Get(i).Message(); part != nil && part != m {
@@ -155,9 +157,11 @@ func protoFields(m protoreflect.MessageDescriptor, outer []protoreflect.FullName
 	if m == nil || len(outer) >= maxTypeDepth || slices.Contains(outer, m.FullName()) {
 		return nil
 	}
-	list, outer := m.Fields(), append(outer, m.FullName())
+	list := m.Fields()
+	outer = append(outer, m.FullName())
 	for i := range list.Len() {
-		f, value := list.Get(i), protoDecoder{}
+		f := list.Get(i)
+		value := protoDecoder{}
 		if !f.HasPresence() && f.Cardinality() != protoreflect.Repeated {
 			value.value(f, f.Default())
 		}
@@ -236,7 +240,8 @@ func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []pr
 }
 
 func (c *protoCompiler) fieldType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
-	c.types, c.nameBytes = c.types+1, c.nameBytes+len(f.Name())
+	c.types++
+	c.nameBytes += len(f.Name())
 	typ := protoScalars[f.Kind()]
 	if f.IsMap() {
 		return "MAP(" + c.fieldType(f.MapKey(), outer) + ", " + c.fieldType(f.MapValue(), outer) + ")"

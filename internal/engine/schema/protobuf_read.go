@@ -24,7 +24,10 @@ type protoDecoder struct {
 	err   error // the first error
 }
 
-func (d *protoDecoder) take(text []byte, err error) { d.to, d.err = text, cmp.Or(d.err, err) }
+func (d *protoDecoder) take(text []byte, err error) {
+	d.to = text
+	d.err = cmp.Or(d.err, err)
+}
 
 // separate appends a comma, unless an object or an array has just begun.
 func (d *protoDecoder) separate() {
@@ -121,9 +124,12 @@ func (d *protoDecoder) wellKnown(kind wellKnown, m protoreflect.Message) {
 	case wellKnownTimestamp:
 		d.to = appendTime(d.to, time.Unix(field(0).Int(), field(1).Int()), true)
 	case wellKnownDuration:
-		seconds, nanos := field(0).Int(), field(1).Int()
+		seconds := field(0).Int()
+		nanos := field(1).Int()
 		if seconds < 0 || seconds == 0 && nanos < 0 {
-			d.to, seconds, nanos = append(d.to, '-'), -seconds, -nanos
+			d.to = append(d.to, '-')
+			seconds = -seconds
+			nanos = -nanos
 		}
 		d.to = fmt.Appendf(d.to, "%d.%09d", seconds, nanos)
 		if nanos < 0 || nanos >= 1e9 {

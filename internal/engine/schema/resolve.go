@@ -23,7 +23,8 @@ func (s *Schema) Unresolved(later *Schema) []string { return unresolved("", s.fi
 
 // unresolved compares two versions of one record. The prefix is the record's path, such as "address.".
 func unresolved(prefix string, earlier, later []field) (fields []string) {
-	byName, names := map[string]field{}, map[string]string{}
+	byName := map[string]field{}
+	names := map[string]string{}
 	for _, f := range earlier {
 		byName[f.name], names[f.id] = f, f.name
 	}

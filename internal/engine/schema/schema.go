@@ -99,7 +99,9 @@ func (s *Schema) AppendRecord(to, data []byte, maxBytes int) (text, rest []byte,
 // It appends missing columns, and widens existing columns that have OfSchema set.
 func (s *Schema) Extend(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
 	columns = slices.Clone(columns)
-	places, declared := map[string]int{}, map[string]bool{} // declared columns match case-insensitively
+	// declared columns match case-insensitively
+	places := map[string]int{}
+	declared := map[string]bool{}
 	for i, c := range columns {
 		if name := cmp.Or(c.GetMember(), c.GetName()); c.GetOfSchema() {
 			places[name] = i
@@ -112,11 +114,13 @@ func (s *Schema) Extend(columns []*workpb.Column) (_ []*workpb.Column, changed b
 		if at, has := places[own.Name]; has {
 			if wider := unite(columns[at].GetType(), own.Type); wider != columns[at].GetType() {
 				columns[at] = proto.CloneOf(columns[at])
-				columns[at].Type, changed = wider, true
+				columns[at].Type = wider
+				changed = true
 			}
 		} else if !declared[sqlname.Fold(own.Name)] {
 			places[own.Name] = len(columns)
-			columns, changed = append(columns, &workpb.Column{Name: own.Name, Type: own.Type, OfSchema: true}), true
+			columns = append(columns, &workpb.Column{Name: own.Name, Type: own.Type, OfSchema: true})
+			changed = true
 		}
 	}
 	for i, name := range reader.Distinct(format.NamesOf(columns))[had:] {

@@ -83,10 +83,12 @@ func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
 	if len(unscaled) > maxDecimalDigits || scale > maxDecimalDigits || scale < -maxDecimalDigits {
 		return to, errLongDecimal
 	}
-	start, negative := len(to), len(unscaled) > 0 && unscaled[0] >= 0x80
+	start := len(to)
+	negative := len(unscaled) > 0 && unscaled[0] >= 0x80
 	var n int64
 	if negative {
-		start, n = start+len("-"), -1
+		start = start + len("-")
+		n = -1
 	}
 	if len(unscaled) <= 8 {
 		for _, b := range unscaled {

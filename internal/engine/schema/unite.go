@@ -55,7 +55,8 @@ func uniteNested(x, y reader.Nested) reader.Nested {
 			at = slices.Index(x.Labels, label)
 		}
 		if at < 0 {
-			x.Labels, x.Types = append(x.Labels, label), append(x.Types, y.Types[i])
+			x.Labels = append(x.Labels, label)
+			x.Types = append(x.Types, y.Types[i])
 		} else {
 			x.Types[at] = unite(x.Types[at], y.Types[i])
 		}

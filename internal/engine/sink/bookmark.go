@@ -111,7 +111,8 @@ func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draf
 	plan := &workpb.Plan{Bookmark: draft}
 	// Keep the table's description, because the commit may have to create the table.
 	if table := job.GetPlan().GetOutputTable(); table != nil {
-		plan.OutputTable, plan.FileEncoding = table, job.GetPlan().GetFileEncoding()
+		plan.OutputTable = table
+		plan.FileEncoding = job.GetPlan().GetFileEncoding()
 	}
 	job = outputJob(job, draft.JobId, 0)
 	job.Plan = plan

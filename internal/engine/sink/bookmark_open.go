@@ -38,7 +38,8 @@ type opening struct {
 // Open finds a job's bookmark, settles its pending commit, and begins the next commit. It refuses an output that
 // doesn't match the bookmark. If the job is only planned and won't run, Open changes nothing.
 func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
-	spec, isRetry := job.GetSpec(), job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
+	spec := job.GetSpec()
+	isRetry := job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
 	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
 		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: outputName(spec.GetSink()), JobId: job.GetJobId(),
 		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
@@ -83,7 +84,8 @@ func (o *opening) load(ctx context.Context, id string) (err error) {
 	o.state, err = bookmark.Load(ctx, o.Store, id)
 	o.foreign = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner
 	if o.foreign {
-		o.state, err = nil, nil
+		o.state = nil
+		err = nil
 	}
 	return err
 }
@@ -146,7 +148,8 @@ func (o *opening) settle(ctx context.Context) (err error) {
 	mustSend := pending.GetUnsent() != nil && jobspec.SendsMessages(o.job.GetSpec().GetSink()) && !o.draft.StartsOver
 	if o.job.GetPlanOnly() {
 		if mustSend || proto.Equal(o.draft.Found, pending.GetMarker()) {
-			o.state.Done, o.draft.Found = pending, pending.GetMarker()
+			o.state.Done = pending
+			o.draft.Found = pending.GetMarker()
 		}
 		return nil
 	}
@@ -187,7 +190,8 @@ func (o *opening) check(ctx context.Context) error {
 	if kind == nil {
 		return nil
 	}
-	found, done := o.draft.Found, o.state.GetDone().GetMarker()
+	found := o.draft.Found
+	done := o.state.GetDone().GetMarker()
 	if err := cmp.Or(o.readMarkers(ctx), o.load(ctx, o.id)); err != nil {
 		return err
 	}
@@ -199,7 +203,9 @@ func (o *opening) check(ctx context.Context) error {
 
 // misfit returns the reason to refuse the output, or nil.
 func (o *opening) misfit() *note.Kind {
-	found, done, name := o.draft.Found, o.state.GetDone(), o.draft.Name
+	found := o.draft.Found
+	done := o.state.GetDone()
+	name := o.draft.Name
 	adopts := jobspec.IfExistsOf(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	switch {
 	case o.draft.StartsOver && o.sharesOutput():
@@ -248,14 +254,19 @@ var topicProblems = map[*note.Kind]string{
 }
 
 func (o *opening) refusal(kind *note.Kind) *pb.Note {
-	to, found, done := o.job.GetSpec().GetSink(), o.draft.Found, o.state.GetDone().GetMarker()
+	to := o.job.GetSpec().GetSink()
+	found := o.draft.Found
+	done := o.state.GetDone().GetMarker()
 	id := cmp.Or(found, done, o.markers.Of(""), cmp.Or(o.markers.All...)).GetId()
 	if to.GetKafka() != nil {
 		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicProblems[kind])
 	}
-	output, field, how := o.draft.Output, "postgres", "with"
+	output := o.draft.Output
+	field := "postgres"
+	how := "with"
 	if to.GetFiles() != nil {
-		output, field = "the output folder "+output, "files"
+		output = "the output folder " + output
+		field = "files"
 	}
 	if o.draft.Name != "" {
 		how = "without"

@@ -227,7 +227,8 @@ func (c *bucketCommit) restoreMark(ctx context.Context) error {
 	if jobs, err := c.otherJobs(ctx); err != nil || len(jobs) > 0 {
 		return err
 	}
-	isOld, hasFiles := map[string]bool{}, false
+	isOld := map[string]bool{}
+	hasFiles := false
 	for _, name := range c.list.GetRemove() {
 		isOld[c.prefix+string(name)] = true
 	}

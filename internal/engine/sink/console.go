@@ -34,7 +34,8 @@ func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if r.Count() > 0 && len(r.Records) > 0 {
 		names := format.Distinct(r.Records[0].Schema())
 		// Write a new header if the columns have changed, as happens when a stream's schema gains a column.
-		w.headed, w.names = w.headed && slices.Equal(names, w.names), names
+		w.headed = w.headed && slices.Equal(names, w.names)
+		w.names = names
 	}
 	if err := r.encode(context.WithoutCancel(ctx), w.Format, format.EncoderOptions{Header: !w.headed}, w.To); err != nil {
 		return processor.Fatal("write the results: %v", err)

@@ -39,7 +39,8 @@ func (r *Results) WriteRecords(batch arrow.RecordBatch) error {
 
 // Take appends the content of other to r, and leaves other empty.
 func (r *Results) Take(other *Results) {
-	r.Records, r.Text = append(r.Records, other.Records...), append(r.Text, other.Text...)
+	r.Records = append(r.Records, other.Records...)
+	r.Text = append(r.Text, other.Text...)
 	*other = Results{}
 }
 

@@ -127,7 +127,8 @@ func (all progressEntries) writers() (writers []writerID) {
 
 // manifests returns the pieces of each complete manifest of an announced writer, in order.
 func (all progressEntries) manifests() (complete []progressEntries) {
-	writers, pieces := all.writers(), map[epochID]progressEntries{}
+	writers := all.writers()
+	pieces := map[epochID]progressEntries{}
 	for _, entry := range all {
 		switch before := pieces[entry.epochID]; {
 		case entry.kind == pieceEntry:
@@ -237,7 +238,8 @@ func decodeManifest(data io.Reader) (*manifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	from, list := bufio.NewReader(io.LimitReader(unpacked, maxManifestBytes)), &workpb.CommitList{}
+	from := bufio.NewReader(io.LimitReader(unpacked, maxManifestBytes))
+	list := &workpb.CommitList{}
 	if err := (protodelim.UnmarshalOptions{MaxSize: maxManifestBytes}).UnmarshalFrom(from, list); err != nil {
 		return nil, err
 	}

@@ -120,7 +120,8 @@ func (f *Folder) moveOut(folder string, files []*workpb.OutputFile) error {
 }
 
 func (f *Folder) moveFile(folder string, file *workpb.OutputFile) error {
-	from, to := filepath.Join(folder, file.GetAside()), filepath.Join(f.path, file.GetName())
+	from := filepath.Join(folder, file.GetAside())
+	to := filepath.Join(f.path, file.GetName())
 	if f.crossesLink(file.GetName()) {
 		return f.taken(filepath.Dir(file.GetName()))
 	}

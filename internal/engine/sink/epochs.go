@@ -166,7 +166,8 @@ func (e *epochs) commitManifest(ctx context.Context, m *manifest, newFiles bool)
 		return err
 	}
 	for _, file := range m.files {
-		e.filesOut, e.bytesOut = e.filesOut+1, e.bytesOut+file.GetBytes()
+		e.filesOut++
+		e.bytesOut += file.GetBytes()
 	}
 	return e.progress.remove(ctx, found.obsoleteAt(e.current))
 }
@@ -270,7 +271,8 @@ func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) err
 // Written implements Gatherer.
 func (e *epochs) Written() *pb.Counters {
 	written := &pb.Counters{FilesOut: e.filesOut, BytesOut: e.bytesOut}
-	e.filesOut, e.bytesOut = 0, 0
+	e.filesOut = 0
+	e.bytesOut = 0
 	return written
 }
 

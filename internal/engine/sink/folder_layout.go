@@ -78,10 +78,12 @@ type layout struct {
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files := job.GetSpec().GetSink().GetFiles()
-	name, ifExists := CommitName(job.GetJobId(), job.GetRetry()), modeOf(job)
+	name := CommitName(job.GetJobId(), job.GetRetry())
+	ifExists := modeOf(job)
 	// A job that replaces a stream must continue that stream's files, so it uses the stream's name.
 	if job.GetSpec().GetFollow() != nil {
-		name, ifExists = WriterOf(job), appends
+		name = WriterOf(job)
+		ifExists = appends
 	}
 	return layout{
 		path:        files.GetFolder(),

@@ -150,7 +150,8 @@ func (e *earlierFiles) add(r repair, name string, modified time.Time) {
 	if part == nil || !r.owns(part[1]) || wasMoved(name) {
 		return
 	}
-	commit, total := part[1], part[2]
+	commit = part[1]
+	total := part[2]
 	e.parts = append(e.parts, name)
 	e.counts[commit]++
 	if !r.knows(commit) && total == strconv.FormatInt(e.counts[commit], 10) {
@@ -251,7 +252,8 @@ func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlier
 	if len(entries) == 0 {
 		return nil, nil
 	}
-	listed, overwritten := entrySet(entries), map[string]bool{}
+	listed := entrySet(entries)
+	overwritten := map[string]bool{}
 	for _, name := range own.parts {
 		overwritten[filepath.Dir(name)] = true
 	}

@@ -69,7 +69,8 @@ func (f *Folder) moveBack(names []string, from string) error {
 		return f.forged(from)
 	}
 	for i, name := range slices.Backward(names) {
-		kept, path := filepath.Join(from, removedAs(i, name)), filepath.Join(f.path, name)
+		kept := filepath.Join(from, removedAs(i, name))
+		path := filepath.Join(f.path, name)
 		if !f.exists(kept) {
 			continue
 		} else if f.crossesLink(name) {

@@ -91,7 +91,8 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOpti
 	dropped := slices.DeleteFunc(slices.Clone(keys), func(k int) bool {
 		return o.KeepsPartitions || format.Find(o.Existing.GetColumns(), names[k]) != nil
 	})
-	stored, texts := without(batch, dropped), format.ValueTexts(batch)
+	stored := without(batch, dropped)
+	texts := format.ValueTexts(batch)
 	defer stored.Release()
 	var current, folder, value []byte
 	from := 0
@@ -111,7 +112,8 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOpti
 		if err != nil {
 			return err
 		}
-		current, folder, from = folder, current, row
+		current, folder = folder, current
+		from = row
 	}
 	return take(current, stored, from, int(batch.NumRows()))
 }
@@ -125,7 +127,8 @@ func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
 		if slices.Contains(dropped, i) {
 			folders = append(folders, batch.Schema().Field(i))
 		} else {
-			fields, columns = append(fields, batch.Schema().Field(i)), append(columns, column)
+			fields = append(fields, batch.Schema().Field(i))
+			columns = append(columns, column)
 		}
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, format.FolderMetadata(folders)), columns, batch.NumRows())
@@ -203,7 +206,8 @@ func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
 	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
 		return nil
 	}
-	spellings, listed := map[string]string{}, map[string]bool{}
+	spellings := map[string]string{}
+	listed := map[string]bool{}
 	for _, file := range files {
 		for folder := file.GetName(); folder != "."; folder = filepath.Dir(folder) {
 			if parent := filepath.Dir(folder); f.mode.shares() && !listed[parent] {

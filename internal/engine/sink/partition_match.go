@@ -32,7 +32,8 @@ func (m *matcher) match(ctx context.Context, files []*workpb.OutputFile) (aliase
 		return nil, nil
 	}
 	for _, file := range files {
-		chosen, existing := "", []string{""}
+		chosen := ""
+		existing := []string{""}
 		for level, name := range strings.Split(path.Clean(file.GetName()), "/") {
 			var err error
 			if existing, err = m.below(ctx, existing, level, name); err != nil {
@@ -149,9 +150,11 @@ func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, e
 func (m *matcher) isSame(column string, among *siblings, old, name string) (bool, error) {
 	oldText, _ := format.FolderText(escapedIn(old))
 	text, _ := format.FolderText(escapedIn(name))
-	typed, isRecorded := format.Find(m.columns, column), false
+	typed := format.Find(m.columns, column)
+	isRecorded := false
 	if c := format.Find(m.encoding.GetExisting().GetPartitions(), column); c != nil && !c.GetGuessed() {
-		typed, isRecorded = c, true
+		typed = c
+		isRecorded = true
 	}
 	isNumber := format.FolderValue(escapedIn(name), m.zone).Kind == format.NumberValue
 	mayBeText := among.isText || typed == nil && reader.FolderType([]string{oldText, text}) == "VARCHAR"
@@ -184,7 +187,8 @@ func (f *layout) inPartitionsOf(files []*workpb.OutputFile) func(name string) bo
 	if f.mode != overwritesPartitions || len(f.partitionBy) == 0 {
 		return func(string) bool { return false }
 	}
-	zone, keys := f.location(), map[string]bool{}
+	zone := f.location()
+	keys := map[string]bool{}
 	for _, file := range files {
 		keys[f.valuesOf(file.GetName(), zone)] = true
 	}

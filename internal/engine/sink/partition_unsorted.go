@@ -29,7 +29,8 @@ func concatenated(batches []arrow.RecordBatch) []arrow.RecordBatch {
 	if len(batches) == 1 {
 		return batches
 	}
-	columns, parts := make([]arrow.Array, batches[0].NumCols()), make([]arrow.Array, len(batches))
+	columns := make([]arrow.Array, batches[0].NumCols())
+	parts := make([]arrow.Array, len(batches))
 	for c := range columns {
 		for i, batch := range batches {
 			parts[i] = batch.Column(c)

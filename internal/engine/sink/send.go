@@ -210,7 +210,8 @@ func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
 		if !isNew {
 			from = to
 		} else if s.isFull() || to == batch.NumRows() {
-			s.epoch.Records, from = append(s.epoch.Records, batch.NewSlice(from, to)), to
+			s.epoch.Records = append(s.epoch.Records, batch.NewSlice(from, to))
+			from = to
 		}
 		if s.isFull() {
 			err = s.commit(ctx)
@@ -255,7 +256,8 @@ func (s *sender) commit(ctx context.Context) error {
 		return err
 	}
 	s.epoch.Release()
-	s.sent, s.bytes = next, 0
+	s.sent = next
+	s.bytes = 0
 	s.attempt.Status(fmt.Sprintf("sent %d of %d records", next.Records, s.all))
 	return nil
 }

@@ -63,9 +63,14 @@ type TableFolder interface {
 // itself touches no file.
 func InTable(r *roots.Roots, job *workpb.JobContext, folder string, kind pb.Format) TableFolder {
 	l := layoutOf(r, job)
-	l.path, l.mode, l.extension, l.keepsPartitions = folder, appends, TableExtension, kind == pb.Format_FORMAT_ICEBERG
+	l.path = folder
+	l.mode = appends
+	l.extension = TableExtension
+	l.keepsPartitions = kind == pb.Format_FORMAT_ICEBERG
 	// Turn off the layout's handling of retries and bookmarks, because the table's log handles both.
-	l.owner, l.repair, l.draft = cmp.Or(l.draft.GetMarker().GetTag(), l.job), repair{}, nil
+	l.owner = cmp.Or(l.draft.GetMarker().GetTag(), l.job)
+	l.repair = repair{}
+	l.draft = nil
 	if job.GetSpec().GetFollow() == nil {
 		// Use a different staging folder name, so that Discard for a plain folder doesn't remove this staging
 		// folder.
@@ -303,7 +308,8 @@ func (b bucketTable) Clear(ctx context.Context, winners []*workpb.OutputFile, ke
 	var names, announcements, rest []string
 	for _, key := range keys {
 		if name, ok := strings.CutPrefix(key, b.staged(announcedName)); ok {
-			names, announcements = append(names, name), append(announcements, key)
+			names = append(names, name)
+			announcements = append(announcements, key)
 		} else {
 			rest = append(rest, key)
 		}

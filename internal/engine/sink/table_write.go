@@ -42,7 +42,9 @@ func (w *TableWriter) Finish(columns []*workpb.LakeField) (*workpb.Output, error
 		return nil, err
 	}
 	for _, file := range w.files {
-		file.Name, file.Columns, columns = w.folder.dataName(file.GetName(), file.GetAside()), columns, nil
+		file.Name = w.folder.dataName(file.GetName(), file.GetAside())
+		file.Columns = columns
+		columns = nil
 	}
 	return w.fileWriter.Finish()
 }
@@ -59,7 +61,8 @@ type TableLog interface {
 
 // Epochs implements TableFolder.
 func (e *epochs) Epochs(log TableLog) Gatherer {
-	e.log, e.fits = log, true
+	e.log = log
+	e.fits = true
 	return e
 }
 

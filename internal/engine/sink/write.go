@@ -180,7 +180,8 @@ func (w *fileWriter) Files() int { return len(w.files) }
 // Abandon implements Writer.
 func (w *fileWriter) Abandon() {
 	w.staging.abandon(w.files)
-	w.to, w.files = nil, nil
+	w.to = nil
+	w.files = nil
 }
 
 // Begin implements Target.

@@ -57,7 +57,8 @@ func (f *layout) begin(staging namedStager, worker, attempt string, splits []*wo
 
 // Claim implements processor.NamedOutput.
 func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) error {
-	f, item := w.folder, values.Describe()
+	f := w.folder
+	item := values.Describe()
 	w.info.Name = names.OutputName(f.pattern, values)
 	if err := cmp.Or(CheckPattern(f.pattern, placeholder.Items{Names: names}), checkName(w.info.GetName(), item)); err != nil || f.mode != skipsExisting {
 		return err
@@ -83,7 +84,8 @@ func (w namedWriter) Path() string { return location.Join(w.folder.path, w.info.
 func (w namedWriter) Take(from *lent.Folder, name string) error {
 	w.files = append(w.files, w.info)
 	taken, err := w.staging.take(from, name, w.info.GetAside())
-	w.info.Folder, w.info.Bytes = taken.isFolder, taken.bytes
+	w.info.Folder = taken.isFolder
+	w.info.Bytes = taken.bytes
 	return err
 }
 
@@ -154,7 +156,8 @@ func (d diskOutput) claim(name, item string) (bool, error) {
 }
 
 func (d diskOutput) publish(file *workpb.OutputFile) error {
-	staged, final := filepath.Join(d.folder, file.GetAside()), filepath.Join(d.output.path, file.GetName())
+	staged := filepath.Join(d.folder, file.GetAside())
+	final := filepath.Join(d.output.path, file.GetName())
 	if err := d.mayPublish(file.GetName()); err != nil {
 		return err
 	}

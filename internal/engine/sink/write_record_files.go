@@ -75,7 +75,8 @@ func (r recordFiles) dirOf(path string) string {
 }
 
 func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
-	names, texts := placeholder.Names(format.Distinct(batch.Schema())), format.ValueTexts(batch)
+	names := placeholder.Names(format.Distinct(batch.Schema()))
+	texts := format.ValueTexts(batch)
 	content, err := contentColumn(batch, names)
 	if err != nil {
 		return err
@@ -122,7 +123,8 @@ func (r recordFiles) nameColumns(names placeholder.Names) ([]int, error) {
 func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, error) {
 	values := placeholder.Values{Columns: columns, Paths: true}
 	if at := slices.Index(names, pathColumn); at >= 0 {
-		values.Whole, values.Dir = []string{location.WithoutQuery(columns[at])}, r.dirOf(columns[at])
+		values.Whole = []string{location.WithoutQuery(columns[at])}
+		values.Dir = r.dirOf(columns[at])
 	}
 	name := names.OutputName(r.pattern, values)
 	if location.IsURL(values.Dir) && strings.Contains(r.pattern, "{dir}") || !filepath.IsLocal(name) {

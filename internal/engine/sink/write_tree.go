@@ -31,7 +31,8 @@ func eachEntry(from *lent.Folder, top string, visit func(*tar.Header, io.Reader)
 		defer file.Close()
 		h := &tar.Header{Name: "." + name[len(top):], Typeflag: tar.TypeDir, Mode: int64(info.Mode().Perm()), ModTime: info.ModTime(), Format: tar.FormatPAX}
 		if !info.IsDir() {
-			h.Typeflag, h.Size = tar.TypeReg, info.Size()
+			h.Typeflag = tar.TypeReg
+			h.Size = info.Size()
 		}
 		if name == top {
 			found.isFolder = info.IsDir()

@@ -89,7 +89,8 @@ func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *uploader 
 }
 
 func (u *uploader) create(name string) error {
-	u.key, u.size = u.prefix+name, 0
+	u.key = u.prefix + name
+	u.size = 0
 	return context.Cause(u.ctx)
 }
 
@@ -117,8 +118,11 @@ func (u *uploader) end() (int64, error) {
 	if err := u.budget.Acquire(u.ctx, share); err != nil {
 		return 0, u.failed(err)
 	}
-	key, start, stream := u.key, u.start, u.stream
-	u.start, u.stream = nil, nil
+	key := u.key
+	start := u.start
+	stream := u.stream
+	u.start = nil
+	u.stream = nil
 	u.ending.Go(func() {
 		defer u.budget.Release(share)
 		if stream != nil {

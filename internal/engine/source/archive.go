@@ -145,7 +145,8 @@ type zipDirectory struct {
 var errLargeDirectory = fmt.Errorf("its table of contents has more than %d bytes", maxDirectoryBytes)
 
 func (d *zipDirectory) ReadAt(p []byte, at int64) (int, error) {
-	d.latest, d.left = at, d.left-int64(len(p))
+	d.latest = at
+	d.left -= int64(len(p))
 	if d.left < 0 {
 		return 0, errLargeDirectory
 	}

@@ -123,7 +123,8 @@ func listEntry(ctx context.Context, one *pb.Source, o Options) ([]*workpb.Fragme
 	quiet := o
 	quiet.Note = nil
 	for _, way := range archivesIn(entry) {
-		isNamed, isPattern := way.names, hasMeta(way.archives)
+		isNamed := way.names
+		isPattern := hasMeta(way.archives)
 		// Remove the archives themselves from the list. A local listing ignores a trailing slash, so it returns
 		// a.zip for a.zip/.
 		if way.members == "" && (isPattern || len(list) == 1) {
@@ -302,7 +303,8 @@ func (l *memberListing) finish() error {
 	}
 	if first, last := l.members[0], l.members[len(l.members)-1]; jobspec.Compresses(l.archive.GetCompression()) {
 		for _, f := range l.members {
-			f.Member.ListedFrom, f.Member.ListedTo = first.Member.Offset, last.Member.Offset+last.SizeBytes
+			f.Member.ListedFrom = first.Member.Offset
+			f.Member.ListedTo = last.Member.Offset + last.SizeBytes
 		}
 	}
 	slices.SortFunc(l.members, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })

@@ -86,7 +86,9 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 		}
 	}
 	if at == 0 {
-		m.inflater, m.checked, m.sum = nil, 0, 0
+		m.inflater = nil
+		m.checked = 0
+		m.sum = 0
 	}
 	if place.GetDeflatedBytes() == 0 {
 		_, err = io.ReadFull(io.NewSectionReader(m.stored, at, int64(len(p))), p)
@@ -99,7 +101,8 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 	if err != nil || place.Crc32 == nil || at != m.checked {
 		return err
 	}
-	m.checked, m.sum = at+int64(len(p)), crc32.Update(m.sum, crc32.IEEETable, p)
+	m.checked = at + int64(len(p))
+	m.sum = crc32.Update(m.sum, crc32.IEEETable, p)
 	if m.checked == m.fragment.GetSizeBytes() && m.sum != place.GetCrc32() {
 		return errors.New("the member has a wrong checksum")
 	}
@@ -111,7 +114,8 @@ func (m *memberFile) fill(p []byte, at int64) (err error) {
 func (m *memberFile) locate() error {
 	const usualRest = 1 << 10
 	place := m.fragment.GetMember()
-	from, size := place.GetOffset(), cmp.Or(place.GetDeflatedBytes(), m.fragment.GetSizeBytes())
+	from := place.GetOffset()
+	size := cmp.Or(place.GetDeflatedBytes(), m.fragment.GetSizeBytes())
 	if from < 0 || size < 0 {
 		return errors.New("the member has no valid place")
 	}
@@ -124,7 +128,8 @@ func (m *memberFile) locate() error {
 		if string(header[:4]) != zipHeaderMark {
 			return errors.New("the member has no header, as in a part of a split archive")
 		}
-		nameBytes, extraBytes := binary.LittleEndian.Uint16(header[26:]), binary.LittleEndian.Uint16(header[28:])
+		nameBytes := binary.LittleEndian.Uint16(header[26:])
+		extraBytes := binary.LittleEndian.Uint16(header[28:])
 		from += zipHeaderBytes + int64(nameBytes) + int64(extraBytes)
 	}
 	m.fetchUpTo(from + size)
@@ -143,7 +148,8 @@ func (m *memberFile) fetchUpTo(end int64) {
 }
 
 func (m *memberFile) fillFromCopy(p []byte, at int64) (err error) {
-	f, place := m.fragment, m.fragment.GetMember()
+	f := m.fragment
+	place := m.fragment.GetMember()
 	key := copyKey{version: m.options.memberVersion(f), path: f.GetPath(), byteRange: byteRange{0, f.GetSizeBytes()}}
 	if place.GetDeflatedBytes() == 0 { // all members of a tar file share one unpacked copy of the whole file
 		key = copyKey{m.options.memberVersion(Stored(f)), Stored(f).GetPath(), byteRange{place.GetListedFrom(), place.GetListedTo()}}
@@ -184,7 +190,8 @@ func (m *memberFile) Close() error {
 	if m.copy != nil {
 		m.copy.release()
 	}
-	m.copy, m.err = nil, fs.ErrClosed
+	m.copy = nil
+	m.err = fs.ErrClosed
 	return m.archive.Close()
 }
 

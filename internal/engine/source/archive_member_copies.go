@@ -126,7 +126,8 @@ func dropOldCopies() {
 func (c *unpackedCopy) wake() {
 	if c.expiry != nil {
 		c.expiry.Stop()
-		c.expiry, copies.idle = nil, slices.DeleteFunc(copies.idle, func(other *unpackedCopy) bool { return other == c })
+		c.expiry = nil
+		copies.idle = slices.DeleteFunc(copies.idle, func(other *unpackedCopy) bool { return other == c })
 	}
 }
 
@@ -152,5 +153,6 @@ func (c *unpackedCopy) release() {
 			c.drop()
 		}
 	})
-	c.expiry, copies.idle = expiry, append(copies.idle, c)
+	c.expiry = expiry
+	copies.idle = append(copies.idle, c)
 }

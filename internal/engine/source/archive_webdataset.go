@@ -77,7 +77,10 @@ func sniffShards(ctx context.Context, src *pb.Source, fragments []*workpb.Fragme
 		return nil, err
 	}
 	for _, f := range fragments {
-		f.Whole, f.Section, f.Compression = true, nil, pb.Compression_COMPRESSION_NONE // openTar detects the compression
+		// openTar detects the compression
+		f.Whole = true
+		f.Section = nil
+		f.Compression = pb.Compression_COMPRESSION_NONE
 	}
 	sample := Spread(fragments, sampledShards)
 	if src.GetUnionByName() {
@@ -119,7 +122,8 @@ func (o Options) extensionsIn(ctx context.Context, shard *workpb.Fragment, whole
 			return nil, err
 		}
 		if key != latest {
-			samples, latest = samples+1, key
+			samples++
+			latest = key
 			if !whole && samples > leastSamples && a.place.GetOffset() > sampledShardBytes {
 				return extensions, nil
 			}
@@ -156,7 +160,9 @@ func (r *Reader) shardRows(ctx context.Context, in File, shard *workpb.Fragment,
 				if !continues {
 					return nil
 				}
-				at, s.rows, s.batchBytes = at+int64(s.rows), 0, 0
+				at += int64(s.rows)
+				s.rows = 0
+				s.batchBytes = 0
 			}
 		}
 		if err == io.EOF {
@@ -197,7 +203,8 @@ func (s *samples) add(a archived, key, extension string) error {
 		if s.seen[key] {
 			return fail("is apart from the other files of its sample: pack the shard again, as with tar --sort=name")
 		}
-		s.key, s.bytes = key, 0
+		s.key = key
+		s.bytes = 0
 		if len(s.seen) < jobspec.MaxFragments {
 			s.seen[key] = true
 		}
@@ -213,7 +220,8 @@ func (s *samples) add(a archived, key, extension string) error {
 	case s.bytes > s.maxBytes:
 		return fail("makes its sample larger than %d bytes: raise --max-record", s.maxBytes)
 	}
-	s.content, s.batchBytes = slices.Grow(s.content[:0], int(a.size))[:a.size], s.batchBytes+a.size
+	s.content = slices.Grow(s.content[:0], int(a.size))[:a.size]
+	s.batchBytes += a.size
 	if _, err := io.ReadFull(s.shard, s.content); err != nil {
 		return brokenArchive(s.shard.archive, err)
 	}
@@ -230,7 +238,8 @@ func (s *samples) end() {
 			field.AppendNull()
 		}
 	}
-	s.key, s.rows = "", s.rows+1
+	s.key = ""
+	s.rows++
 }
 
 func appendField(to array.Builder, columnType string, content []byte) error {

@@ -18,9 +18,11 @@ import (
 // the records in half. Positions count from the batch's start. There are no cuts if the records can't be
 // separated.
 func (r *Reader) Bisect(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
-	var n, first int64               // the number of records, and the position of the first
-	var firsts []place               // the first record of each split except the first split
-	from, to := int64(-1), int64(-1) // the positions of the bad record and of the next record
+	var n, first int64 // the number of records, and the position of the first
+	var firsts []place // the first record of each split except the first split
+	// the positions of the bad record and of the next record
+	from := int64(-1)
+	to := int64(-1)
 	err = r.places(ctx, splits, func(p place) error {
 		n++
 		if n == 1 {
@@ -77,8 +79,10 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 	var index, start int64
 	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
-		s, before := splits[i], index
-		byBytes, last := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource()), s.GetTo()-1-s.GetFrom()
+		s := splits[i]
+		before := index
+		byBytes := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource())
+		last := s.GetTo() - 1 - s.GetFrom()
 		err := r.spans(ctx, s, part, func(offset, size int64) error {
 			// Cap the position. If a file's positions are record numbers, its last position covers all remaining
 			// records.

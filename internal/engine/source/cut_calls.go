@@ -40,7 +40,8 @@ func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exact
 	}
 	var plain, compressed struct{ files, records, bytes int64 } // totals over the sampled files
 	for _, f := range fragments {
-		sum, own := &plain, 0.0
+		sum := &plain
+		own := 0.0
 		if r.numbered(f) {
 			sum = &compressed
 		}
@@ -49,12 +50,15 @@ func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exact
 			if err != nil {
 				return 0, err
 			}
-			sum.files, sum.records, sum.bytes = sum.files+1, sum.records+records, sum.bytes+bytes
+			sum.files++
+			sum.records += records
+			sum.bytes += bytes
 			own = float64(records) / float64(max(bytes, 1))
 		}
 		if sum == &compressed {
 			perByte := max(own, float64(sum.records)/float64(max(sum.bytes, 1)))
-			f.Numbered, f.Extent = true, int64(estimateMargin*perByte*float64(f.GetSizeBytes()))+1
+			f.Numbered = true
+			f.Extent = int64(estimateMargin*perByte*float64(f.GetSizeBytes())) + 1
 		}
 	}
 	if compressed.files > 0 {
@@ -64,7 +68,10 @@ func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exact
 }
 
 func setRecords(f *workpb.Fragment, records int64) {
-	f.Numbered, f.Whole, f.Records, f.Extent = true, false, records, max(records, 1)
+	f.Numbered = true
+	f.Whole = false
+	f.Records = records
+	f.Extent = max(records, 1)
 }
 
 // CheckCount fails if a file that was edited after planning no longer has the number of records that Number
@@ -130,11 +137,14 @@ func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark processor.Mark) (Located, error) {
 	var before Located
 	for i, s := range splits {
-		f, from, to := s.GetSource(), int64(0), int64(0)
+		f := s.GetSource()
+		from := int64(0)
+		to := int64(0)
 		if !f.GetUnit().IsBytes() && !inTopic(s) {
 			records := min(s.GetTo(), f.GetRecords()) - s.GetFrom()
 			if mark.Index < records {
-				from, to = s.GetFrom()+mark.Index, s.GetFrom()+mark.Index+1
+				from = s.GetFrom() + mark.Index
+				to = s.GetFrom() + mark.Index + 1
 			}
 			mark.Index -= records
 		} else if f.Place() == mark.File {
@@ -164,8 +174,10 @@ func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) 
 		return r.locateMessage(ctx, s, offset)
 	}
 	errFound := errors.New("found")
-	numbered, index := r.numbered(s.GetSource()), s.GetFrom()
-	from, to = -1, s.GetTo()
+	numbered := r.numbered(s.GetSource())
+	index := s.GetFrom()
+	from = -1
+	to = s.GetTo()
 	textBytes := 0
 	if r.input.Format == pb.Format_FORMAT_JSON {
 		textBytes = int(r.input.MaxRecordBytes)

@@ -64,5 +64,6 @@ func every(f *workpb.Fragment, n int64) {
 			cuts = append(cuts, c)
 		}
 	}
-	f.Cuts, f.Whole = cuts, len(cuts) == 0
+	f.Cuts = cuts
+	f.Whole = len(cuts) == 0
 }

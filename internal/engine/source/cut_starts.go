@@ -54,7 +54,8 @@ func (s *Starts) add(job uint64, f *workpb.Fragment, cut, start int64) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	if s.files == nil || s.count == maxStarts {
-		s.files, s.count = map[jobFile][]provenStart{}, 0
+		s.files = map[jobFile][]provenStart{}
+		s.count = 0
 	}
 	key := jobFile{job, f.GetPath()}
 	if i, found := slices.BinarySearchFunc(s.files[key], cut, byCut); !found {

@@ -154,7 +154,8 @@ func (l lakeFormat) problem(folder string) error {
 // seen.
 func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
-		seen[folder], folders = true, append(folders, folder)
+		seen[folder] = true
+		folders = append(folders, folder)
 		if name := location.Base(folder); hidden(name) && !isPartition(name) {
 			break
 		}
@@ -218,7 +219,8 @@ func (l *listing) suspectEnclosingTable() {
 // checkIn returns a Problem if a folder in a bucket is a table of this format. It returns nil if it lacks
 // permission to list the log.
 func (l lakeFormat) checkIn(ctx context.Context, b bucket.Bucket, folder string) error {
-	log, name := location.Of(location.Join(folder, l.log)).Key+"/", regexp.MustCompile(l.entry)
+	log := location.Of(location.Join(folder, l.log)).Key + "/"
+	name := regexp.MustCompile(l.entry)
 	for o, err := range b.List(ctx, log, "", true) {
 		switch {
 		case errors.Is(err, bucket.ErrUnavailable):

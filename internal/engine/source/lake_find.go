@@ -199,7 +199,8 @@ func (l *Lake) Snapshot(ctx context.Context, at lake.At) (*lake.Snapshot, error)
 func (l *Lake) Earlier(ctx context.Context, chosen *lake.Snapshot, version int64) (*lake.Snapshot, error) {
 	s, err := l.Snapshot(ctx, lake.At{Version: &version})
 	if err == nil && l.Format == pb.Format_FORMAT_ICEBERG && len(l.Choices) == 0 {
-		s.Columns, s.PartitionBy = chosen.Columns, chosen.PartitionBy
+		s.Columns = chosen.Columns
+		s.PartitionBy = chosen.PartitionBy
 	}
 	return s, err
 }

@@ -97,7 +97,9 @@ func match(f *workpb.LakeField, siblings []arrow.Field, at int) (processor.Match
 	if at < 0 || siblings[at].Type.ID() == arrow.NULL {
 		return m, nil
 	}
-	m.Index, m.StoredName, m.StoredType = at, siblings[at].Name, format.TypeName(siblings[at].Type)
+	m.Index = at
+	m.StoredName = siblings[at].Name
+	m.StoredType = format.TypeName(siblings[at].Type)
 	kind, stored := partsOf(siblings[at].Type)
 	fits := kind == f.GetType() && (kind == "STRUCT" || len(stored) == len(f.GetChildren()))
 	if kind == "" {
@@ -151,7 +153,8 @@ func tableRecords(ctx context.Context, file *processor.LakeFile, b arrow.RecordB
 	for _, column := range b.Columns() {
 		stored = append(stored, column.Data())
 	}
-	fields, columns := make([]arrow.Field, len(file.Mapping.Columns)), make([]arrow.Array, len(file.Mapping.Columns))
+	fields := make([]arrow.Field, len(file.Mapping.Columns))
+	columns := make([]arrow.Array, len(file.Mapping.Columns))
 	for i, m := range file.Mapping.Columns {
 		if text := file.Values[m.Name]; text != nil {
 			columns[i], err = reader.Repeat(*text, m.Type, int(b.NumRows()))

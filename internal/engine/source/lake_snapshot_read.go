@@ -78,7 +78,8 @@ func (o Options) lakeFooter(ctx context.Context, f *workpb.Fragment, tableID str
 	err = protect(new(false), func() error {
 		pf, _, err := openParquet(content)
 		if err == nil {
-			stored, rows = pf.MetaData().Schema, rows+pf.NumRows()
+			stored = pf.MetaData().Schema
+			rows += pf.NumRows()
 		}
 		return err
 	})
@@ -94,9 +95,11 @@ const maxRowsWithDeletes = math.MaxInt32
 
 // deletedRows returns the row numbers of a file's deleted rows.
 func (o Options) deletedRows(ctx context.Context, f *workpb.Fragment) (*roaring64.Bitmap, error) {
-	all, rows := roaring64.New(), f.GetLake().GetRows()
+	all := roaring64.New()
+	rows := f.GetLake().GetRows()
 	for _, d := range f.GetLake().GetDeletes() {
-		read, kind := iceberg.Deleted, lake.DeletesKind(d.GetKind())
+		read := iceberg.Deleted
+		kind := lake.DeletesKind(d.GetKind())
 		if kind == lake.DeltaVector {
 			read = delta.Deleted
 		}
@@ -189,9 +192,11 @@ func (m *memo[V]) get(table, item [sha256.Size]byte, compute func() (_ V, bytes 
 		return first, nil
 	}
 	if m.values == nil || m.bytes > memoBytes {
-		m.values, m.bytes = map[[2][sha256.Size]byte]V{}, 0
+		m.values = map[[2][sha256.Size]byte]V{}
+		m.bytes = 0
 	}
-	m.values[key], m.bytes = value, m.bytes+entryBytes+size
+	m.values[key] = value
+	m.bytes = m.bytes + entryBytes + size
 	return value, nil
 }
 
@@ -219,7 +224,8 @@ func (r *Reader) lakeFile(ctx context.Context, f *workpb.Fragment) (*processor.L
 		}
 		shape := []byte(stored.String())
 		for _, v := range f.GetLake().GetValues() {
-			file.Values[fields[v.GetColumn()].GetName()], shape = v.Text, fmt.Append(shape, " ", v.GetColumn())
+			file.Values[fields[v.GetColumn()].GetName()] = v.Text
+			shape = fmt.Append(shape, " ", v.GetColumn())
 		}
 		file.Mapping, err = mappings.get(r.lake.digest(), sha256.Sum256(shape), func() (*processor.Mapping, int, error) {
 			m, err := newMapping(fields, arrowSchemaOf(stored).Fields(), file.Values)
@@ -251,7 +257,8 @@ func (r *Reader) resolve(ctx context.Context, p processor.Part, f *workpb.Fragme
 	if err != nil {
 		return p, err
 	}
-	p.Resolve, p.Slice = nil, nil
+	p.Resolve = nil
+	p.Slice = nil
 	if p.Whole {
 		p.ToRow = f.GetLake().GetRows()
 	} else {
@@ -286,7 +293,9 @@ func (r *Reader) lakeRows(ctx context.Context, in File, s *workpb.Split, yield f
 // remaining returns the part of batch b that lies in the file's rows [from, to) and is not deleted, or nil if no
 // row remains. The argument first is the row number at which b begins.
 func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bitmap) (_ arrow.RecordBatch, err error) {
-	runs, rows, next := make([][]arrow.Array, b.NumCols()), int64(0), deleted.Iterator()
+	runs := make([][]arrow.Array, b.NumCols())
+	rows := int64(0)
+	next := deleted.Iterator()
 	for next.AdvanceIfNeeded(uint64(from)); from < to; {
 		end := to
 		if next.HasNext() {
@@ -295,7 +304,8 @@ func remaining(b arrow.RecordBatch, first, from, to int64, deleted *roaring64.Bi
 		for i, column := range b.Columns() {
 			runs[i] = append(runs[i], array.NewSlice(column, from-first, end-first))
 		}
-		rows, from = rows+end-from, end+1
+		rows = rows + end - from
+		from = end + 1
 	}
 	if rows == 0 {
 		return nil, nil

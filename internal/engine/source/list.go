@@ -97,8 +97,11 @@ func InlineFragment(records int64) []*workpb.Fragment {
 
 // measure copies a file's size and modification time into its fragment. Until then, the fragment's extent is 0.
 func measure(f *workpb.Fragment, info os.FileInfo) {
-	f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
-	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
+	f.SizeBytes = info.Size()
+	f.ModifiedUnixNanos = info.ModTime().UnixNano()
+	f.Unit = workpb.Unit_UNIT_BYTES
+	f.Extent = max(info.Size(), 1)
+	f.Records = -1
 }
 
 // listFiles lists a source once, without retrying for concurrent commits. It records in met the folders that may
@@ -115,7 +118,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 	var list []*workpb.Fragment
 	// The map named has a key for each file found so far. The value is true if the source gives the file's own
 	// path, rather than a folder or a pattern.
-	w, named := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{}
+	w := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}
+	named := map[string]bool{}
 	add := func(path string, isFile bool, f *workpb.Fragment) {
 		again, known := named[path]
 		if len(src.GetFiles()) > 1 { // with a single path or pattern, no file can occur twice
@@ -135,7 +139,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]
 			}
 		case o.uploaded(): // the client has already listed this path and uploaded its files
 			n := leadingIn(&pb.Source{Folder: src.GetFolder(), Files: []string{entry}}, uploaded)
-			list, uploaded = append(list, uploaded[:n]...), uploaded[n:]
+			list = append(list, uploaded[:n]...)
+			uploaded = uploaded[n:]
 		default:
 			paths, isFile, err := w.entry(entry, Below(src, entry))
 			if o.unlessAwaited(err) != nil {
@@ -252,7 +257,8 @@ func givenName(path, entry, folder string) string {
 	}
 	up := ""
 	for rest := filepath.Clean(entry) + "/"; strings.HasPrefix(rest, "../"); rest = rest[len("../"):] {
-		up, folder = up+"../", filepath.Dir(folder)
+		up = up + "../"
+		folder = filepath.Dir(folder)
 	}
 	if relative, err := filepath.Rel(folder, path); err == nil {
 		return up + relative
@@ -320,13 +326,15 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if err != nil {
 		return nil, false, unreadable(entry, err)
 	}
-	none, links := "no such file or folder"+pathHint(entry), len(w.links)
+	none := "no such file or folder" + pathHint(entry)
+	links := len(w.links)
 	w.files = nil
 	switch info, failed := w.roots.Stat(path); {
 	case failed == nil && info.Mode().IsRegular():
 		return []string{path}, true, nil
 	case failed == nil && info.IsDir():
-		none, err = "the folder holds no files (hidden ones count only with --hidden)", w.match(path, nil, nil)
+		none = "the folder holds no files (hidden ones count only with --hidden)"
+		err = w.match(path, nil, nil)
 	case failed == nil:
 		err = Problemf("%s: is neither a file nor a folder", path)
 	case hasMeta(entry) && (missing(failed) || isOutside(failed)):

@@ -84,7 +84,8 @@ func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fr
 	var earlier []*workpb.Fragment
 	var earlierMarks map[string]int64
 	for round := range maxListings {
-		met, once := newOutputs(o.Roots), o
+		met := newOutputs(o.Roots)
+		once := o
 		var notes []*pb.Note
 		if o.Note != nil {
 			once.Note = func(n *pb.Note) { notes = append(notes, n) }
@@ -107,7 +108,8 @@ func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fr
 			}
 			return list, failed
 		}
-		earlier, earlierMarks = list, marks
+		earlier = list
+		earlierMarks = marks
 	}
 	return nil, Problemf("%s: %w each time that its files are listed: try again when fewer jobs write there", src.GetFiles()[0], ErrUnfinished)
 }

@@ -63,7 +63,8 @@ func (m *outputs) addUpwards(folder string, isDistant bool) {
 		if _, known := m.folders[folder]; known && (isDistant || !m.distant[folder]) {
 			return
 		}
-		m.folders[folder], m.distant[folder] = time.Time{}, isDistant
+		m.folders[folder] = time.Time{}
+		m.distant[folder] = isDistant
 		isDistant = isDistant || !isPartition(folder)
 	}
 }
@@ -92,7 +93,8 @@ func (m *outputs) addNested(folder string, isActive bool) {
 // commit may have ended since the listing began. Each folder maps to the time of its success mark. Folders that
 // the process lacks permission to list are ignored.
 func (m *outputs) probe(ctx context.Context) (map[string]int64, error) {
-	folders, marks := slices.Sorted(maps.Keys(m.folders)), map[string]int64{}
+	folders := slices.Sorted(maps.Keys(m.folders))
+	marks := map[string]int64{}
 	var o Options
 	if slices.ContainsFunc(folders, location.IsURL) {
 		o.Threads = bucket.Requests
@@ -177,7 +179,8 @@ func (m *outputs) probeBucket(ctx context.Context, folder string) (mark int64, c
 			}
 			changed = true // the staging folder's commit may have ended just now
 		} else if name == SuccessMark {
-			mark, changed = o.Modified.UnixNano(), changed || m.isRecent(o.Modified)
+			mark = o.Modified.UnixNano()
+			changed = changed || m.isRecent(o.Modified)
 		}
 		if failsAllKeys(err) {
 			return 0, false, err

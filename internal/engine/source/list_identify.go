@@ -125,7 +125,8 @@ func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from,
 		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !isPartition(name) })
 	}
 	return func(from, to string) (bool, error) {
-		a, b := partitions(from), partitions(to)
+		a := partitions(from)
+		b := partitions(to)
 		if otherValues := len(a) == len(b) && !slices.Equal(a, b); otherValues || listed[from] {
 			return otherValues, nil
 		}

@@ -33,7 +33,8 @@ func keyPatterns(pattern string) (all []keyPattern) {
 	for _, alternative := range braces(pattern) {
 		p := keyPattern{parts: strings.Split(strings.TrimRight(alternative, "/"), "/")}
 		for len(p.parts) > 1 && !hasMeta(p.parts[0]) {
-			p.folder, p.parts = p.folder+p.parts[0]+"/", p.parts[1:]
+			p.folder = p.folder + p.parts[0] + "/"
+			p.parts = p.parts[1:]
 		}
 		p.parts = slices.CompactFunc(p.parts, func(a, b string) bool { return a == "**" && b == "**" })
 		all = append(all, p)
@@ -66,7 +67,8 @@ func (p keyPattern) match(key string) (matches bool, skipped string) {
 		case len(next) == 0 || !isFolder:
 			return len(next) > 0, ""
 		}
-		states, rest = next, below
+		states = next
+		rest = below
 	}
 	return true, ""
 }
@@ -75,9 +77,11 @@ func (p keyPattern) match(key string) (matches bool, skipped string) {
 // pattern rejected the name because it is hidden.
 func (p keyPattern) step(states []int, name string, isFolder bool) (next []int, isHidden bool) {
 	for i := 0; i < len(states); i++ {
-		part, after := "**", len(p.parts)
+		part := "**"
+		after := len(p.parts)
 		if at := states[i]; at < len(p.parts) {
-			part, after = p.parts[at], at+1
+			part = p.parts[at]
+			after = at + 1
 		}
 		if part == "**" && after < len(p.parts) { // ** matches zero or more folders
 			states, after = append(states, after), states[i]

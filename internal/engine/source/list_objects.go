@@ -63,7 +63,8 @@ func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*
 			return nil
 		}
 		l := &listing{entry: location.Of(entries[i]), met: met, count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
-		l.withHidden, l.growing = src.GetHidden(), o.Growing
+		l.withHidden = src.GetHidden()
+		l.growing = o.Growing
 		l.bucket, _, err = o.Roots.Bucket(entries[i])
 		if err == nil {
 			listings[i], err = l, l.find(ctx)
@@ -106,11 +107,14 @@ func (l *listing) find(ctx context.Context) error {
 			denied = err
 		}
 	}
-	none, err := "no such object, and no folder with files (hidden ones count only with --hidden)", l.list(ctx, folderPattern(key))
+	none := "no such object, and no folder with files (hidden ones count only with --hidden)"
+	err := l.list(ctx, folderPattern(key))
 	if len(l.files) > 0 || !hasMeta(key) {
 		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(key, "/")))
 	} else if !failsAllKeys(err) {
-		none, denied, err = "no object matches (* stays in one folder, and **/* also matches in subfolders)", nil, l.listPattern(ctx, key)
+		none = "no object matches (* stays in one folder, and **/* also matches in subfolders)"
+		denied = nil
+		err = l.listPattern(ctx, key)
 		none += hiddenHint(l.skipped)
 	}
 	if len(l.files) == 0 && !failsAllKeys(err) {
@@ -190,7 +194,8 @@ func (l *listing) list(ctx context.Context, p keyPattern) (err error) {
 // the subfolders seen so far can match.
 func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (stopped bool, err error) {
 	var keys, inFolders int // counts for the current page
-	folders, previous := 0, ""
+	folders := 0
+	previous := ""
 	for o, err := range l.bucket.List(ctx, prefix, "", false) {
 		l.meet(p, o)
 		if err == nil && l.matches(p, o.Key) {
@@ -213,7 +218,8 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 		if inFolders > pageKeys/2 && folders <= fewFolders {
 			return true, nil
 		}
-		keys, inFolders = 0, 0
+		keys = 0
+		inFolders = 0
 	}
 	return false, nil
 }

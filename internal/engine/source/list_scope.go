@@ -58,7 +58,8 @@ func scopeOutside(src *pb.Source) (*Scope, error) {
 		if err != nil {
 			return nil, err
 		}
-		s.paths[path], s.paths[resolveCopy(path)] = true, true
+		s.paths[path] = true
+		s.paths[resolveCopy(path)] = true
 		if hasMeta(entry) {
 			s.patterns = append(s.patterns, braces(place)...)
 		}

@@ -67,7 +67,8 @@ func (w *walker) pattern(entry, pattern string) error {
 		return Problemf("%s: no such file, and not a pattern: check its brackets and braces", entry)
 	}
 	for _, p := range braces(pattern) {
-		root, err := "/", error(nil)
+		root := "/"
+		err := error(nil)
 		if !filepath.IsAbs(p) {
 			root, err = filepath.Abs(".")
 		}
@@ -88,10 +89,14 @@ func (w *walker) pattern(entry, pattern string) error {
 // adds path itself, or all files below it. The argument up is the chain of parent folders, and is nil until a
 // wildcard has matched.
 func (w *walker) match(path string, parts []string, up *trail) error {
-	matched, literal := up != nil, false
+	matched := up != nil
+	literal := false
 	// Join the literal elements without accessing their folders, because these may lie above the data roots.
 	for len(parts) > 0 && !hasMeta(parts[0]) {
-		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
+		path = filepath.Join(path, parts[0])
+		parts = parts[1:]
+		up = nil
+		literal = true
 	}
 	if up == nil {
 		w.met.addUpwards(filepath.Dir(path), !matched && !isPartition(path))
@@ -124,12 +129,15 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 		return unreadable(folder, err)
 	}
 	w.met.addListed(folder, here.info, entries)
-	part, rest := "**", parts
+	part := "**"
+	rest := parts
 	if len(parts) > 0 {
-		part, rest = parts[0], parts[1:]
+		part = parts[0]
+		rest = parts[1:]
 	}
 	if part == "**" && len(rest) > 0 { // ** matches zero or more folders
-		err, rest = w.match(folder, rest, here.up), parts
+		err = w.match(folder, rest, here.up)
+		rest = parts
 	}
 	for _, e := range entries {
 		switch name := e.Name(); {
@@ -168,7 +176,9 @@ func braces(pattern string) []string {
 	}
 	open := strings.IndexByte(pattern, '{')
 	var alternatives []string
-	depth, start, end := 0, open+1, -1
+	depth := 0
+	start := open + 1
+	end := -1
 	for i := open; i < len(pattern) && end < 0; i++ {
 		switch c := pattern[i]; {
 		case c == '{':

@@ -118,7 +118,8 @@ func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
 		r.bucket, r.object.Key, err = o.Roots.Bucket(f.GetPath())
 	}
 	if f.GetNumbered() || o.again {
-		r.spool, r.name = o.Spool, spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
+		r.spool = o.Spool
+		r.name = spooled{job: o.Job, path: f.GetPath(), version: f.GetVersion()}
 	}
 	return r, err
 }

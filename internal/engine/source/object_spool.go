@@ -66,13 +66,16 @@ func (s *Spool) put(key spooled, bytes []byte) {
 		return
 	}
 	if isFull || s.offsets == nil {
-		s.offsets, s.size = map[spooled]int64{}, 0
+		s.offsets = map[spooled]int64{}
+		s.size = 0
 	}
 	if err := s.write(bytes); err != nil {
 		s.release() // after a failed write, free the disk space for the job's own files
 		return
 	}
-	s.offsets[key], s.size, s.job = s.size, s.size+key.size(), key.job
+	s.offsets[key] = s.size
+	s.size += key.size()
+	s.job = key.job
 }
 
 func (s *Spool) write(bytes []byte) (err error) {
@@ -98,5 +101,7 @@ func (s *Spool) Forget(job uint64) {
 
 func (s *Spool) release() {
 	s.file.Close()
-	s.file, s.offsets, s.size = nil, nil, 0
+	s.file = nil
+	s.offsets = nil
+	s.size = 0
 }

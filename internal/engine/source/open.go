@@ -76,7 +76,8 @@ func Changed(f *workpb.Fragment) error { return gone(f, "has changed since it wa
 func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now, err := stat(ctx, f, in)
 	if now.GetLake() != nil {
-		now.ModifiedUnixNanos, now.Version = 0, ""
+		now.ModifiedUnixNanos = 0
+		now.Version = ""
 	}
 	return now, err
 }
@@ -93,13 +94,15 @@ func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fra
 	}
 	if atOrigin(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())
-		now.SizeBytes, now.ModifiedUnixNanos = o.Size, o.Modified.UnixNano()
+		now.SizeBytes = o.Size
+		now.ModifiedUnixNanos = o.Modified.UnixNano()
 		return now, err
 	}
 	if !IsObject(f) {
 		info, err := in.Stat(f.GetPath())
 		if err == nil {
-			now.SizeBytes, now.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
+			now.SizeBytes = info.Size()
+			now.ModifiedUnixNanos = info.ModTime().UnixNano()
 		}
 		return now, err
 	}
@@ -108,7 +111,8 @@ func stat(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fra
 		return nil, err
 	}
 	o, err := b.Stat(ctx, key)
-	now.SizeBytes, now.Version = o.Size, o.Version
+	now.SizeBytes = o.Size
+	now.Version = o.Version
 	return now, err
 }
 
@@ -181,7 +185,8 @@ func (d *decompressor) gzip(raw io.Reader) error {
 	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
 		return nil
 	}
-	z, b := gzips.Get().(*gzip.Reader), reads.Get().(*bufio.Reader)
+	z := gzips.Get().(*gzip.Reader)
+	b := reads.Get().(*bufio.Reader)
 	b.Reset(raw)
 	d.release = func() {
 		b.Reset(nil)

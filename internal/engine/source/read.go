@@ -60,7 +60,8 @@ func (r *Reader) Input(splits []*workpb.Split) processor.Input {
 	}
 	in := r.input
 	in.Format, in.Files = StepFormat(in.Format), in.Format == pb.Format_FORMAT_FILES
-	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
+	in.Parts = r.Parts(splits)
+	in.Folder = r.options.Uploads.Folder()
 	return in
 }
 
@@ -134,7 +135,8 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 // parquetPart fills in the fields of p that are specific to Parquet files.
 func (r *Reader) parquetPart(p processor.Part, s *workpb.Split) processor.Part {
 	f := s.GetSource()
-	p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
+	p.FromRow = s.GetFrom()
+	p.ToRow = min(s.GetTo(), f.GetRecords())
 	p.Slice = func(from, to int64) processor.Part {
 		return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
 	}

@@ -38,7 +38,10 @@ var withContent, withoutContent = format.SchemaOf(FileColumns(true)), format.Sch
 func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	err := o.Measure(ctx, fragments)
 	for _, f := range fragments {
-		f.Unit, f.Extent, f.Records, f.Compression = workpb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
+		f.Unit = workpb.Unit_UNIT_ROWS
+		f.Extent = 1
+		f.Records = 1
+		f.Compression = pb.Compression_COMPRESSION_NONE
 	}
 	return &Sniffed{Format: pb.Format_FORMAT_FILES, Columns: FileColumns(true)}, err
 }

@@ -16,7 +16,8 @@ import (
 // of lists.
 func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 	records := r.source.GetRecords()
-	at, to := int64(0), min(s.GetTo(), int64(len(records)))
+	at := int64(0)
+	to := min(s.GetTo(), int64(len(records)))
 	line := func(b []byte, i int64) []byte { return append(b, records[i]...) }
 	if g := r.source.GetRange(); g != nil {
 		to = min(s.GetTo(), g.GetTo()-g.GetFrom())
@@ -53,7 +54,8 @@ func appendCombination(to []byte, lists []*pb.ValueList, index int64) []byte {
 	values := make([]string, len(lists))
 	for i, list := range slices.Backward(lists) {
 		n := int64(len(list.GetValues()))
-		values[i], index = list.GetValues()[index%n], index/n
+		values[i] = list.GetValues()[index%n]
+		index = index / n
 	}
 	if len(values) == 1 && values[0] == "" {
 		return append(to, `""`...) // an empty line would not count as a record

@@ -47,10 +47,12 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 		defer in.Close()
 		from, to := span(s)
 		var invalid error
-		stopped, yielding := false, false
+		stopped := false
+		yielding := false
 		err = protect(&yielding, func() error {
 			return r.rows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
-				first, end := max(from-at, 0), min(to-at, b.NumRows())
+				first := max(from-at, 0)
+				end := min(to-at, b.NumRows())
 				if first > end || first == end && b.NumRows() > 0 {
 					return at < to
 				}
@@ -63,7 +65,8 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 				}
 				defer b.Release()
 				yielding = true
-				stopped, yielding = !yield(b, nil), false
+				stopped = !yield(b, nil)
+				yielding = false
 				return !stopped && at+end < to && ctx.Err() == nil
 			})
 		})
@@ -137,7 +140,8 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 		return err
 	}
 	var groups []int // the row groups that overlap the split
-	skip, end := s.GetFrom(), min(s.GetTo(), pf.NumRows())
+	skip := s.GetFrom()
+	end := min(s.GetTo(), pf.NumRows())
 	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
 		at += pf.MetaData().RowGroup(i).NumRows()
 		if at > s.GetFrom() {

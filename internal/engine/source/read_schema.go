@@ -64,13 +64,15 @@ func (s *commonSchema) find(theirs *arrow.Schema) {
 	if len(s.columns) == 0 {
 		s.columns = own
 	}
-	s.theirs, s.from = theirs, make([]int, len(s.columns))
+	s.theirs = theirs
+	s.from = make([]int, len(s.columns))
 	fields := make([]arrow.Field, len(s.columns))
 	for i, c := range s.columns {
 		s.from[i] = columnAt(own, c.GetName())
 		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
 		if at := s.from[i]; at >= 0 && own[at].GetType() == c.GetType() {
-			fields[i].Type, fields[i].Metadata = s.plain(theirs.Field(at).Type), theirs.Field(at).Metadata
+			fields[i].Type = s.plain(theirs.Field(at).Type)
+			fields[i].Metadata = theirs.Field(at).Metadata
 		}
 	}
 	if s.schema == nil {

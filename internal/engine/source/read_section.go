@@ -28,7 +28,8 @@ import (
 // MayGrow returns a copy of a file's fragment that can still be read after data is appended to the file.
 func MayGrow(f *workpb.Fragment) *workpb.Fragment {
 	f = proto.CloneOf(f)
-	f.SizeBytes, f.Section = storedEnd(f), &workpb.Section{}
+	f.SizeBytes = storedEnd(f)
+	f.Section = &workpb.Section{}
 	return f
 }
 
@@ -49,7 +50,8 @@ func fromStart(f *workpb.Fragment) *workpb.Fragment {
 		return f
 	}
 	all := proto.CloneOf(f)
-	all.SizeBytes, all.Section = storedEnd(f), &workpb.Section{Ends: f.GetSection().GetEnds()}
+	all.SizeBytes = storedEnd(f)
+	all.Section = &workpb.Section{Ends: f.GetSection().GetEnds()}
 	return all
 }
 

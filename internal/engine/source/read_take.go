@@ -34,11 +34,14 @@ func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
 		case r.err != nil:
 			return nil, 0, r.err
 		case int64(len(r.text))/2 > r.dialect.MaxRecord+1:
-			size, r.long = len(r.text)-1, true // keep the last byte buffered, so that the record's end is still found
+			// keep the last byte buffered, so that the record's end is still found
+			size = len(r.text) - 1
+			r.long = true
 		default:
 			continue
 		}
-		text, r.text = r.text[:size], r.text[size:]
+		text = r.text[:size]
+		r.text = r.text[size:]
 		return text, int64(records), nil
 	}
 }
@@ -79,7 +82,8 @@ func (r *recordReader) skip(n int64) (size int64, err error) {
 		var text []byte
 		var records int64
 		text, records, err = r.take(n)
-		size, n = size+int64(len(text)), n-records
+		size += int64(len(text))
+		n -= records
 	}
 	return size, err
 }

@@ -120,7 +120,8 @@ func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, 
 
 // seek moves to the first record that starts at or after the offset from.
 func (t *textReader) seek(from int64) (err error) {
-	r, size := t.reader, t.fragment.GetSizeBytes()
+	r := t.reader
+	size := t.fragment.GetSizeBytes()
 	t.known = r.options.Starts.before(r.options.Job, t.fragment, from)
 	if t.known < 0 || from == 0 {
 		t.buffer = heads.Get().(*[headSize]byte)
@@ -128,10 +129,12 @@ func (t *textReader) seek(from int64) (err error) {
 		if err != nil {
 			return err
 		}
-		t.head, t.known = text, int64(head)
+		t.head = text
+		t.known = int64(head)
 	}
 	t.at, err = t.recordAt(from)
-	t.known, t.exact = t.at, t.to == size
+	t.known = t.at
+	t.exact = t.to == size
 	// Setting quoted turns passLines off. That shortcut is needed only for CSV that has a quote character.
 	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0
 	return err
@@ -154,7 +157,9 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 // prove scans the file for the first record start at or after a cut. With quoted values, the scan may read far
 // beyond the batch. So a host of `run --ssh` asks the user's machine to do the scan.
 func (t *textReader) prove(cut int64) (int64, error) {
-	f, d, roots := t.fragment, t.reader.dialect, t.reader.options.Roots
+	f := t.fragment
+	d := t.reader.dialect
+	roots := t.reader.options.Roots
 	mayReadFar := d.Format == reader.CSV && d.Quote != 0 && cut-t.known > originMargin/2
 	if mayReadFar && atOrigin(f, roots) && t.reader.options.opened == nil {
 		// The user's machine works with offsets in the whole file, so add the bytes that the fragment's section
@@ -189,7 +194,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 		if err != nil {
 			return 0, err
 		}
-		t.to, t.exact = end, true
+		t.to = end
+		t.exact = true
 	}
 	// The whole file was read as its head, and openText has verified it, so no further check is needed.
 	if t.at >= t.to && int64(len(t.head)) == t.fragment.GetSizeBytes() {
@@ -215,7 +221,8 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 func (t *textReader) passLines(text []byte) {
 	d := t.reader.dialect
 	if i := bytes.IndexByte(text, d.Quote); i >= 0 {
-		text, t.quoted = text[:i], true
+		text = text[:i]
+		t.quoted = true
 	}
 	if i := bytes.LastIndexByte(text, d.Newline()); i >= 0 {
 		t.known = t.at + int64(i) + 1
@@ -227,6 +234,7 @@ func (t *textReader) Close() error {
 	if t.buffer != nil {
 		heads.Put(t.buffer)
 	}
-	t.buffer, t.head = nil, nil
+	t.buffer = nil
+	t.head = nil
 	return t.file.Close()
 }

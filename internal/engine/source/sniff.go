@@ -76,7 +76,8 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	}
 	s.Packed = s.lakeProblem()
 	for _, t := range s.traits {
-		s.Packed, s.Archive = cmp.Or(s.Packed, t.packed), cmp.Or(s.Archive, t.archive)
+		s.Packed = cmp.Or(s.Packed, t.packed)
+		s.Archive = cmp.Or(s.Archive, t.archive)
 	}
 	s.settleRotated()
 	s.settleGuesses()
@@ -85,7 +86,8 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	}
 	s.FirstLines = make([]string, len(fragments))
 	for i, t := range s.traits {
-		s.Documents, s.FirstLines[i] = s.Documents || t.document, t.first
+		s.Documents = s.Documents || t.document
+		s.FirstLines[i] = t.first
 		s.Inner = cmp.Or(s.Inner, t.inner)
 	}
 	for _, f := range fragments {
@@ -135,7 +137,8 @@ type traits struct {
 
 // peek reads the first bytes of file i, and records the file's traits.
 func (s *sniffer) peek(i int) error {
-	f, t := s.fragments[i], &s.traits[i]
+	f := s.fragments[i]
+	t := &s.traits[i]
 	f.Assumed = false
 	if f.GetUnit() == workpb.Unit_UNIT_RECORDS {
 		t.format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
@@ -143,7 +146,8 @@ func (s *sniffer) peek(i int) error {
 		return nil
 	}
 	if s.isParquetObject(f) {
-		t.format, f.Compression = pb.Format_FORMAT_PARQUET, pb.Compression_COMPRESSION_NONE
+		t.format = pb.Format_FORMAT_PARQUET
+		f.Compression = pb.Compression_COMPRESSION_NONE
 		return nil
 	}
 	buffer := heads.Get().(*[headSize]byte)
@@ -179,7 +183,8 @@ func (s *sniffer) peek(i int) error {
 	}
 	table := formats.Of(t.format).Types == formats.Guessed
 	if isUTF16(head) && !formats.Of(s.Format).Binary() || table && isBareUTF16(head) {
-		f.Whole, t.packed = true, utf16Error(f.GetPath())
+		f.Whole = true
+		t.packed = utf16Error(f.GetPath())
 		if !s.options.AnyText {
 			return t.packed
 		}
@@ -206,7 +211,8 @@ func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) 
 			return err
 		}
 	}
-	t.format, t.first = FormatOfText(head, asLines), firstLine(head)
+	t.format = FormatOfText(head, asLines)
+	t.first = firstLine(head)
 	switch needsColumns := s.source.GetCsv() != nil || s.source.GetTypes() != "" || s.source.GetAllText(); {
 	case t.format == pb.Format_FORMAT_JSON:
 	case needsColumns:
@@ -232,10 +238,12 @@ func (s *sniffer) settleGuesses() {
 	if first < 0 {
 		return
 	}
-	headers, format := map[string]bool{}, pb.Format_FORMAT_LINES
+	headers := map[string]bool{}
+	format := pb.Format_FORMAT_LINES
 	for _, t := range s.traits {
 		if t.format == pb.Format_FORMAT_CSV {
-			headers[t.first], format = true, pb.Format_FORMAT_CSV
+			headers[t.first] = true
+			format = pb.Format_FORMAT_CSV
 		}
 	}
 	for i, t := range s.traits {

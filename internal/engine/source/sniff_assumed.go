@@ -64,7 +64,9 @@ func (s *sniffer) peekAll() error {
 		case skipped(f) > 0:
 			return s.peek(i)
 		case IsObject(f) && hasContent(f) && usual[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
-			f.Assumed, f.Compression, s.traits[i].format = true, usual[kind], kind.format
+			f.Assumed = true
+			f.Compression = usual[kind]
+			s.traits[i].format = kind.format
 		default:
 			return s.peek(i)
 		}
@@ -78,7 +80,9 @@ func (s *sniffer) peekAll() error {
 func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
 	usual := map[nameKind]pb.Compression{}
 	for _, i := range sample {
-		kind, t, own := s.kindOf(s.fragments[i]), s.traits[i], s.fragments[i].GetCompression()
+		kind := s.kindOf(s.fragments[i])
+		t := s.traits[i]
+		own := s.fragments[i].GetCompression()
 		asNamed := formats.Of(t.format).Text && t.format == kind.format && t.packed == nil
 		if others, seen := usual[kind]; !asNamed || seen && others != own {
 			own = pb.Compression_COMPRESSION_UNSPECIFIED

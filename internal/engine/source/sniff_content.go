@@ -71,7 +71,8 @@ func evenRecords(text []byte) (best [][]string) {
 			continue
 		}
 		r := csv.NewReader(bytes.NewReader(text))
-		r.Comma, r.LazyQuotes = delimiter, true
+		r.Comma = delimiter
+		r.LazyQuotes = true
 		var records [][]string
 		uneven := 0
 		for range most {
@@ -99,7 +100,8 @@ func hasHeader(records [][]string) bool {
 	if records == nil {
 		return false
 	}
-	aboveNumbers, words := false, true
+	aboveNumbers := false
+	words := true
 	for i, name := range records[0] {
 		if i == 0 && name == "" { // allow an empty first name, which pandas writes above its row numbers
 			continue
@@ -108,14 +110,16 @@ func hasHeader(records [][]string) bool {
 			return false
 		}
 		repeats := slices.ContainsFunc(records[1:], func(record []string) bool { return strings.TrimSpace(record[i]) == name })
-		aboveNumbers, words = aboveNumbers || hasNumbers(records[1:], i), words && !repeats && !strings.Contains(name, " ")
+		aboveNumbers = aboveNumbers || hasNumbers(records[1:], i)
+		words = words && !repeats && !strings.Contains(name, " ")
 	}
 	return aboveNumbers || words
 }
 
 // hasNumbers reports whether most values of a column are numbers.
 func hasNumbers(records [][]string, column int) bool {
-	numbers, texts := 0, 0
+	numbers := 0
+	texts := 0
 	for _, record := range records {
 		value := strings.TrimSpace(record[column])
 		if _, err := strconv.ParseFloat(value, 64); err == nil {

@@ -89,7 +89,8 @@ func beginsJSON(b []byte) bool {
 // The argument start holds the file's first bytes, before Millrace compresses them.
 func Misnamed(name string, start Start) *pb.Note {
 	named, plain := jobspec.CompressionOf(name)
-	called, content := FormatCalled(name), ""
+	called := FormatCalled(name)
+	content := ""
 	switch compression, binary := compressionOf(start), binaryFormat(start); {
 	case called == pb.Format_FORMAT_UNSPECIFIED, len(bytes.TrimSpace(start)) == 0, compression == named, binary == called:
 	case compression != pb.Compression_COMPRESSION_NONE:

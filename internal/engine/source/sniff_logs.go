@@ -50,7 +50,8 @@ func (s *sniffer) settleRotated() {
 			if t.format == pb.Format_FORMAT_JSON {
 				t.inner = t.format
 			}
-			t.format, t.guessed = cmp.Or(s.options.LinesAs, pb.Format_FORMAT_LINES), false
+			t.format = cmp.Or(s.options.LinesAs, pb.Format_FORMAT_LINES)
+			t.guessed = false
 			t.document = t.document && t.format == pb.Format_FORMAT_JSON
 		}
 	}

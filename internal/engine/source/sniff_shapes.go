@@ -94,7 +94,8 @@ func (s *sniffer) readShapes() error {
 	}
 	for i, shape := range shapes {
 		if shape.Path == "" {
-			shape.Path, s.Shapes = s.fragments[i].GetPath(), append(s.Shapes, shape)
+			shape.Path = s.fragments[i].GetPath()
+			s.Shapes = append(s.Shapes, shape)
 		}
 	}
 	s.unite()
@@ -158,7 +159,8 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		Marked: map[string]string{}, Retyped: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
 	}
 	for i, c := range shape.Columns {
-		stored, name := schema.Field(i), c.GetName()
+		stored := schema.Field(i)
+		name := c.GetName()
 		own := stored
 		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
 			own = recorded.Field(i)
@@ -258,7 +260,8 @@ func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, meta
 	// DuckDB selects row ranges by its virtual column file_row_number. A real column with that name hides the
 	// virtual column, so such a file can't be cut.
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0
-	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
+	stored := schema.String()
+	encoded := *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	// Use a hash as the cache key to keep the keys small, because pandas records a different schema in each file.
 	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded))
 	if known, ok := s.shapes.Load(footer); ok {
@@ -332,17 +335,22 @@ const maxRowGroupCuts = 8192
 func (s *sniffer) setRowGroups(f *workpb.Fragment, rows int64, groups []int64) {
 	setRows(f, rows)
 	f.Cuts = nil
-	step, at, last := len(groups)/(maxRowGroupCuts/len(s.fragments)+1)+1, int64(0), int64(0)
+	step := len(groups)/(maxRowGroupCuts/len(s.fragments)+1) + 1
+	at := int64(0)
+	last := int64(0)
 	for i, size := range groups {
 		if i%step == 0 && last < at && at < rows {
-			f.Cuts, last = append(f.Cuts, at), at
+			f.Cuts = append(f.Cuts, at)
+			last = at
 		}
 		at += size
 	}
 }
 
 func setRows(f *workpb.Fragment, n int64) {
-	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_ROWS, max(n, 1), n
+	f.Unit = workpb.Unit_UNIT_ROWS
+	f.Extent = max(n, 1)
+	f.Records = n
 }
 
 // decodedShape returns the shape of a file that a codec reads, and sets cuts between its blocks. A file without

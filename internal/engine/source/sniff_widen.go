@@ -33,12 +33,16 @@ func (w *Widenings) Add(bad *processor.BadRecord) bool {
 	for _, m := range misfits {
 		i := slices.IndexFunc(w.List, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
 		if i < 0 {
-			i, w.List = len(w.List), append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
+			i = len(w.List)
+			w.List = append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
 		}
-		known, needed := w.List[i], w.typeFor(m)
+		known := w.List[i]
+		needed := w.typeFor(m)
 		known.TimeFormat = cmp.Or(known.GetTimeFormat(), m.Format)
 		if t := reader.Widen(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
-			known.Wider, known.Value, known.File = t, m.Value, w.givenName(bad.File)
+			known.Wider = t
+			known.Value = m.Value
+			known.File = w.givenName(bad.File)
 		}
 	}
 	return true

@@ -101,7 +101,8 @@ func (s Survey) describeFolder(ctx context.Context, names []string) (*Held, erro
 	if len(names) == 0 {
 		return nil, nil
 	}
-	called, keys := FormatCalled(names[0]), partitionColumnsOf(names[0])
+	called := FormatCalled(names[0])
+	keys := partitionColumnsOf(names[0])
 	for _, name := range names {
 		own := partitionColumnsOf(name)
 		switch {
@@ -137,7 +138,8 @@ func (s Survey) describeKept(ctx context.Context, as pb.Format, names []string) 
 	}
 	held, err := s.Describe(ctx, as, names)
 	if held != nil {
-		held.Columns, held.Shapes = nil, nil
+		held.Columns = nil
+		held.Shapes = nil
 	}
 	return held, err
 }
@@ -156,7 +158,8 @@ func partitionColumnsOf(name string) (columns []string) {
 // Describe opens a sample of the named files in the folder, and describes them. The argument as is their format,
 // and may be unspecified. It returns nil if the files are empty.
 func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*Held, error) {
-	o, src := Options{Roots: s.Roots, OpenAll: true, AnyText: true}, &pb.Source{Format: as}
+	o := Options{Roots: s.Roots, OpenAll: true, AnyText: true}
+	src := &pb.Source{Format: as}
 	files, err := s.sample(ctx, names)
 	if err != nil || len(files) == 0 {
 		return nil, err
@@ -168,7 +171,8 @@ func (s Survey) Describe(ctx context.Context, as pb.Format, names []string) (*He
 	h := &Held{Sniffed: *sniffed, Files: files}
 	// Millrace can't write this format, so only a user's program can add such files to the folder.
 	if row := formats.Of(h.Format); row.InputOnly && row.Types == formats.Stored {
-		h.Format, h.Packed = pb.Format_FORMAT_LINES, Problemf("%s: is %s", files[0].GetPath(), row.Title)
+		h.Format = pb.Format_FORMAT_LINES
+		h.Packed = Problemf("%s: is %s", files[0].GetPath(), row.Title)
 	}
 	switch {
 	case h.Packed != nil, h.Format == pb.Format_FORMAT_LINES:
@@ -325,7 +329,8 @@ func (h *Held) Digest() []byte {
 // Conflict explains why the files of h and the files of other couldn't be read together as one table. Both must
 // have the same format. It returns "" if there is no conflict.
 func (h *Held) Conflict(other *Held) string {
-	ours, theirs := format.NamesOf(h.Columns), format.NamesOf(other.Columns)
+	ours := format.NamesOf(h.Columns)
+	theirs := format.NamesOf(other.Columns)
 	differ := fmt.Sprintf("they have the columns %.300s, and the result has %.300s", strings.Join(ours, ", "), strings.Join(theirs, ", "))
 	switch {
 	case other.Packed != nil && h.Packed == nil:

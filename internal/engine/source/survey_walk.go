@@ -103,7 +103,8 @@ func (w *surveyWalk) visit(below string) error {
 	files, folders, err := w.list(below)
 	w.folders++
 	if len(files) > 0 {
-		w.files, w.leaves = append(w.files, files...), w.leaves+1
+		w.files = append(w.files, files...)
+		w.leaves++
 	}
 	for i := 0; i < len(folders) && err == nil && !w.hasEnough(below); i++ {
 		next := folders[i/2]

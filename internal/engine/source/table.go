@@ -28,7 +28,8 @@ func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.In
 		return in, "", err
 	}
 	r := NewReader(t.GetSource(), t.GetFiles(), o)
-	splits, hash := make([]*workpb.Split, len(fragments)), fnv.New64a()
+	splits := make([]*workpb.Split, len(fragments))
+	hash := fnv.New64a()
 	for i, f := range fragments {
 		splits[i] = &workpb.Split{Source: f, To: f.GetExtent()}
 		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())

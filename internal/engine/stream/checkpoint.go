@@ -135,18 +135,23 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		return nil
 	}
 	k.missing = from.head.Missing
-	fits, sameTypes := from.head.fits(k.plan, k.specDigest()), slices.Equal(from.head.Types, keptTypes(k.plan))
-	from.head.Types, from.head.Grown = nil, nil
+	fits := from.head.fits(k.plan, k.specDigest())
+	sameTypes := slices.Equal(from.head.Types, keptTypes(k.plan))
+	from.head.Types = nil
+	from.head.Grown = nil
 	// --since applies only when this job replaces a running job. A job that just continues a bookmark ignores it.
 	restarts := k.plan.Since != nil && k.prepares()
 	if k.first && (!fits || restarts) { // the earlier job's state can't be reused, so don't load it
-		k.Sink, k.replacedProgress = from.head.Sink, from.head
+		k.Sink = from.head.Sink
+		k.replacedProgress = from.head
 		return nil
 	}
 	k.progress = *from.head
 	k.SoleWriter = k.SoleWriter && !k.first
 	if k.Clock != nil {
-		k.Clock.Late, k.Clock.Idle, k.Clock.Patient = k.clock.Late, k.clock.Idle, k.clock.Patient
+		k.Clock.Late = k.clock.Late
+		k.Clock.Idle = k.clock.Idle
+		k.Clock.Patient = k.clock.Patient
 		k.clock = k.Clock
 	}
 	if k.kept == nil {
@@ -240,7 +245,9 @@ func (l *lease) worthSaving(now time.Time) bool {
 func (k *keeper) forgetEnds(now time.Time) {
 	if now.Sub(k.savedAt) >= k.every {
 		k.ends = endsAfter(k.ends, k.saved)
-		k.since, k.saved, k.savedAt = k.saved, k.Epoch, now
+		k.since = k.saved
+		k.saved = k.Epoch
+		k.savedAt = now
 	}
 }
 
@@ -266,10 +273,14 @@ func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 		return nil, err
 	}
 	k.forgetDeleted(time.Now())
-	k.Name, k.Clock, k.Missing, k.Known = rand.Text(), k.clock, k.missing, k.buffer.Known(k.Positions)
+	k.Name = rand.Text()
+	k.Clock = k.clock
+	k.Missing = k.missing
+	k.Known = k.buffer.Known(k.Positions)
 	k.Tables = k.tables.snapshots
 	head := k.progress
-	head.Types, head.Grown = keptTypes(k.plan), k.grown
+	head.Types = keptTypes(k.plan)
+	head.Grown = k.grown
 	line, err := json.Marshal(&head)
 	if err != nil {
 		return nil, err

@@ -78,7 +78,8 @@ func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output
 			return processor.Fatal("read the sink's progress: %v", err)
 		}
 	}
-	id, problem := d.GetMarker().GetId(), ""
+	id := d.GetMarker().GetId()
+	problem := ""
 	switch {
 	case err != nil:
 		return err

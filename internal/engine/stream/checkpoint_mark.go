@@ -40,7 +40,11 @@ type mark struct {
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
 	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since, Pending: k.kept != nil && k.kept.pending}
-	m.Name, m.Clock, m.Missing, m.Tables, m.Sink = "", nil, nil, nil, nil
+	m.Name = ""
+	m.Clock = nil
+	m.Missing = nil
+	m.Tables = nil
+	m.Sink = nil
 	m.Known = k.buffer.Known(k.Positions)
 	return k.marks.encode(m)
 }
@@ -96,7 +100,9 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 }
 
 func (e *markEncoder) head(m mark) ([]byte, error) {
-	m.Positions, m.Files, m.Ends = changedSince(e.positions, m.Positions), changedSince(e.files, m.Files), endsAfter(m.Ends, e.epoch)
+	m.Positions = changedSince(e.positions, m.Positions)
+	m.Files = changedSince(e.files, m.Files)
+	m.Ends = endsAfter(m.Ends, e.epoch)
 	head, err := json.Marshal(m)
 	head = addChecksum(head, e.sum)
 	e.written += len(head)
@@ -120,7 +126,8 @@ func decodeMark(data []byte) (*mark, error) {
 	if err := json.Unmarshal(head, m); err != nil {
 		return nil, err
 	}
-	m.Positions, m.Files = withChanges(base.Positions, m.Positions), withChanges(base.Files, m.Files)
+	m.Positions = withChanges(base.Positions, m.Positions)
+	m.Files = withChanges(base.Files, m.Files)
 	m.Ends = endsAfter(slices.Concat(base.Ends, m.Ends), m.After)
 	return m, nil
 }

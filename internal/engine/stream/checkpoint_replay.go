@@ -54,7 +54,9 @@ func (l *lease) catchUp() error {
 			return err
 		}
 	}
-	l.progress, l.ends, l.since = l.catchUpTo.progress, l.catchUpTo.Ends, l.catchUpTo.After
+	l.progress = l.catchUpTo.progress
+	l.ends = l.catchUpTo.Ends
+	l.since = l.catchUpTo.After
 	l.kept.pending = l.kept.pending && l.catchUpTo.Pending
 	l.catchUpTo = nil
 	return nil

@@ -93,7 +93,8 @@ func (l *lease) saveWhileFollowing(to io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
-	written, finish := make(chan error, 1), l.a.FinishOutput
+	written := make(chan error, 1)
+	finish := l.a.FinishOutput
 	go func() {
 		written <- chain.Caught(func() error {
 			if err := write(to); err != nil || finish == nil {
@@ -137,9 +138,13 @@ type postponed struct {
 
 func (l *lease) postponeReports() {
 	p := &postponed{answer: answer{counters: map[string]int64{}}}
-	l.postponed, l.a = p, new(*l.a)
+	l.postponed = p
+	l.a = new(*l.a)
 	// Read needs no lock, because no step calls it.
-	l.a.Read = func(records, bytes int64) { p.records, p.bytes = p.records+records, p.bytes+bytes }
+	l.a.Read = func(records, bytes int64) {
+		p.records += records
+		p.bytes += bytes
+	}
 	l.a.Count = func(name string, delta int64) {
 		p.lock.Lock()
 		defer p.lock.Unlock()

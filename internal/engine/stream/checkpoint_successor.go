@@ -39,7 +39,9 @@ func (k *keeper) specDigest() string {
 	s := k.job.GetSpec()
 	source := proto.CloneOf(s.GetSource())
 	// Leave the file names out, because a shell may expand a pattern differently for each run.
-	source.Files, source.Since, source.OnGap = nil, nil, 0
+	source.Files = nil
+	source.Since = nil
+	source.OnGap = 0
 	source.Types = "" // leave the types out too; progress.fits compares them
 	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
@@ -83,7 +85,10 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		}
 	}
 	next := k.progress
-	next.Inherited, next.Known, next.Commits, next.Bookmark = inherited, m.Known, m.Commits, m.Bookmark
+	next.Inherited = inherited
+	next.Known = m.Known
+	next.Commits = m.Commits
+	next.Bookmark = m.Bookmark
 	to := end{Epoch: m.Epoch, Positions: m.Positions, Ended: clock.Never}
 	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
 		start, err := k.kept.window(ctx, int64(m.Ended))
@@ -110,7 +115,9 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 			k.Since = max(k.Since, to.Ended)
 		}
 	}
-	next.Epoch, next.Positions, next.Ended = m.Epoch, m.Positions, to.Ended
+	next.Epoch = m.Epoch
+	next.Positions = m.Positions
+	next.Ended = to.Ended
 	if k.kept == nil || m.Over { // there is no state to rebuild
 		k.progress = next
 		return nil

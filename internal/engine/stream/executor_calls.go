@@ -100,7 +100,8 @@ func (c *callingStep) number() int { return int(c.planned.GetJobStage() % queue.
 
 // Run runs the step over one slice. If ctx carries a *watch, Run reports to it whether the calls succeeded.
 func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	own, rules := *a, c.rules
+	own := *a
+	rules := c.rules
 	w, watched := ctx.Value(watchKey{}).(*watch)
 	if !watched {
 		w = &watch{}
@@ -108,14 +109,18 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	var passed atomic.Int64 // the number of records that have passed the step
 	if w.holds {
 		rules.BeforeSkip = func(at processor.Mark, f *processor.Failure) error { return w.beforeSkip(c, at, f) }
-		own.MaySkip, own.MaySkipRuns = true, true // the step may always try to skip; Skip enforces the job's limit
+		// the step may always try to skip; Skip enforces the job's limit
+		own.MaySkip = true
+		own.MaySkipRuns = true
 		own.Read = func(records, bytes int64) { passed.Add(records); a.Read(records, bytes) }
 		own.Skip = func(bad *processor.BadRecord) error { passed.Add(-1); return a.Skip(bad) }
 	}
 	if w.hurries {
-		rules.Retries, rules.Probes = 0, true
+		rules.Retries = 0
+		rules.Probes = true
 	}
-	own.Calls, own.Divisible = processor.NewCalls(rules), true
+	own.Calls = processor.NewCalls(rules)
+	own.Divisible = true
 	err := c.runTimed(ctx, &own, in, out)
 	w.ran(c, err == nil && passed.Load() > 0, own.Calls.Report().Loading)
 

@@ -53,7 +53,8 @@ func bisectMessages(p sources.Piece) (first, second []sources.Piece) {
 // decodeMessages converts each message in a piece to UTF-8. This may change the messages' lengths.
 func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
 	var text bytes.Buffer
-	rest, ends := p.Text, slices.Clone(p.Ends)
+	rest := p.Text
+	ends := slices.Clone(p.Ends)
 	for i, end := range ends {
 		message, err := source.Decoded(bytes.NewReader(rest[:end.Bytes]), of)
 		if err != nil {
@@ -63,8 +64,10 @@ func decodeMessages(p sources.Piece, of *pb.Source) (sources.Piece, error) {
 		if err != nil {
 			return p, err
 		}
-		rest, ends[i].Bytes = rest[end.Bytes:], int(size)
+		rest = rest[end.Bytes:]
+		ends[i].Bytes = int(size)
 	}
-	p.Text, p.Ends = text.Bytes(), ends
+	p.Text = text.Bytes()
+	p.Ends = ends
 	return p, nil
 }

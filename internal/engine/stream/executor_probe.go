@@ -34,7 +34,8 @@ func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *s
 		if err := e.runUntilTime(a, e.rows[:before], in, &made); err != nil {
 			return err
 		}
-		in, a = e.inputOf(&made, e.rows[before-1].Format, pieces[0].Name), new(*a)
+		in = e.inputOf(&made, e.rows[before-1].Format, pieces[0].Name)
+		a = new(*a)
 		a.Read = func(int64, int64) {} // these records are not the job's input
 	}
 	if err := chain.Run(e.ctx, a, e.rows[before:], in, to); err != nil || e.stoppedAtACall() {
@@ -70,8 +71,10 @@ func (e *execution) inputOf(made *sink.Results, text pb.Format, name string) pro
 // them and reported the bad records.
 func (e *execution) silent() *processor.Attempt {
 	silent := *e.a
-	silent.Read, silent.Note = func(int64, int64) {}, func(*pb.Note) {}
-	silent.MaySkip, silent.Skip = true, func(*processor.BadRecord) error { return nil }
+	silent.Read = func(int64, int64) {}
+	silent.Note = func(*pb.Note) {}
+	silent.MaySkip = true
+	silent.Skip = func(*processor.BadRecord) error { return nil }
 	return &silent
 }
 

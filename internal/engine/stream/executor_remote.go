@@ -116,7 +116,8 @@ func (x *remoteExecutor) request(s *slice) {
 	r.snapshots = map[string]*snapshot{}
 	for key, table := range s.snapshots {
 		if x.tables[key] != table.identity() {
-			r.snapshots[key], x.tables[key] = table, table.identity()
+			r.snapshots[key] = table
+			x.tables[key] = table.identity()
 		}
 	}
 	send(x.conn, &r)

@@ -163,7 +163,8 @@ func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*r
 	got, err := v.runSlice(ctx, a, s)
 	r.answer = *got
 	if f, is := errors.AsType[*processor.Failure](err); is && failsAnywhere(f) {
-		r.failure, err = &processor.Failure{Class: f.Class, Detail: protocol.ClipFailure(f.Detail), InTable: f.InTable}, nil
+		r.failure = &processor.Failure{Class: f.Class, Detail: protocol.ClipFailure(f.Detail), InTable: f.InTable}
+		err = nil
 	}
 	return r, err
 }

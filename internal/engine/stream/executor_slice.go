@@ -110,7 +110,8 @@ func (st *stateless) close() error { return chain.Close(slices.Concat(st.rows, s
 // directly, because a slice may run several times and only one answer is used. After an error, the answer has no
 // results.
 func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slice) (*answer, error) {
-	e, began := st.newExecution(ctx, a, s), time.Now()
+	e := st.newExecution(ctx, a, s)
+	began := time.Now()
 	err := chain.Caught(e.consume)
 	if err != nil {
 		e.made.Release()
@@ -140,11 +141,13 @@ type execution struct {
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
 	e := &execution{stateless: st, slice: s, answer: &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}}, ctx: ctx, a: new(*a)}
-	e.a.MaySkip, e.a.MaySkipRuns = s.maySkip, s.maySkip
+	e.a.MaySkip = s.maySkip
+	e.a.MaySkipRuns = s.maySkip
 	e.a.Read = func(records, bytes int64) {
 		e.lock.Lock()
 		defer e.lock.Unlock()
-		e.records, e.bytes = e.records+records, e.bytes+bytes
+		e.records += records
+		e.bytes += bytes
 	}
 	e.a.Count = func(name string, delta int64) {
 		e.lock.Lock()

@@ -25,12 +25,14 @@ const (
 // holdRecord splits a slice whose run stopped at a failed record, so that the record can be held for a retry. The
 // answer covers only the records before the failed record.
 func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
-	t, failed := e.Value, *got.failed
+	t := e.Value
+	failed := *got.failed
 	got.failed = nil
 	// On its last try, a slice is a single record. The record is held again here because another record has
 	// recovered meanwhile.
 	if e.Try == queue.Last {
-		failed.after, failed.bytes = 0, t.bytes
+		failed.after = 0
+		failed.bytes = t.bytes
 	}
 	before, rest := splitPieces(t.slice.pieces, failed.after)
 	record, rest := splitPieces(rest, failed.bytes)
@@ -40,7 +42,8 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	if len(rest) > 0 && e.Try == queue.Probe {
 		first, second := halves(rest, c.dialect)
 		if sizeOf(first) > 0 && sizeOf(second) > 0 {
-			parts, rest = append(parts, t.part(first)), second
+			parts = append(parts, t.part(first))
+			rest = second
 		}
 	}
 	if len(rest) > 0 {
@@ -50,7 +53,8 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 		got.made.Release()
 	}
 	c.queue.Hold(e, len(before) > 0, failed.step, now, parts[0], parts[1:]...)
-	e.Value, c.reason = t.part(before).Value, failed.reason
+	e.Value = t.part(before).Value
+	c.reason = failed.reason
 	e.Value.answer = got
 }
 
@@ -58,7 +62,8 @@ func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 // The held records then get their last try.
 func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	o := l.crew.queue.Outage()
-	waited, several := now.Sub(o.Since), o.InARow >= queue.Several
+	waited := now.Sub(o.Since)
+	several := o.InARow >= queue.Several
 	pastBadRecordCutoff := false
 	switch {
 	case o.Records == 0:

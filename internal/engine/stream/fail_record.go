@@ -133,7 +133,8 @@ func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, si
 	if i < 0 || slices.ContainsFunc(pieces[i+1:], has) || e.job.GetSpec().GetSource().GetEncoding() != "" {
 		return 0, 0
 	}
-	p, before := pieces[i], sizeOf(pieces[:i])
+	p := pieces[i]
+	before := sizeOf(pieces[:i])
 	for _, end := range p.Ends {
 		if end.Position-1 == at.Offset {
 			return before, int64(end.Bytes)
@@ -157,7 +158,8 @@ func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
 	_, rest := splitPieces(pieces, n)
 	found := len(e.bad)
 	e.bad = slices.DeleteFunc(e.bad, func(bad *processor.BadRecord) bool { return slices.ContainsFunc(rest, hasPlace(bad.File, bad.Offset)) })
-	e.records, e.bytes = max(e.records-int64(found-len(e.bad)), 0), n
+	e.records = max(e.records-int64(found-len(e.bad)), 0)
+	e.bytes = n
 }
 
 func hasPlace(file string, offset int64) func(sources.Piece) bool {

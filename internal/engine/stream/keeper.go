@@ -109,9 +109,11 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
-	k.crew, k.own = newCrew(k.learn), &ownExecutor{steps: k.stateless}
+	k.crew = newCrew(k.learn)
+	k.own = &ownExecutor{steps: k.stateless}
 	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan), OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches)}
-	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
+	k.crew.queue.Speculate = job.GetSpec().GetSpeculate()
+	k.crew.queue.Lanes = lanes(plan, job)
 	k.crew.queue.NoPrefetch = k.unordered()
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
 	k.clock.Patient = follow.GetIdle() == nil
@@ -135,7 +137,8 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) {
 	if spreads(k.plan) {
-		k.buffer.Dialect, k.crew.dialect = k.dialect, k.dialect
+		k.buffer.Dialect = k.dialect
+		k.crew.dialect = k.dialect
 	}
 	text := sources.Text{Dialect: *k.dialect, Envelope: envelopeColumns(k.plan)}
 	if k.grows() {
@@ -145,8 +148,11 @@ func (k *keeper) read(input sources.Source) {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	k.stop, k.done, k.began = stop, make(chan struct{}), time.Now()
-	from, known := maps.Clone(k.Positions), k.Known
+	k.stop = stop
+	k.done = make(chan struct{})
+	k.began = time.Now()
+	from := maps.Clone(k.Positions)
+	known := k.Known
 	if k.catchUpTo != nil {
 		known = k.catchUpTo.Known
 	}
@@ -257,7 +263,8 @@ func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	// Wait until the bookmark has this checkpoint, because a replay from an earlier checkpoint would give
 	// different results.
 	if l.a.Position == 1 || l.tables.unpublished {
-		err, l.tables.unpublished = published(), false
+		err = published()
+		l.tables.unpublished = false
 	}
 	if err == nil {
 		ended, err = l.process()
@@ -324,7 +331,8 @@ func (l *lease) reportLost() (err error) {
 // pass marks the pieces as processed, by advancing the stream's positions past them.
 func (k *keeper) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
-		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
+		k.Positions[p.Fragment] = p.To
+		k.moved[p.Fragment] = p.To
 	}
 	k.forgetEarly()
 }
@@ -398,7 +406,8 @@ const fileBytes = 128 << 20
 // commit even for an empty window.
 func (l *lease) commit() (err error) {
 	defer l.results.Release()
-	count, size := l.results.Count(), l.results.Size()
+	count := l.results.Count()
+	size := l.results.Size()
 	switch {
 	case l.gathers():
 		l.waiting.Take(&l.results)
@@ -417,7 +426,8 @@ func (l *lease) commit() (err error) {
 }
 
 func (k *keeper) write(ctx context.Context, results *sink.Results) error {
-	k.Commits, k.Bookmark = k.Commits+1, k.draft.GetMarker().GetId()
+	k.Commits++
+	k.Bookmark = k.draft.GetMarker().GetId()
 	mark, err := k.marked()
 	if err != nil {
 		return err

@@ -107,8 +107,10 @@ func (c *crew) remove(id queue.ExecutorID) {
 // another slice.
 func (c *crew) dispatch(now time.Time) (room bool) {
 	for _, order := range c.queue.Assign(now) {
-		x, s := c.executors[order.To], new(*order.Slice.Value.slice)
-		s.name, s.callMode = order.Slice.Name, modeOf(c.queue, order.Slice, c.holds)
+		x := c.executors[order.To]
+		s := new(*order.Slice.Value.slice)
+		s.name = order.Slice.Name
+		s.callMode = modeOf(c.queue, order.Slice, c.holds)
 		c.running.Go(func() {
 			got, err := x.execute(c.ctx, s)
 			if got == nil {
@@ -137,7 +139,8 @@ func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err e
 		c.holdRecord(entry, got, now)
 		return
 	}
-	entry.Value.answer, entry.Value.err = got, err
+	entry.Value.answer = got
+	entry.Value.err = err
 	c.failed = c.failed || err != nil
 	// Learn the speed only from successful runs, because a failed run's time includes the pauses before retries.
 	if got.failed == nil {
@@ -185,7 +188,8 @@ func (x *ownExecutor) renew(lease *processor.Attempt) {
 }
 
 func (x *ownExecutor) execute(ctx context.Context, s *slice) (*answer, error) {
-	a, folder := *x.attempt.Load(), ""
+	a := *x.attempt.Load()
+	folder := ""
 	if a.Log != nil {
 		a.Log = func(text []byte) { x.attempt.Load().Log(text) }
 	}

@@ -72,9 +72,11 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 	}}
 	w.hurries = w.hurries || e.searching
 	part := e.newExecution(w.in(e.ctx), e.a, e.slice)
-	part.a.Count, part.a.Note = e.a.Count, e.a.Note
+	part.a.Count = e.a.Count
+	part.a.Note = e.a.Note
 	err := part.run(pieces)
-	e.succeeded, e.loading = e.succeeded|w.succeeded, e.loading+w.loading
+	e.succeeded |= w.succeeded
+	e.loading += w.loading
 	size := sizeOf(pieces)
 	if w.failed != nil && !e.last {
 		size = w.failed.after
@@ -93,7 +95,8 @@ func (e *execution) runPart(pieces []sources.Piece) error {
 		e.worked.Store(true)
 	}
 	if w.failed != nil {
-		e.failed, w.failed.after = w.failed, e.finished+w.failed.after
+		e.failed = w.failed
+		w.failed.after = e.finished + w.failed.after
 	}
 	e.finished += size
 	return nil
@@ -134,7 +137,9 @@ func (e *execution) process(pieces []sources.Piece) error {
 			return nil
 		}
 	}
-	e.records, e.bytes, e.finished = e.records+1, e.bytes+sizeOf(first), e.finished+sizeOf(first)
+	e.records++
+	e.bytes += sizeOf(first)
+	e.finished += sizeOf(first)
 	e.broken.Add(1)
 	// Keep only the first line of the error, to drop the query's text.
 	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n")
@@ -149,7 +154,9 @@ const allAlike = 20
 func (e *execution) add(part *execution) {
 	e.made.Take(&part.made)
 	e.bad = append(e.bad, part.bad...)
-	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
+	e.records += part.records
+	e.bytes += part.bytes
+	e.late += part.late
 	e.timeless += part.timeless
 	for fragment, high := range part.high {
 		if known, ok := e.high[fragment]; !ok || high > known {
@@ -225,7 +232,8 @@ func (e *execution) run(pieces []sources.Piece) (err error) {
 // timed runs the steps of a windowed stream, and drops the late rows. Each fragment has its own watermark, so the
 // steps normally run once per fragment. A single run is enough if each output row can be traced to its fragment.
 func (e *execution) timed(pieces []sources.Piece) error {
-	fragments, attempt := byFragment(pieces), *e.a
+	fragments := byFragment(pieces)
+	attempt := *e.a
 	// The last step adds the time column. If that is the only step, each record yields at most one row, so a
 	// single run may be enough.
 	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
@@ -233,7 +241,8 @@ func (e *execution) timed(pieces []sources.Piece) error {
 			return err
 		}
 		// timedTogether has already counted the records, and set the bad ones aside.
-		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
+		attempt.Read = func(int64, int64) {}
+		attempt.Skip = func(*processor.BadRecord) error { return nil }
 	}
 	for _, pieces := range fragments {
 		var made sink.Results
@@ -252,7 +261,8 @@ func (e *execution) timed(pieces []sources.Piece) error {
 // rows to it. This works only if every record yields a row. Otherwise timedTogether adds no rows and returns
 // false.
 func (e *execution) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
-	counts, total := make([]int64, len(fragments)), int64(0)
+	counts := make([]int64, len(fragments))
+	total := int64(0)
 	for i, pieces := range fragments {
 		for _, p := range pieces {
 			records := len(p.Ends)
@@ -294,11 +304,13 @@ func byFragment(pieces []sources.Piece) (fragments [][]sources.Piece) {
 func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordBatch) {
 	for i, batch := range batches {
 		if n := batch.NumRows(); n > rows {
-			first, rest = append(first, batch.NewSlice(0, rows)), append([]arrow.RecordBatch{batch.NewSlice(rows, n)}, batches[i+1:]...)
+			first = append(first, batch.NewSlice(0, rows))
+			rest = append([]arrow.RecordBatch{batch.NewSlice(rows, n)}, batches[i+1:]...)
 			batch.Release()
 			return first, rest
 		}
-		first, rows = append(first, batch), rows-batch.NumRows()
+		first = append(first, batch)
+		rows -= batch.NumRows()
 	}
 	return first, nil
 }
@@ -560,7 +572,8 @@ func (l *lease) endBefore(start int64, idle bool) error {
 	}
 	l.Ended = clock.Micros(start)
 	l.Epoch++
-	l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended}), sources.Positions{}
+	l.ends = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended})
+	l.moved = sources.Positions{}
 	if !found {
 		return nil
 	}

@@ -30,7 +30,8 @@ func (l *lease) follow() (ended bool, err error) {
 		if err := l.reportLost(); err != nil {
 			return false, err
 		}
-		now, empty := time.Now(), l.crew.queue.Len() == 0
+		now := time.Now()
+		empty := l.crew.queue.Len() == 0
 		l.observe(now)
 		switch {
 		case l.stops(now):
@@ -68,7 +69,8 @@ func (l *lease) stops(now time.Time) bool {
 	}
 	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
 	// Waiting for slices is pointless during an outage, or once haltGrace is over.
-	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt)
+	q := l.crew.queue
+	waitsInVain := l.notice.status != "" || !now.Before(l.stopAt)
 	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
 }
 
@@ -120,7 +122,8 @@ func (l *lease) wait(now time.Time, times ...time.Time) error {
 			next = at
 		}
 	}
-	records, halt := l.buffer.News(), l.halt
+	records := l.buffer.News()
+	halt := l.halt
 	if !l.crew.queue.Room(now) {
 		records = nil
 	}
@@ -183,7 +186,8 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		if last == nil || last.Close || last.Value.err != nil {
 			return last, nil
 		}
-		t, got := last.Value, last.Value.answer
+		t := last.Value
+		got := last.Value.answer
 		// An earlier run has already written this slice's results, so drop the new results.
 		if l.wroteEarly(t.slice) {
 			got.made.Release()
@@ -199,7 +203,9 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		if e.cut.IsZero() {
 			e.came, e.cut = t.slice.pieces[0].Came.Add(l.delay), t.cut
 		}
-		e.records, e.bytes, e.late = e.records+got.records, e.bytes+got.bytes, e.late+got.late
+		e.records += got.records
+		e.bytes += got.bytes
+		e.late += got.late
 		e.timeless += got.timeless
 		l.pass(t.slice.pieces)
 		for _, p := range t.slice.pieces {
@@ -211,7 +217,8 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 		if got.passed {
 			l.worked.Store(true)
 		}
-		l.went, l.work = true, l.work+got.took
+		l.went = true
+		l.work += got.took
 	}
 }
 
@@ -294,7 +301,8 @@ func (l *lease) conclude(e *epoch) error {
 	}
 	l.count(e)
 	done := time.Now()
-	l.age, l.appliedSinceStatus = done.Sub(e.came), l.appliedSinceStatus+e.records
+	l.age = done.Sub(e.came)
+	l.appliedSinceStatus += e.records
 	l.slices.Committed(done.Sub(l.applied))
 	l.recent.addEpoch(e.records, e.cut, done, l.age)
 	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: e.cut.Sub(e.came), Took: done.Sub(e.cut), Age: l.age})

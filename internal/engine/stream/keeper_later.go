@@ -82,7 +82,8 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 				return err
 			}
 		}
-		now, o := time.Now(), c.queue.Outage()
+		now := time.Now()
+		o := c.queue.Outage()
 		c.tellWait(o, c.reason, now)
 		if c.queue.Len() == 0 {
 			return nil
@@ -124,7 +125,8 @@ func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
 
 // execute runs the steps once for an assignment from the queue, and reports the outcome to the queue.
 func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
-	e, r := order.Slice, order.Slice.Value
+	e := order.Slice
+	r := order.Slice.Value
 	if err := c.process(r, r.from, r.to, modeOf(c.queue, e, true)); err != nil {
 		return err
 	}
@@ -195,7 +197,8 @@ func (c *laterCalls) rowsIn(from, to int64) *sink.Results {
 		if first, end := max(from, 0), min(to, batch.NumRows()); first < end {
 			rows.Records = append(rows.Records, batch.NewSlice(first, end))
 		}
-		from, to = from-batch.NumRows(), to-batch.NumRows()
+		from -= batch.NumRows()
+		to -= batch.NumRows()
 	}
 	return rows
 }
@@ -205,7 +208,8 @@ func (c *laterCalls) rowsIn(from, to int64) *sink.Results {
 func (c *laterCalls) run(r *rowRange, w *watch, rows []arrow.RecordBatch) error {
 	e := c.newExecution(w.in(c.ctx), c.a, &slice{maySkip: c.a.MaySkip})
 	defer e.made.Release()
-	e.a.Count, e.a.Note = c.a.Count, c.a.Note
+	e.a.Count = c.a.Count
+	e.a.Note = c.a.Note
 	err := c.through(e.ctx, e.a, c.links, records(rows), &e.made)
 	if err == nil {
 		r.made.Take(&e.made)

@@ -55,21 +55,25 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
 	if !spreads(k.plan) { // plain SQL runs on the keeper's slot
-		c.work.Keeper, c.work.Steps = c.work.Keeper+c.work.Steps, 0
+		c.work.Keeper += c.work.Steps
+		c.work.Steps = 0
 	}
 	arrived, backlog := k.buffer.Flow()
 	before := c.Wanted()
 	sample := pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog + k.crew.queue.Unstarted(), Behind: behind}
 	waits := k.crew.queue.Outage().InARow >= queue.Several
 	if !waits { // ignore the cost during an outage, because more slots wouldn't help
-		sample.Cost, sample.Settled = k.slices.Cost(behind)/float64(atOnce), k.slices.Settled()
+		sample.Cost = k.slices.Cost(behind) / float64(atOnce)
+		sample.Settled = k.slices.Settled()
 	}
 	c.Learn(sample)
 	// Records are waiting, but the calls are so slow that none has finished and been measured. Double the slots.
 	if noAnswers := behind && c.work.Slices == 0; k.unordered() && noAnswers && !waits {
 		c.Raise(2 * slots)
 	}
-	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
+	c.work = pace.Work{}
+	c.sampled = now
+	c.arrived = arrived
 	return c.Wanted() != before
 }
 

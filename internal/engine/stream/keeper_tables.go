@@ -131,7 +131,8 @@ func (ts *tables) refresh(ctx context.Context, a *processor.Attempt) {
 			}
 		}
 	}
-	ts.checked, ts.stale = true, false
+	ts.checked = true
+	ts.stale = false
 }
 
 // newVersion returns the current version of a table's files if the snapshot is out of date, and otherwise "". A
@@ -160,7 +161,8 @@ func (ts *tables) version(ctx context.Context, t *workpb.Table) string {
 
 // read reads a table's files, and stores the content as the new snapshot for key.
 func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version string) (err error) {
-	r, content := ts.readers[key], &packed{}
+	r := ts.readers[key]
+	content := &packed{}
 	quiet := *a
 	quiet.Read = func(int64, int64) {}
 	if r.step.GetSql() != nil {
@@ -179,7 +181,8 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	default:
 		ts.snapshots[key] = &snapshot{Version: version, Columns: r.table.GetColumns(), Rows: content.rows, Bytes: int64(len(content.bytes)), content: content.bytes}
 	}
-	ts.unsaved, ts.unused = true, true
+	ts.unsaved = true
+	ts.unused = true
 	return nil
 }
 
@@ -242,7 +245,8 @@ func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
 		if _, err := io.CopyN(&content, from, heads[key].Bytes); err != nil {
 			return err
 		}
-		heads[key].content, ts.snapshots[key] = content.Bytes(), heads[key]
+		heads[key].content = content.Bytes()
+		ts.snapshots[key] = heads[key]
 	}
 	return nil
 }
@@ -261,7 +265,8 @@ func (l *lease) tablesReady(now time.Time) bool {
 	}
 	ts := l.tables
 	if ts.unused {
-		ts.unused, ts.notBefore = false, now.Add(tablesPause)
+		ts.unused = false
+		ts.notBefore = now.Add(tablesPause)
 	}
 	if len(ts.readers) == 0 || now.Before(ts.notBefore) && !ts.stale {
 		return true
@@ -279,7 +284,8 @@ func (l *lease) tablesReady(now time.Time) bool {
 	ts.refresh(l.ctx, l.a)
 	if ts.unsaved {
 		l.Epoch++
-		l.ends, l.moved = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true}), sources.Positions{}
+		l.ends = append(l.ends, end{Epoch: l.Epoch, Positions: l.moved, Ended: l.Ended, NewTables: true})
+		l.moved = sources.Positions{}
 	}
 	return !ts.unsaved
 }
@@ -327,7 +333,9 @@ func (s *snapshotStep) use(snapshots []*snapshot) error {
 		if snapshots[i].TooLarge {
 			continue
 		}
-		t.OfStages, t.Reloads, t.Columns = true, false, snapshots[i].Columns
+		t.OfStages = true
+		t.Reloads = false
+		t.Columns = snapshots[i].Columns
 		content := snapshots[i].content
 		reads = append(reads, processor.Read{Table: t.GetName(), Broadcast: "snapshot " + snapshots[i].identity(), Parts: []processor.Part{{
 			Rows:    snapshots[i].Rows,
@@ -340,6 +348,8 @@ func (s *snapshotStep) use(snapshots []*snapshot) error {
 		return err
 	}
 	old := s.Step
-	s.Step, s.used, s.reads = made, snapshots, reads
+	s.Step = made
+	s.used = snapshots
+	s.reads = reads
 	return old.Close()
 }

@@ -39,7 +39,8 @@ func (k *keeper) addEarly(p sources.Piece) {
 	var others []early
 	for _, e := range k.Early {
 		if e.Fragment == p.Fragment && e.From <= p.To && p.From <= e.To {
-			added.From, added.To = min(added.From, e.From), max(added.To, e.To)
+			added.From = min(added.From, e.From)
+			added.To = max(added.To, e.To)
 		} else {
 			others = append(others, e)
 		}

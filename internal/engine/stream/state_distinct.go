@@ -109,7 +109,8 @@ func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, erro
 	if len(runs) == 1 {
 		return batch.NewSlice(runs[0][0], runs[0][1]), nil
 	}
-	columns, parts := make([]arrow.Array, batch.NumCols()), make([]arrow.Array, len(runs))
+	columns := make([]arrow.Array, batch.NumCols())
+	parts := make([]arrow.Array, len(runs))
 	for c, column := range batch.Columns() {
 		for i, run := range runs {
 			parts[i] = array.NewSlice(column, run[0], run[1])

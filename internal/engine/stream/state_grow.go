@@ -39,8 +39,10 @@ func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.S
 	if err != nil {
 		return nil, nil, err
 	}
-	plan, job := proto.CloneOf(s.plan), proto.CloneOf(s.job)
-	plan.Rows, job.Plan.Columns = grown.GetRows(), columns
+	plan := proto.CloneOf(s.plan)
+	job := proto.CloneOf(s.job)
+	plan.Rows = grown.GetRows()
+	job.Plan.Columns = columns
 	return plan, job, nil
 }
 
@@ -56,7 +58,8 @@ func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkp
 		return nil, err
 	}
 	k := newKeeper(plan, job)
-	k.planned, k.grown = s.plan, columns
+	k.planned = s.plan
+	k.grown = columns
 	return k, nil
 }
 
@@ -86,7 +89,8 @@ func (l *lease) grow(columns []*workpb.Column) {
 			changed = append(changed, jobspec.SQLName(c.GetName())+" "+c.GetType())
 		}
 	}
-	l.grown, l.outgrown = columns, true
+	l.grown = columns
+	l.outgrown = true
 	l.announce(note.SchemaChanged.New("columns", protocol.Clip(strings.Join(changed, ", "), most)))
 }
 
@@ -109,6 +113,10 @@ func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) 
 		return err
 	}
 	err = v.stateless.close()
-	v.plan, v.job, v.grown, v.rows, v.partial = plan, job, columns, nil, nil
+	v.plan = plan
+	v.job = job
+	v.grown = columns
+	v.rows = nil
+	v.partial = nil
 	return errors.Join(err, v.open(v.of.stepMaker(v.tables)))
 }

@@ -107,7 +107,8 @@ func (k *kept) dropGroups() {
 
 // unindex moves the state from keyed.Groups back into the DuckDB table.
 func (k *kept) unindex(ctx context.Context) error {
-	groups, pending := k.groups, k.pending
+	groups := k.groups
+	pending := k.pending
 	k.dropGroups()
 	if pending {
 		k.pending = false
@@ -173,7 +174,8 @@ func (k *kept) settleGroups(ctx context.Context, combine string) error {
 		return nil
 	}
 	err := k.groups.Combine(func(rows processor.Records) processor.Records { return k.over(ctx, combine, rows) })
-	k.credit, k.rows = k.credit-rows, k.groups.Size().Rows
+	k.credit -= rows
+	k.rows = k.groups.Size().Rows
 	return err
 }
 

@@ -35,7 +35,8 @@ func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
 // value's meaning or fail. Text may be cast to any type, because a column that was empty in the sample is guessed
 // to be text.
 func widens(from, to string) bool {
-	old, now := reader.ParseNested(from), reader.ParseNested(to)
+	old := reader.ParseNested(from)
+	now := reader.ParseNested(to)
 	if old.Kind != "" && old.Kind == now.Kind {
 		for i := range old.Types {
 			at := i

@@ -25,7 +25,8 @@ func hasSessions(plan *workpb.StreamStep) bool {
 // releases the given batches.
 func openHops(partials []arrow.RecordBatch, bound clock.Micros) (open []arrow.RecordBatch) {
 	for _, batch := range partials {
-		starts, from := batch.Column(int(batch.NumCols())-1).(*array.Int64), 0
+		starts := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
+		from := 0
 		for i, start := range starts.Int64Values() {
 			if starts.IsNull(i) || clock.Micros(start) >= bound {
 				continue

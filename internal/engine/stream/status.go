@@ -25,7 +25,8 @@ var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Se
 // number has changed, if there is a new note, or if a periodic report is due.
 func (l *lease) observe(now time.Time) {
 	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
-	waiting, since = waiting+l.crew.queue.Unstarted(), l.oldest(since)
+	waiting += l.crew.queue.Unstarted()
+	since = l.oldest(since)
 	l.tellWait(l.crew.queue.Outage(), l.crew.reason, now)
 	told := l.tell(now)
 	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && !told && now.Sub(l.statusAt) < statusEvery {

@@ -48,7 +48,8 @@ func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool
 		return true
 	}
 	if !isNew {
-		t.untold, t.latest = t.untold+count, text
+		t.untold += count
+		t.latest = text
 	}
 	return isNew
 }
@@ -56,7 +57,9 @@ func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool
 // sum returns the number of unreported losses if a summary is due, or else 0.
 func (t *tally) sum(now time.Time) (count int64) {
 	if t.untold > 0 && now.Sub(t.since) >= sumEvery {
-		count, t.untold, t.since = t.untold, 0, now
+		count = t.untold
+		t.untold = 0
+		t.since = now
 	}
 	return count
 }
@@ -138,7 +141,8 @@ func (s *losses) missInput(message string, now time.Time) {
 func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
-	column, typ := n.Values["column"], n.Values["type"]
+	column := n.Values["column"]
+	typ := n.Values["type"]
 	if s.types == nil {
 		s.types = map[string]string{}
 	}
@@ -190,7 +194,8 @@ func (s *losses) take(now time.Time) (notes []*pb.Note) {
 	if n := s.input.sum(now); n > 0 {
 		s.add(note.StreamInput, now, "message", countOf(n, "more message")+" about the input; the last: "+s.input.latest)
 	}
-	notes, s.notes = s.notes, nil
+	notes = s.notes
+	s.notes = nil
 	return notes
 }
 

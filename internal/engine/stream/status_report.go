@@ -91,17 +91,21 @@ func (l *lease) report(oldest, now time.Time) {
 	}
 	if e := l.recent.epochs; e.count > 0 {
 		n := time.Duration(e.count)
-		s.EpochRecords, s.EpochTime, s.EpochDelay = float32(e.records)/float32(e.count), durationpb.New(e.took/n), durationpb.New(e.apart/n)
+		s.EpochRecords = float32(e.records) / float32(e.count)
+		s.EpochTime = durationpb.New(e.took / n)
+		s.EpochDelay = durationpb.New(e.apart / n)
 		lag = max(lag, e.age/n)
 	}
-	s.Lag, l.recent.epochs = durationpb.New(lag), epochSums{}
+	s.Lag = durationpb.New(lag)
+	l.recent.epochs = epochSums{}
 	// The first attempt of a lease directly follows a checkpoint, so its start is the checkpoint's time.
 	if l.a.Position > 0 && l.a.Number == 1 {
 		s.Checkpoint = timestamppb.New(l.started)
 	}
 	if l.plan.GetWindow() != nil {
 		fragment, _ := l.clock.Holds()
-		s.Watermark, s.HeldBackBy = timestampOf(max(l.clock.Mark, l.Ended)), l.nameOf(fragment)
+		s.Watermark = timestampOf(max(l.clock.Mark, l.Ended))
+		s.HeldBackBy = l.nameOf(fragment)
 	}
 	l.a.Stream(s)
 }
@@ -110,7 +114,8 @@ func (l *lease) report(oldest, now time.Time) {
 // first, followed by the fragments with the largest backlog.
 func (k *keeper) partitions() (list []*pb.StreamPartition) {
 	holder, _ := k.clock.Holds()
-	heard, all := k.buffer.Heard(), k.buffer.Backlogs(holder, reportedPartitions)
+	heard := k.buffer.Heard()
+	all := k.buffer.Backlogs(holder, reportedPartitions)
 	for _, b := range all {
 		p := &pb.StreamPartition{Name: k.nameOf(b.Fragment), Backlog: b.Size, Idle: !b.Quiet.IsZero() && heard.Sub(b.Quiet) >= k.clock.IdleAfter(b.Fragment)}
 		if high, known := k.clock.Highs[b.Fragment]; known {

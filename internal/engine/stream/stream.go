@@ -220,12 +220,16 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	k.halt, k.store, k.first = s.deps.Stop, s.deps.Store, a.Position == 0
+	k.halt = s.deps.Stop
+	k.store = s.deps.Store
+	k.first = a.Position == 0
 	if s.deps.DryRun {
-		k.dryRun, k.clock.Patient = true, false
+		k.dryRun = true
+		k.clock.Patient = false
 	}
 	k.crew.holds = !k.dryRun && mayProbe(s.plan.GetRows(), s.job.GetSpec())
-	k.every, k.own.tempDir = cmp.Or(s.deps.Every, checkpointEvery), s.deps.TempDir
+	k.every = cmp.Or(s.deps.Every, checkpointEvery)
+	k.own.tempDir = s.deps.TempDir
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, k.close())

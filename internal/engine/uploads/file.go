@@ -80,7 +80,8 @@ func (f *File) readRange(p []byte, at int64) (int, error) {
 // open returns a reader of the file's bytes [from, to). It fetches the whole frames that hold them.
 func (f *File) open(from, to int64) (io.ReadCloser, error) {
 	const size = output.UploadFrameBytes
-	start, end := output.UploadOffset(from/size), output.UploadOffset((to+size-1)/size)
+	start := output.UploadOffset(from / size)
+	end := output.UploadOffset((to + size - 1) / size)
 	frames, err := output.OpenRange(f.ctx, f.store, f.object, start, end-start)
 	if err != nil {
 		return nil, err

@@ -108,7 +108,8 @@ func (f *Files) Name(failure *pb.Failure) {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		names := strings.NewReplacer(f.names...)
-		failure.Message, failure.Detail = names.Replace(failure.GetMessage()), names.Replace(failure.GetDetail())
+		failure.Message = names.Replace(failure.GetMessage())
+		failure.Detail = names.Replace(failure.GetDetail())
 		failure.Output = names.Replace(failure.GetOutput())
 	}
 }

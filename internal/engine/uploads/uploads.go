@@ -156,7 +156,8 @@ func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, e
 			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)
 	}
 	c := &copied{job: j, path: path, size: size, program: program, users: 1, turn: make(chan struct{}, 1)}
-	u.copies[path], u.bytes = c, u.bytes+size
+	u.copies[path] = c
+	u.bytes += size
 	return c, nil
 }
 

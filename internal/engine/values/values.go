@@ -61,7 +61,9 @@ func (s *Selection) Add(key []string, value func() processor.Value) error {
 		s.Left++
 	default:
 		encoded, err := s.encode(value())
-		s.New.Values, s.added, s.room = append(s.New.Values, encoded), append(s.added, h[:]...), s.room-len(encoded)-hashBytes
+		s.New.Values = append(s.New.Values, encoded)
+		s.added = append(s.added, h[:]...)
+		s.room = s.room - len(encoded) - hashBytes
 		return err
 	}
 	return nil

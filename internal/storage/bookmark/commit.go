@@ -58,7 +58,8 @@ func Finish(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error 
 func Void(ctx context.Context, s store.Store, m *workpb.BookmarkMarker) error {
 	return updateAndSweep(ctx, s, m.GetId(), func(v version) error {
 		if v.isPending(m) {
-			v.Pending, v.VoidTags = nil, appendWithin(maxTags, v.VoidTags, m.GetTag())
+			v.Pending = nil
+			v.VoidTags = appendWithin(maxTags, v.VoidTags, m.GetTag())
 		}
 		return nil
 	})
@@ -87,7 +88,8 @@ func Amend(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, change *
 		if v.GetPending() != nil || !proto.Equal(v.GetDone().GetMarker(), d.GetMarker()) || !v.has(change) {
 			return ErrMovedOn
 		}
-		replaced, v.Done.Definition = append(replaced, objectsOf(v.Done)...), d.GetDefinition()
+		replaced = append(replaced, objectsOf(v.Done)...)
+		v.Done.Definition = d.GetDefinition()
 		apply(v.Done, &workpb.BookmarkChange{Part: change.GetPart(), Replaces: true}, change)
 		return nil
 	})
@@ -142,16 +144,23 @@ func (v version) begin(d *workpb.BookmarkDraft, r Result) error {
 	if !isNext || !isOwn || !v.has(changes...) {
 		return ErrMovedOn
 	}
-	v.Id, v.Owner, v.Name, v.Output = d.GetMarker().GetId(), d.GetOwner(), d.GetName(), d.GetOutput()
-	v.Groups, v.Pending = d.GetGroups(), nextCommit(v.GetDone(), d, r)
+	v.Id = d.GetMarker().GetId()
+	v.Owner = d.GetOwner()
+	v.Name = d.GetName()
+	v.Output = d.GetOutput()
+	v.Groups = d.GetGroups()
+	v.Pending = nextCommit(v.GetDone(), d, r)
 	apply(v.Pending, changes...)
 	return nil
 }
 
 func (v version) finish(m *workpb.BookmarkMarker) error {
 	if v.isPending(m) {
-		v.Done, v.Pending, v.VoidTags = v.Pending, nil, nil
-		v.Done.Unsent, v.DoneTags = nil, appendWithin(maxTags, v.DoneTags, m.GetTag())
+		v.Done = v.Pending
+		v.Pending = nil
+		v.VoidTags = nil
+		v.Done.Unsent = nil
+		v.DoneTags = appendWithin(maxTags, v.DoneTags, m.GetTag())
 	}
 	if !v.isDone(m) {
 		return ErrMovedOn
@@ -165,8 +174,14 @@ func nextCommit(previous *bookmarkpb.Commit, d *workpb.BookmarkDraft, r Result) 
 	if !d.GetStartsOver() {
 		proto.Merge(c, previous)
 	}
-	c.Marker, c.Generation, c.Definition, c.JobId = d.GetMarker(), d.GetGeneration(), d.GetDefinition(), d.GetJobId()
-	c.JobRetry, c.Receipt, c.Unsent, c.UnixNanos = r.JobRetry, r.Receipt, r.Unsent, time.Now().UnixNano()
+	c.Marker = d.GetMarker()
+	c.Generation = d.GetGeneration()
+	c.Definition = d.GetDefinition()
+	c.JobId = d.GetJobId()
+	c.JobRetry = r.JobRetry
+	c.Receipt = r.Receipt
+	c.Unsent = r.Unsent
+	c.UnixNanos = time.Now().UnixNano()
 	if d.GetReplacesResult() {
 		c.ResultTag = c.Marker.GetTag()
 	}

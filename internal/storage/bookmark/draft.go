@@ -52,7 +52,9 @@ func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.Bookm
 		head = nil
 	}
 	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionOf(d.Marker))
-	d.Generation, d.Receipt, d.Definition = cmp.Or(head.GetGeneration(), d.Marker.Tag), head.GetReceipt(), map[string]string{}
+	d.Generation = cmp.Or(head.GetGeneration(), d.Marker.Tag)
+	d.Receipt = head.GetReceipt()
+	d.Definition = map[string]string{}
 	maps.Copy(d.Definition, head.GetDefinition())
 	d.ReplacedTags = slices.Clone(state.GetVoidTags())
 	if head.GetResultTag() != "" {
@@ -83,7 +85,10 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 // RetryOf turns the draft into a retry of set-aside records. The argument is the draft of the same job's earlier
 // commit, which has set these records aside. RetryOf returns false if the bookmark no longer tracks the records.
 func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
-	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
+	d.Retry = true
+	d.repeats = true
+	d.BookmarkDraft.Kept = earlier.GetKept()
+	d.ReplaceableFiles = earlier.GetReplaceableFiles()
 	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
 	return slices.ContainsFunc(d.Head.GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() })
 }

@@ -24,7 +24,8 @@ func Put(ctx context.Context, s store.Store, d *workpb.BookmarkDraft, content io
 	if d.GetCommitted() {
 		number++
 	}
-	name, counted := fmt.Sprintf(dataName, number, strings.ToLower(rand.Text())), &summingReader{from: content}
+	name := fmt.Sprintf(dataName, number, strings.ToLower(rand.Text()))
+	counted := &summingReader{from: content}
 	err := s.Create(ctx, folderOf(d.GetMarker().GetId())+name, counted)
 	return &workpb.BookmarkObject{Name: name, Bytes: counted.bytes, Checksum: counted.sum}, err
 }
@@ -62,7 +63,8 @@ type summingReader struct {
 
 func (r *summingReader) Read(p []byte) (int, error) {
 	n, err := r.from.Read(p)
-	r.bytes, r.sum = r.bytes+int64(n), crc32.Update(r.sum, crc32.IEEETable, p[:n])
+	r.bytes += int64(n)
+	r.sum = crc32.Update(r.sum, crc32.IEEETable, p[:n])
 	return n, err
 }
 

@@ -63,7 +63,8 @@ func loadOnce(ctx context.Context, s store.Store, id string) (version, error) {
 			return v, err
 		}
 		name := strings.TrimPrefix(o.Name, folderOf(id))
-		v.names, v.number = append(v.names, name), max(v.number, numberIn(name, "state"))
+		v.names = append(v.names, name)
+		v.number = max(v.number, numberIn(name, "state"))
 	}
 	if v.number == 0 {
 		return v, nil
@@ -125,7 +126,8 @@ func update(ctx context.Context, s store.Store, id string, change func(version) 
 func (v version) sweep(ctx context.Context, s store.Store) {
 	used := slices.Concat(objectsOf(v.GetDone()), objectsOf(v.GetPending()))
 	for _, name := range v.names {
-		state, data := numberIn(name, "state"), numberIn(name, "data")
+		state := numberIn(name, "state")
+		data := numberIn(name, "data")
 		isOld := state > 0 && state < v.number
 		isUnused := data > 0 && data <= v.GetDone().GetMarker().GetNumber() && !slices.Contains(used, name)
 		if isOld || isUnused {
@@ -178,7 +180,8 @@ func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
 			return nil, err
 		}
 		if id := IDOf(o.Name); id != "" {
-			ids, sizes[id] = append(ids, id), sizes[id]+o.Size
+			ids = append(ids, id)
+			sizes[id] = sizes[id] + o.Size
 		}
 	}
 	for _, id := range slices.Compact(ids) {

@@ -137,26 +137,35 @@ func is(err error, c class) bool { return err != nil && classify(err).class == c
 
 // report turns a failure into the error that callers see, and adds advice on how to fix it.
 func (s *server) report(key string, f *failure) error {
-	kind, text, advice := ErrRefused, f.text, services[s.location.Scheme]
+	kind := ErrRefused
+	text := f.text
+	advice := services[s.location.Scheme]
 	switch f.class {
 	case transient, unreachable:
 		kind = ErrUnavailable
 	case missing:
-		kind, text = fs.ErrNotExist, "no such object"
+		kind = fs.ErrNotExist
+		text = "no such object"
 	case changed:
-		kind, text = ErrChanged, "the object has changed while it was in use: run the job again"
+		kind = ErrChanged
+		text = "the object has changed while it was in use: run the job again"
 	case badSetup:
 		kind = ErrSetup
 	case noBucket:
-		kind, text = ErrSetup, "the bucket doesn't exist: check its name and the endpoint, or create it"
+		kind = ErrSetup
+		text = "the bucket doesn't exist: check its name and the endpoint, or create it"
 	case wrongRegion:
-		kind, text = ErrSetup, "the bucket is in another region ("+text+"): set AWS_REGION, or add ?region=NAME to the data root or store"
+		kind = ErrSetup
+		text = "the bucket is in another region (" + text + "): set AWS_REGION, or add ?region=NAME to the data root or store"
 	case denied:
-		kind, text = fs.ErrPermission, "access is denied ("+text+"): the credentials need "+advice.permissions
+		kind = fs.ErrPermission
+		text = "access is denied (" + text + "): the credentials need " + advice.permissions
 	case badCredentials:
-		kind, text = fs.ErrPermission, "the credentials are invalid or have expired ("+text+"): "+advice.login
+		kind = fs.ErrPermission
+		text = "the credentials are invalid or have expired (" + text + "): " + advice.login
 	case noCredentials:
-		kind, text = fs.ErrPermission, "access is denied ("+text+"), and no credentials were found: "+advice.login
+		kind = fs.ErrPermission
+		text = "access is denied (" + text + "), and no credentials were found: " + advice.login
 	}
 	// Clean removes the trailing slash that a listing adds to the path that the user gave.
 	where := location.Clean(s.location.WithKey(key))

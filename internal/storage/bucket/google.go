@@ -196,7 +196,8 @@ func (g google) begin(ctx context.Context, u upload) (string, error) {
 // putPart sends a part at its offset. Repeating the call is safe, because the server ignores bytes that it already
 // has. Google's own clients rely on this too. Sending the last part creates the object.
 func (g google) putPart(ctx context.Context, u upload, n int, data []byte, last bool) (string, error) {
-	begin, total := n*partBytes, "*"
+	begin := n * partBytes
+	total := "*"
 	end := begin + len(data)
 	if last {
 		total = strconv.Itoa(end)
@@ -221,7 +222,8 @@ func (g google) abort(ctx context.Context, u upload) error {
 
 func (g google) get(ctx context.Context, o Object, offset, length int64) (response, error) {
 	// Without this header, Google unpacks an object that is marked as gzip, and ignores the range.
-	header, q := http.Header{"Accept-Encoding": {"gzip"}}, url.Values{"alt": {"media"}}
+	header := http.Header{"Accept-Encoding": {"gzip"}}
+	q := url.Values{"alt": {"media"}}
 	if span := byteRange(offset, length); span != "" {
 		header.Set("Range", span)
 	}

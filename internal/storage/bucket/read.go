@@ -104,7 +104,9 @@ func (r *reader) open() error {
 	case err != nil || start != r.offset:
 		err = &failure{class: refused, text: "the server ignores the range of bytes that was requested: check the endpoint, and any proxy in between"}
 	default:
-		r.body, r.object.Version, r.end = resp.body, resp.version, min(r.end, size)
+		r.body = resp.body
+		r.object.Version = resp.version
+		r.end = min(r.end, size)
 		return nil
 	}
 	resp.body.Close()

@@ -68,7 +68,8 @@ func (s *server) retry(ctx context.Context, key string, request func() error) er
 		if try == 1 {
 			firstFailure = time.Now()
 		}
-		f, spent := classify(err), time.Since(firstFailure)
+		f := classify(err)
+		spent := time.Since(firstFailure)
 		prolonged := try >= fewTries || spent >= connectTimeout
 		switch {
 		case f.class != transient && f.class != unreachable:

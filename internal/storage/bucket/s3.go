@@ -47,7 +47,8 @@ func (s *s3) call(ctx context.Context, request func(*minio.Core) error) error {
 	// If the body was not an S3 error, minio-go uses the HTTP status as the code. Discard such a code and its
 	// message.
 	if strings.HasPrefix(resp.Code, strconv.Itoa(resp.StatusCode)) {
-		resp.Code, resp.Message = "", ""
+		resp.Code = ""
+		resp.Message = ""
 	}
 	f := responseFailure(resp.StatusCode, resp.Code, resp.Message)
 	namesOther := resp.Region != "" && resp.Region != region

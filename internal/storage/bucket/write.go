@@ -51,7 +51,8 @@ func (b *cloud) Create(ctx context.Context, key string, content io.Reader) error
 	if key == "" {
 		return b.report(key, errNoKey)
 	}
-	u, rest := upload{key: key, writerID: rand.Text()}, bufio.NewReader(content)
+	u := upload{key: key, writerID: rand.Text()}
+	rest := bufio.NewReader(content)
 	first, last, err := readPart(nil, rest)
 	switch {
 	case err != nil:
@@ -137,7 +138,9 @@ func (b *cloud) putParts(ctx context.Context, u upload, part []byte, rest *bufio
 			err = b.report(u.key, &failure{class: refused, text: text})
 			break
 		}
-		id, data, isLast := new(string), part, last
+		id := new(string)
+		data := part
+		isLast := last
 		ids = append(ids, id)
 		put := func() error {
 			return b.do(sending, u.key, func(c client) (err error) {
@@ -201,7 +204,8 @@ func (b *cloud) copyParts(ctx context.Context, u upload, from Object) (ids []*st
 	group.SetLimit(copyRequests)
 	size := max(copyPartBytes, from.Size/s3MaxParts+1)
 	for offset := int64(0); offset < from.Size; offset += size {
-		n, id := len(ids), new(string)
+		n := len(ids)
+		id := new(string)
 		ids = append(ids, id)
 		group.Go(func() error {
 			return b.do(ctx, u.key, func(c client) (err error) {

@@ -117,7 +117,8 @@ func (m *Memory) insert(name string, o memoryObject) error {
 	if _, ok := m.objects[name]; ok {
 		return ErrExists
 	}
-	o.Name, o.Changed = name, time.Now()
+	o.Name = name
+	o.Changed = time.Now()
 	m.objects[name] = o
 	return nil
 }

@@ -59,7 +59,8 @@ func With(ctx context.Context, objects store.Store, use func(*Cluster) error) er
 	if err != nil {
 		return err
 	}
-	server, listener := grpc.NewServer(coord.ServerOptions()...), bufconn.Listen(1<<20)
+	server := grpc.NewServer(coord.ServerOptions()...)
+	listener := bufconn.Listen(1 << 20)
 	coord.Register(server)
 	conn, err := grpc.NewClient("passthrough:///busy", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))

@@ -85,7 +85,8 @@ func outcome(l *workpb.Lease) *workpb.Outcome {
 		o.Plan = planOf(1)
 	case job == Jobs || job <= Jobs-wordyJobs:
 	case job%2 == 1:
-		o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: text(protocol.MaxFailureBytes), Detail: text(protocol.MaxDetailBytes)}
+		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		o.Failure = &pb.Failure{Message: text(protocol.MaxFailureBytes), Detail: text(protocol.MaxDetailBytes)}
 	default:
 		setAside(o)
 	}
@@ -97,7 +98,8 @@ func setAside(o *workpb.Outcome) {
 	const n = protocol.MaxBadRecords
 	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
 	letter := plan.Marshal(&pb.DeadLetter{File: bad.File, Content: &pb.DeadLetter_Record{Record: text(1_000)}, Failure: &pb.Failure{Message: bad.Reason}})
-	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, n
+	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+	o.Counters.RecordsSkipped = n
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}
 	o.Letters = &workpb.Output{
 		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: n, Count: 1, Bytes: int64(n * len(letter)),

@@ -159,9 +159,11 @@ func newBindingJob(seed uint64, r *rand.Rand) *Job {
 
 // binding returns a step with a random query from bindingGrammar.
 func binding(r *rand.Rand, tables []NamedTable) Step {
-	rule, order := "<unordered>", Loses
+	rule := "<unordered>"
+	order := Loses
 	if r.IntN(2) == 0 {
-		rule, order = "<ordered>", Sets
+		rule = "<ordered>"
+		order = Sets
 	}
 	other := smallTable
 	if len(tables) > 0 {

@@ -76,7 +76,8 @@ func (c *checker) begin(ctx context.Context, job *Job, dir string) (*oracle, err
 func (c *checker) fresh(ctx context.Context, seed uint64, dir string) (*Job, *oracle, error) {
 	job, r := newJob(seed)
 	if c.remote {
-		job.Remote, job.Dialect.Relative = true, false
+		job.Remote = true
+		job.Dialect.Relative = false
 	}
 	o, err := c.begin(ctx, job, dir)
 	if err == nil {

@@ -82,7 +82,8 @@ func (p parts) sameBytes(job *Job) error {
 	if err != nil {
 		return err
 	}
-	want, isOneFile := "", !job.Sink.Folder || job.Sink.Single
+	want := ""
+	isOneFile := !job.Sink.Folder || job.Sink.Single
 	for i := range job.Data.Files {
 		text := job.text(i)
 		if lacksEnd := want != "" && !strings.HasSuffix(want, "\n"); isOneFile && lacksEnd && text != "" {
@@ -100,7 +101,8 @@ func difference(got, want []string, ordered bool) error {
 	if slices.Equal(got, want) {
 		return nil
 	}
-	lost, more := without(want, got), without(got, want)
+	lost := without(want, got)
+	more := without(got, want)
 	if len(lost)+len(more) > 0 {
 		return fault("records", "%d, want %d\n  lost %d: %s\n  more %d: %s", len(got), len(want), len(lost), some(lost), len(more), some(more))
 	}

@@ -109,7 +109,8 @@ func (d Dialect) job() map[string]any {
 		csv["nulls"] = []string{d.Null}
 	}
 	if d.saysDates() {
-		csv["date_format"], csv["timestamp_format"] = d.strftime(), d.strftime()+" %H:%M:%S"
+		csv["date_format"] = d.strftime()
+		csv["timestamp_format"] = d.strftime() + " %H:%M:%S"
 	}
 	source["csv"] = csv
 	return source

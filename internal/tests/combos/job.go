@@ -78,9 +78,11 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 		Seed: seed, Dialect: newDialect(r), Slots: 1 + r.IntN(maxSlots),
 		Zone: pick(r, zones...),
 	}
-	files, most := pick(r, 1, 1, 2, 3, 10, 1+r.IntN(40)), pick(r, 30, 30, 30, 1000)
+	files := pick(r, 1, 1, 2, 3, 10, 1+r.IntN(40))
+	most := pick(r, 30, 30, 30, 1000)
 	if r.IntN(40) == 0 {
-		files, most = 300, 10
+		files = 300
+		most = 10
 	}
 	if j.Dialect.Format == "json" {
 		// Limit the number of JSON files, so that every file affects the detected order of columns.
@@ -98,7 +100,8 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 	j.Sink = Sink{Folder: r.IntN(3) == 0, Single: r.IntN(2) == 0}
 	j.Partitions = pick(r, 0, 0, 0, 0, 1, 2, 3, 7)
 	if r.IntN(3) == 0 && j.Data.records() <= maxJoinedRecords {
-		j.Tables, j.Partitions = newTables(r), pick(r, 0, 1, 2, 3, 3, 7)
+		j.Tables = newTables(r)
+		j.Partitions = pick(r, 0, 1, 2, 3, 3, 7)
 	}
 	return j, r
 }
@@ -203,7 +206,8 @@ func (j *Job) file(dir string) ([]byte, error) {
 		stages = append(stages, step.Stages...)
 	}
 	job["stages"] = stages
-	batch, tables := map[string]int{}, map[string]string{}
+	batch := map[string]int{}
+	tables := map[string]string{}
 	for _, stage := range stages {
 		// Set partitions only if some stage can use them, because other jobs refuse the option.
 		if stage["command"] == nil && stage["python"] == nil || stage["exchange"] == "sort" {
@@ -214,7 +218,8 @@ func (j *Job) file(dir string) ([]byte, error) {
 	for _, t := range j.Tables {
 		tables[t.Name] = t.pattern(j.reach(dir))
 	}
-	job["batch"], job["tables"] = batch, tables
+	job["batch"] = batch
+	job["tables"] = tables
 	sink := map[string]any{}
 	if j.Sink.Format != "" {
 		sink["format"] = j.Sink.Format

@@ -93,7 +93,8 @@ func (o *oracle) insert(job *Job) error {
 func (j *Job) texts(dir string) [][]value {
 	rows := [][]value{}
 	for i, file := range j.Data.Files {
-		offset, name := 0, j.given(dir, i)
+		offset := 0
+		name := j.given(dir, i)
 		said := []value{nil, nil}
 		for i, folder := range file.folders() {
 			_, after, _ := strings.Cut(folder, "=")
@@ -125,7 +126,8 @@ type typed struct {
 // types returns the data's columns in order, with their types. For CSV and JSON, DuckDB detects the types in one
 // file that has all records.
 func (o *oracle) types(job *Job) ([]typed, error) {
-	names, found := job.Dialect.columns(job.Data), map[string]string{}
+	names := job.Dialect.columns(job.Data)
+	found := map[string]string{}
 	var all []typed
 	if f := job.Dialect.Format; f == "csv" || f == "json" {
 		columns, err := o.sniff(job)
@@ -156,7 +158,8 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 // only in the cases listed in docs/reference/input.md. It implements the cases that this package's data can
 // trigger.
 func (j *Job) except(column int, typ string) string {
-	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
+	kind := j.Data.Columns[column].Kind
+	json := j.Dialect.Format == "json"
 	valued := func(f File) bool {
 		return slices.ContainsFunc(f.Rows, func(row []value) bool { return row[column] != nil })
 	}
@@ -188,7 +191,9 @@ func (o *oracle) sniff(job *Job) ([]column, error) {
 		rows = append(rows, file.Rows...)
 	}
 	whole := job.Dialect
-	whole.Ends, whole.Ragged, whole.Blank = "\n", false, false
+	whole.Ends = "\n"
+	whole.Ragged = false
+	whole.Blank = false
 	path := filepath.Join(o.dir, "all."+whole.Format)
 	if err := put(path, []byte(whole.text(job.Data.Columns, rows))); err != nil {
 		return nil, err

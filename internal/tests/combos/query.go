@@ -148,7 +148,8 @@ func (t table) project(r *rand.Rand) Step {
 }
 
 func (t table) group(r *rand.Rand) Step {
-	keys, list := "", ""
+	keys := ""
+	list := ""
 	for i := range r.IntN(3) {
 		c := pick(r, t.columns...)
 		key := duckdb.QuoteName(c.name)

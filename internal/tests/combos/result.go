@@ -106,7 +106,8 @@ func (o *oracle) takeCSV(p parts, want []column) error {
 			return fault("columns", "%q, want %q", header, names(want))
 		}
 	}
-	columns, casts := make([]string, len(want)), make([]string, len(want))
+	columns := make([]string, len(want))
+	casts := make([]string, len(want))
 	for i, c := range want {
 		columns[i] = fmt.Sprintf("'c%d': 'VARCHAR'", i)
 		casts[i] = fmt.Sprintf("CAST(c%d AS %s) AS %s", i, flat(c.typ), duckdb.QuoteName(c.name))

@@ -91,7 +91,9 @@ func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job
 	if err != nil {
 		return nil, err
 	}
-	out, id, read := &output{}, job.GetId(), make(chan error, 1)
+	out := &output{}
+	id := job.GetId()
+	read := make(chan error, 1)
 	go func() {
 		if spec.GetSink().GetFiles() != nil {
 			read <- nil
@@ -121,7 +123,8 @@ func (o *output) read(ctx context.Context, client *api.Client, id string) error 
 		return err
 	}
 	defer result.Close()
-	o.format, o.columns = result.Header().GetFormat(), columnsOfResult(result.Header())
+	o.format = result.Header().GetFormat()
+	o.columns = columnsOfResult(result.Header())
 	o.data, err = io.ReadAll(result)
 	return err
 }

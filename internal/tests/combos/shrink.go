@@ -20,7 +20,8 @@ func (c *checker) shrink(ctx context.Context, job *Job, why error, dir string) (
 				break
 			}
 			if err := c.again(ctx, smaller, dir); c.same(err, why) {
-				job, again = smaller, true
+				job = smaller
+				again = true
 				break
 			}
 		}
@@ -105,9 +106,11 @@ func (j *Job) fewerSteps() []func(*Job) bool {
 func (j *Job) smallerTables() []func(*Job) bool {
 	var changes []func(*Job) bool
 	for i, t := range j.Tables {
-		halved, plain := t, t
+		halved := t
+		plain := t
 		halved.Rows = max(t.Rows/2, min(t.Rows, t.Files))
-		plain.Format, plain.Files = "parquet", 1
+		plain.Format = "parquet"
+		plain.Files = 1
 		for _, smaller := range []NamedTable{halved, plain} {
 			changes = append(changes, func(next *Job) bool {
 				next.Tables = slices.Clone(j.Tables)
@@ -154,9 +157,11 @@ func halves(n int) [][2]int {
 
 // withoutRecords returns the files without the records in the range [from, to).
 func (d Data) withoutRecords(from, to int) []File {
-	files, n := slices.Clone(d.Files), 0
+	files := slices.Clone(d.Files)
+	n := 0
 	for i, f := range files {
-		first, last := min(max(from-n, 0), len(f.Rows)), min(max(to-n, 0), len(f.Rows))
+		first := min(max(from-n, 0), len(f.Rows))
+		last := min(max(to-n, 0), len(f.Rows))
 		files[i].Rows = slices.Delete(slices.Clone(f.Rows), first, last)
 		n += len(f.Rows)
 	}
@@ -178,7 +183,8 @@ func (d *Data) shorten() bool {
 	d.change(func(row []value) []value {
 		for i, v := range row {
 			if v != nil && len(*v) > most {
-				row[i], found = text("long"), true
+				row[i] = text("long")
+				found = true
 			}
 		}
 		return row

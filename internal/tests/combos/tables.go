@@ -35,14 +35,17 @@ func newTables(r *rand.Rand) []NamedTable {
 	tables := []NamedTable{{Name: "offers", Rows: pick(r, 0, 1, 20, 20, 50, 50, 200, 200, 200)}, {Name: "stock", Rows: pick(r, 0, 3, 10, 10, 30, 30, 30)}}
 	for i := range tables {
 		t := &tables[i]
-		t.Format, t.Files = pick(r, "parquet", "parquet", "csv", "json"), pick(r, 1, 2, 5)
+		t.Format = pick(r, "parquet", "parquet", "csv", "json")
+		t.Files = pick(r, 1, 2, 5)
 		if t.Rows < t.Files {
 			// Use Parquet if some file will be empty, because an empty text file has no column types.
 			t.Format = "parquet"
 		}
 		t.NumberType = pick(r, "BIGINT", "INTEGER", "TINYINT", "DOUBLE", "DECIMAL(9,1)", "DECIMAL(18,3)")
-		t.DateType, t.Keys = pick(r, "DATE", "TIMESTAMP"), pick(r, 3, 12, 12, 100)
-		t.NullPercent, t.SkewPercent = pick(r, 0, 0, 0, 15, 15, 15, 15, 40, 40, 100), pick(r, 0, 0, 70)
+		t.DateType = pick(r, "DATE", "TIMESTAMP")
+		t.Keys = pick(r, 3, 12, 12, 100)
+		t.NullPercent = pick(r, 0, 0, 0, 15, 15, 15, 15, 40, 40, 100)
+		t.SkewPercent = pick(r, 0, 0, 70)
 	}
 	return tables
 }

@@ -29,7 +29,8 @@ func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			play, got := newPlayer(t), &strings.Builder{}
+			play := newPlayer(t)
+			got := &strings.Builder{}
 			defer func() {
 				if t.Failed() {
 					t.Logf("got:\n%s", got)

@@ -149,9 +149,11 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	case n != b.last+1:
 		b.fail("entry %d is written after entry %d", n, b.last)
 	}
-	b.last, b.entries = n, append(b.entries, data)
+	b.last = n
+	b.entries = append(b.entries, data)
 	if e.Kind == consensus.TermBegan {
-		b.writer, b.terms = e.Writer, append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.durable.Facts})
+		b.writer = e.Writer
+		b.terms = append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.durable.Facts})
 		b.w.announceLeader(e)
 		return
 	}
@@ -269,7 +271,8 @@ func (b *checker) checkReopened(id plan.JobID, f *facts.JobReopened) {
 
 // restore undoes a retry of dead letters.
 func (j *jobModel) restore() {
-	j.stages, j.plan = j.before, j.planBefore
+	j.stages = j.before
+	j.plan = j.planBefore
 }
 
 // checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
@@ -360,8 +363,11 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 // that lease.
 func (b *checker) checkOutage(r plan.Range) {
 	// The leader learns of an outcome late, by at most this delay.
-	runs, delay := b.validRuns(r.Job), b.w.params.latency
-	first, last, aside := b.w.now, moment(0), moment(0)
+	runs := b.validRuns(r.Job)
+	delay := b.w.params.latency
+	first := b.w.now
+	last := moment(0)
+	aside := moment(0)
 	for _, x := range runs {
 		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
 			continue
@@ -450,11 +456,14 @@ func (b *checker) piecesOf(o *workpb.Output) []piece {
 
 // checkEnd checks a job that may have just ended.
 func (b *checker) checkEnd(id plan.JobID) {
-	j, job := b.jobs[id], b.durable.Job(id)
+	j := b.jobs[id]
+	job := b.durable.Job(id)
 	if j.over || !job.Phase.Over() {
 		return
 	}
-	j.over, j.done, j.took = true, job.Phase == state.PhaseDone, job.Ended.Sub(job.Submitted)
+	j.over = true
+	j.done = job.Phase == state.PhaseDone
+	j.took = job.Ended.Sub(job.Submitted)
 	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
 	j.ended = job.Ended
 	if !j.done && b.endsWithPartner(job) {
@@ -491,7 +500,8 @@ func (b *checker) replaced(id plan.JobID) bool {
 
 // mayFail reports whether a job has a reason to fail.
 func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
-	d, s := j.def, job.Settings
+	d := j.def
+	s := job.Settings
 	if job.Fault.Class == plan.ClassCrashed {
 		return j.crashes >= 3
 	}
@@ -501,13 +511,17 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true
 	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
-	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
+	stage := int(job.Fault.Range.GetStage())
+	records := d.records
+	badHere := bad
 	var c *workpb.Cut
 	if scans(job.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
 		from, to := b.w.recordsOf(start, end)
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
-		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
+		c = job.Plan.Stages[stage-1].Cut
+		records = to - from
+		badHere = d.skipped[to] - d.skipped[from] + len(d.flaws) - len(elsewhere)
 	}
 	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
 		// The job's batches can't be split, so the failing record can't be isolated.

@@ -31,7 +31,8 @@ func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
 
 // checkRepeated checks that records count as repeated only if there was a reason to repeat them.
 func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
-	n, r := f.Counters.GetRecordsRepeated(), plan.RangeOf(f.Range)
+	n := f.Counters.GetRecordsRepeated()
+	r := plan.RangeOf(f.Range)
 	if n == 0 {
 		return
 	}
@@ -61,7 +62,8 @@ func (b *checker) checkSpeculation(l *leader, j *state.Job, g ledger.Grant) {
 
 // mayFailByCalls reports whether failed calls justify a job's failure.
 func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
-	stage, failed := int(job.Fault.Range.GetStage()), len(j.def.calls.failed)
+	stage := int(job.Fault.Range.GetStage())
+	failed := len(j.def.calls.failed)
 	if failed == 0 || !hasRecords(j.plan, stage) {
 		return false
 	}

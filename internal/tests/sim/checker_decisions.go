@@ -118,7 +118,8 @@ func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	case !mayWiden || hasRows:
 		b.fail("job %d restarts, but is not allowed to", id)
 	}
-	j.restarted, j.stages = j.restarted || f.LostHolder == "", nil
+	j.restarted = j.restarted || f.LostHolder == ""
+	j.stages = nil
 	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.RequiredFacts < b.durable.Facts })
 }
 
@@ -129,7 +130,8 @@ func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 		return
 	}
 	j := l.ledger.State().Job(jobOf(f))
-	d, stage := b.w.defOf(j.Spec), int(f.Fault.Range.GetStage())
+	d := b.w.defOf(j.Spec)
+	stage := int(f.Fault.Range.GetStage())
 	// A job without retries can't try another worker, so it may fail.
 	if class == plan.ClassNoRoom && d.runsOnce() {
 		return
@@ -161,7 +163,8 @@ func (k *worker) canRun(d *jobDef) bool {
 // checkIdle checks that no worker has a free slot while suitable work is waiting. The leader may also grant a busy
 // worker a lease in advance, but doesn't have to.
 func (b *checker) checkIdle(l *leader, workers []why.Worker) {
-	busy, details := 0, ""
+	busy := 0
+	details := ""
 	for _, k := range workers {
 		// The leader may pass over a worker that is full, or that has a time limit. If a batch has come to fit
 		// that limit, it is granted only at the next heartbeat.
@@ -185,10 +188,12 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 		if len(reasons) == 0 && !streams {
 			b.fail("job %d waits without a reason%s", j.ID, details)
 		}
-		unfit, all := 0, 0
+		unfit := 0
+		all := 0
 		for _, r := range reasons {
 			if r.Kind >= why.LacksLabel {
-				unfit, all = unfit+r.N, r.M
+				unfit += r.N
+				all = r.M
 			}
 		}
 		if unfit+busy < all {
@@ -200,7 +205,8 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 // checkGrant checks that a grant is allowed. Its range must not be done, and its job must not be blocked. Its
 // inputs must be within their limit, and its worker must be allowed to get leases.
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
-	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
+	r := plan.RangeOf(g.Lease.Range)
+	s := l.ledger.State()
 	j := s.Job(r.Job)
 	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.RequiredFacts}
 	if g.Lease.Kind == plan.KindProcess {
@@ -216,10 +222,12 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	for _, t := range g.Lease.Tables {
 		inputs += len(t.Outputs)
 	}
-	calls, limit := j.StagePlan(r.Stage).GetCalls(), int64(j.Settings.Limits.GetConcurrency())
+	calls := j.StagePlan(r.Stage).GetCalls()
+	limit := int64(j.Settings.Limits.GetConcurrency())
 	running := v.Stats.Running
 	if stepOf(j.Settings, r.Stage) > 0 {
-		limit, running = int64(j.Settings.StepLimits[0].Concurrency), int64(l.leasesOfStage(r))
+		limit = int64(j.Settings.StepLimits[0].Concurrency)
+		running = int64(l.leasesOfStage(r))
 	} else if j.InPipeline(r.Stage) {
 		running = int64(l.leasesOfStage(r))
 	} else if stepOf(j.Settings, 1) > 0 { // stage 1 has its own limit, so don't count its leases
@@ -284,7 +292,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		a.run = &run{}
 		return
 	}
-	n, job := a.Range.Stage, a.Range.Job
+	n := a.Range.Stage
+	job := a.Range.Job
 	logged := b.durable.Job(job)
 	// The lease dates from before the job was reopened.
 	before := logged != nil && a.Fence.RequiredFacts < logged.RequiredFacts
@@ -322,7 +331,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
 	// The records after the stop get no call, so leave them out of the attempt's range.
 	if a.stop != nil {
-		a.run.To, a.run.retry = plan.Position(max(a.stop.At, a.stop.FailedTo)), a.stop.Postponed
+		a.run.To = plan.Position(max(a.stop.At, a.stop.FailedTo))
+		a.run.retry = a.stop.Postponed
 	} else if a.returnsFrom > 0 {
 		a.run.To = plan.Position(a.returnsFrom)
 	}

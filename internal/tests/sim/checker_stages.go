@@ -16,14 +16,16 @@ import (
 func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 	if j.before != nil {
 		again := plan.Copy(f.Plan)
-		again.Fragments, again.FileList = j.plan.Fragments, nil
+		again.Fragments = j.plan.Fragments
+		again.FileList = nil
 		j.plan = again
 		return
 	}
 	if planName(f.Plan)>>32 != uint64(j.def.number) {
 		b.fail("job %d has another job's plan", f.Range.Job)
 	}
-	j.plan, j.stages = b.w.unlisted(f.Plan), nil
+	j.plan = b.w.unlisted(f.Plan)
+	j.stages = nil
 	j.setTail(0, f.Plan.Stages)
 }
 
@@ -31,7 +33,8 @@ func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	p := plan.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
-	j.plan, j.stages = p, slices.Clone(j.stages[:n])
+	j.plan = p
+	j.stages = slices.Clone(j.stages[:n])
 	for i, s := range tail {
 		t := stageModel{width: plan.Position(max(s.Partitions, 1))}
 		if isFed(p, n+i+1) {
@@ -85,12 +88,17 @@ func (t *stageModel) complete() bool {
 // cutOff looks for a prefix of done ranges that has enough records for the LIMIT. If it finds such a prefix, it
 // drops the later ranges and returns true.
 func (t *stageModel) cutOff(limit int64) bool {
-	at, records, i := plan.Position(0), int64(0), 0
+	at := plan.Position(0)
+	records := int64(0)
+	i := 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
-		at, records = t.done[i].to, records+t.done[i].records
+		at = t.done[i].to
+		records = records + t.done[i].records
 	}
 	if records >= limit {
-		t.done, t.width, t.growing = t.done[:i], at, false
+		t.done = t.done[:i]
+		t.width = at
+		t.growing = false
 	}
 	return records >= limit
 }
@@ -122,12 +130,16 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case j.suspended != nil:
 		b.w.note("continued retry")
 		retry := j.suspended
-		j.stages, j.plan, j.suspended, committed = retry.stages, retry.plan, nil, false
+		j.stages = retry.stages
+		j.plan = retry.plan
+		j.suspended = nil
+		committed = false
 		if adds || !slices.ContainsFunc(j.stages, stageModel.hasAside) {
 			return
 		}
 	case j.done:
-		j.before, j.planBefore = j.stages, j.plan
+		j.before = j.stages
+		j.planBefore = j.plan
 		if adds {
 			b.reopenedToAdd(j)
 			return
@@ -143,7 +155,8 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
 		return
 	}
-	old, beforeCommit := j.stages, 0
+	old := j.stages
+	beforeCommit := 0
 	for i := range old {
 		if !j.plan.Stages[i].Commits {
 			beforeCommit++
@@ -171,7 +184,8 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				// Drop the records that are already committed. A real plan with a LIMIT would keep them, because a
 				// query follows the LIMIT.
-				t.done[n].pieces, t.done[n].records = nil, 0
+				t.done[n].pieces = nil
+				t.done[n].records = 0
 			}
 		}
 		j.stages[i] = t
@@ -263,7 +277,9 @@ func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, 
 // checkCounters checks that a job's counters and dead letters match the records in its done ranges. It also checks
 // that the number of dead letters is within the job's limit.
 func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
-	job, bad, read := b.durable.Job(id), 0, 0
+	job := b.durable.Job(id)
+	bad := 0
+	read := 0
 	for i, t := range j.stages {
 		if !hasRecords(j.plan, i+1) {
 			continue
@@ -288,7 +304,8 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
-		bad, read = bad+skipped, read+in
+		bad += skipped
+		read += in
 	}
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
 		b.fail("job %d has %d dead letters, want %d", id, letters, bad)

@@ -24,7 +24,9 @@ type streamSink struct {
 
 // begin makes p the sink's current keeper, which fences off the earlier keepers.
 func (s *streamSink) begin(p *keeper) {
-	s.keeper, s.first, s.running = p, map[queue.Name]*answer{}, map[queue.Name]bool{}
+	s.keeper = p
+	s.first = map[queue.Name]*answer{}
+	s.running = map[queue.Name]bool{}
 }
 
 // checkSliceRun checks that a slice runs again only when its executor is lost, or its job speculates.
@@ -130,7 +132,8 @@ func (b *checker) mustKeepSlot(l *leader, j *state.Job, x why.Lease) bool {
 	k, _ := l.ledger.Worker(x.Worker, 0)
 	available := k.Ready() && k.Until == 0
 	// others counts the user's other leases.
-	shared, others := b.w.params.ledger.Quotas != nil, 0
+	shared := b.w.params.ledger.Quotas != nil
+	others := 0
 	for _, other := range l.ledger.State().Jobs {
 		switch s := other.Settings; {
 		case other.Phase.Over():

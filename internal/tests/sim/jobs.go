@@ -132,7 +132,9 @@ func (w *world) drawJob(n int) *jobDef {
 	}
 	streams := 0.1
 	if w.params.crowded {
-		streams, d.settings.Priority, d.submitAt = 0.7, 0, d.submitAt/4
+		streams = 0.7
+		d.settings.Priority = 0
+		d.submitAt = d.submitAt / 4
 	}
 	if w.params.recordWidth == 1 && w.chance(streams) {
 		w.makeSerial(d)
@@ -141,7 +143,8 @@ func (w *world) drawJob(n int) *jobDef {
 		d.flaws = []flaw{{w.IntN(d.records), kills}}
 	}
 	if w.params.onlyOutages {
-		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
+		d.remote = true
+		d.settings.MaxAttempts = uint32(w.pick(1, 2))
 	}
 	w.makeLarge(d)
 	d.addMisfit()
@@ -173,7 +176,12 @@ func (d *jobDef) addMisfit() {
 // makeSerial turns a job into a stream. Its batches run one after another, and each continues from the previous
 // batch's checkpoint.
 func (w *world) makeSerial(d *jobDef) {
-	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
+	d.records = w.pick(1, 30)
+	d.flaws = nil
+	d.bad = 0
+	d.memory = 0
+	d.hidden = 0
+	d.settings.Limits.BatchTimeout = nil
 	d.ends = w.maybeNumber(0.5, 1, d.records)
 	// Usually make the records so slow that the stream gets executors.
 	if w.chance(0.7) {
@@ -205,7 +213,8 @@ func (w *world) maybeDuration(p float64, longest time.Duration) time.Duration {
 
 // count computes the running totals of passed and skipped records.
 func (d *jobDef) count() {
-	d.passed, d.skipped = make([]int, 2*d.records+1), make([]int, 2*d.records+1)
+	d.passed = make([]int, 2*d.records+1)
+	d.skipped = make([]int, 2*d.records+1)
 	for r := range 2 * d.records {
 		d.passed[r+1], d.skipped[r+1] = d.passed[r], d.skipped[r]
 		switch {
@@ -327,7 +336,8 @@ func (d *jobDef) planned(w *world, attempt uint64, widened bool) *workpb.Plan {
 		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.recordWidth
 		p.Fragments = append(p.Fragments[:n:n], last)
 	}
-	p.SinkMarker, p.Mixed = fmt.Sprint(uint64(d.number)<<32|dice(attempt)>>32), widened
+	p.SinkMarker = fmt.Sprint(uint64(d.number)<<32 | dice(attempt)>>32)
+	p.Mixed = widened
 	return p
 }
 
@@ -378,7 +388,8 @@ func decodePieces(b []byte) (list []piece) {
 			binary.BigEndian.Uint64(b), binary.BigEndian.Uint32(b[8:]), binary.BigEndian.Uint32(b[12:]),
 			binary.BigEndian.Uint64(b[16:]), binary.BigEndian.Uint64(b[24:]),
 		}
-		list, b = append(list, p), b[pieceSize+p.Padding+header:]
+		list = append(list, p)
+		b = b[pieceSize+p.Padding+header:]
 	}
 	return list
 }

@@ -18,9 +18,11 @@ func (w *world) makeIncremental() {
 		if !d.plan.Stages[len(d.plan.Stages)-1].Commits || d.planOnly || hasLimit {
 			continue
 		}
-		d.settings.User, d.settings.Once = "ann", false
+		d.settings.User = "ann"
+		d.settings.Once = false
 		d.settings.Identity = &workpb.JobIdentity{Output: 1, Bookmark: 1, Incremental: true, Fields: map[string]uint64{"query": uint64(n / 3)}}
-		w.clients, n = append(w.clients, &client{w: w, def: d}), n+1
+		w.clients = append(w.clients, &client{w: w, def: d})
+		n++
 	}
 }
 
@@ -49,7 +51,8 @@ func (b *checker) endsWithPartner(job *state.Job) bool {
 // must commit only the records that were set aside.
 func (b *checker) reopenedToAdd(j *jobModel) {
 	b.w.note("retry that adds")
-	old, first := j.stages, 1+slices.IndexFunc(j.stages, stageModel.hasAside)
+	old := j.stages
+	first := 1 + slices.IndexFunc(j.stages, stageModel.hasAside)
 	j.setTail(0, j.def.plan.Stages)
 	for i, t := range old {
 		continues := i < len(j.stages) && (scans(j.plan, i+1) || isFed(j.plan, i+1))

@@ -34,11 +34,19 @@ func (w *world) addCalls(d *jobDef) {
 	d.perRecord = one(w, []time.Duration{time.Microsecond, time.Millisecond, d.perRecord})
 	// Often remove the job's other faults, so that only its calls can fail.
 	if w.chance(0.6) {
-		d.flaws, d.flaky, d.memory, d.bad, d.hidden = nil, 0, 0, 0, 0
+		d.flaws = nil
+		d.flaky = 0
+		d.memory = 0
+		d.bad = 0
+		d.hidden = 0
 	}
-	s, width, records := d.plan.Stages[0], w.params.recordWidth, d.records
+	s := d.plan.Stages[0]
+	width := w.params.recordWidth
+	records := d.records
 	if w.chance(0.5) {
-		s, width, records = w.addOverRecords(d), 1, max(records*d.passing/100, 1)
+		s = w.addOverRecords(d)
+		width = 1
+		records = max(records*d.passing/100, 1)
 	}
 	if w.chance(0.8) {
 		s.Cut = &workpb.Cut{}
@@ -117,7 +125,8 @@ func (a *attempt) positionOf(w *world, record int) int64 {
 // makeCalls simulates an attempt's calls, and returns how long the attempt takes. If the attempt stops early,
 // makeCalls records the position in the attempt.
 func (k *worker) makeCalls(a *attempt) (took time.Duration) {
-	d, mayStop := a.def, a.calls().MayStop
+	d := a.def
+	mayStop := a.calls().MayStop
 	from, to := a.records(k.w)
 	for r := from; r < to && a.stop == nil && a.returnsFrom == 0; r++ {
 		if a.CallFor != nil && took > a.CallFor.AsDuration() {
@@ -131,7 +140,8 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 			a.returnsFrom = next
 			k.later(late, func() { k.returnRecords(a) })
 		}
-		bad, outage := d.calls.bad[r] && !d.fixed, k.w.down && d.remote
+		bad := d.calls.bad[r] && !d.fixed
+		outage := k.w.down && d.remote
 		retry := k.postponed(a, r, bad || outage)
 		if mayStop && (bad || outage || retry != nil) {
 			k.w.note("failed call")

@@ -18,9 +18,12 @@ const maxStages = 16
 
 // makeGraph turns a chain of stages into a graph. It keeps the first stage and the commit.
 func (w *world) makeGraph(d *jobDef) {
-	chain, files := d.plan.Stages, uint32(len(d.plan.Fragments))
-	list, readable := chain[:1:1], []uint32{1}
-	list[0].Scan, list[0].Output = &workpb.Scan{Count: uint32(w.pick(1, int(files)))}, workpb.OutputKind_OUTPUT_KIND_KEYED
+	chain := d.plan.Stages
+	files := uint32(len(d.plan.Fragments))
+	list := chain[:1:1]
+	readable := []uint32{1}
+	list[0].Scan = &workpb.Scan{Count: uint32(w.pick(1, int(files)))}
+	list[0].Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	add := func(s *workpb.StagePlan) {
 		list = append(list, s)
 		readable = append(readable, uint32(len(list)))
@@ -36,7 +39,8 @@ func (w *world) makeGraph(d *jobDef) {
 			next += s.Scan.Count
 			add(s)
 		case w.chance(0.25):
-			before, length := uint32(len(list)+1), w.pick(1, 3)
+			before := uint32(len(list) + 1)
+			length := w.pick(1, 3)
 			for range 1 + length {
 				add(w.drawReader(readable))
 			}
@@ -61,7 +65,8 @@ func (w *world) makeGraph(d *jobDef) {
 func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
 	s := &workpb.StagePlan{Name: "reader", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_KEYED, Combine: combiner(w.chance(0.3))}
 	if w.chance(0.7) {
-		s.Input, s.Partitions = workpb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []uint32{1, 3, 16, 64})
+		s.Input = workpb.StageInput_STAGE_INPUT_PARTITIONS
+		s.Partitions = one(w, []uint32{1, 3, 16, 64})
 		rule := one(w, []workpb.CutRule{workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_BATCHES})
 		s.Cut = &workpb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
 	}
@@ -106,7 +111,10 @@ func (w *world) drawTail(a *attempt) *workpb.Plan {
 			}
 		}
 		if r := plan.RepeatOf(s); r != nil {
-			r.Before, r.First, r.After, r.Last = r.Before+added, r.First+added, r.After+added, r.Last+added
+			r.Before += added
+			r.First += added
+			r.After += added
+			r.Last += added
 		}
 		tail = append(tail, s)
 	}

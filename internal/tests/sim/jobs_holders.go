@@ -36,7 +36,8 @@ func (w *world) makeHolders() {
 		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
 	}
 	for _, k := range w.workers {
-		k.holds, k.portClosed = w.chance(0.8), w.chance(0.25)
+		k.holds = w.chance(0.8)
+		k.portClosed = w.chance(0.25)
 	}
 }
 
@@ -71,7 +72,8 @@ func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
 		k.w.store.outputs[out.Object] = data
 		return
 	}
-	out.Holder, k.w.held[out.Object] = &workpb.Holder{Address: k.address()}, data
+	out.Holder = &workpb.Holder{Address: k.address()}
+	k.w.held[out.Object] = data
 	k.files[out.Object] = true
 	if len(k.files) == 1 {
 		k.step(session.Holding{Outputs: true})

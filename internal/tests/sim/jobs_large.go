@@ -32,8 +32,14 @@ func (w *world) makeLarge(d *jobDef) {
 	one(w, []func(){
 		func() { s.Priority = one(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
 		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
-		func() { s.Limits.Deadline, s.KeepFor = plan.Limit(math.MaxInt64), plan.Limit(math.MaxInt64) },
-		func() { s.Limits.RetryBudget, s.Limits.Concurrency = math.MaxInt64, math.MaxUint32 },
+		func() {
+			s.Limits.Deadline = plan.Limit(math.MaxInt64)
+			s.KeepFor = plan.Limit(math.MaxInt64)
+		},
+		func() {
+			s.Limits.RetryBudget = math.MaxInt64
+			s.Limits.Concurrency = math.MaxUint32
+		},
 		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
 	})()
 }
@@ -47,19 +53,23 @@ func specName(id plan.JobID, d *jobDef) string {
 func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	var layout []byte
 	for _, f := range p.Fragments {
-		numbers, last := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}, int64(0)
+		numbers := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}
+		last := int64(0)
 		if f.Whole {
 			numbers[2] |= 1
 		}
 		for _, at := range f.Cuts {
-			numbers, last = append(numbers, at-last), at
+			numbers = append(numbers, at-last)
+			last = at
 		}
 		for _, n := range numbers {
 			layout = binary.AppendUvarint(layout, uint64(n))
 		}
 	}
-	name, sum := output.FileListName(a.Lease.Range, a.Lease.Fence), sha256.Sum256(layout)
-	w.store.outputs[name], w.lists[name] = layout, p.Fragments
+	name := output.FileListName(a.Lease.Range, a.Lease.Fence)
+	sum := sha256.Sum256(layout)
+	w.store.outputs[name] = layout
+	w.lists[name] = p.Fragments
 	p.FileList = &workpb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
 	p.Fragments = nil
 }
@@ -71,7 +81,8 @@ func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 		return p
 	}
 	inline := plan.Copy(p)
-	inline.Fragments, inline.FileList = w.lists[p.FileList.Object], nil
+	inline.Fragments = w.lists[p.FileList.Object]
+	inline.FileList = nil
 	return inline
 }
 

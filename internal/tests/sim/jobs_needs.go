@@ -75,12 +75,14 @@ func (k *worker) askPermits(a *attempt) {
 // checkPermit checks that a leader grants permits no faster than the rate limit allows, apart from a small slack.
 // A job inherited from an earlier leader is treated as if it had received a permit when the term began.
 func (b *checker) checkPermit(l *leader, p ledger.Permit) {
-	j, now := l.ledger.State().Job(p.Job), l.ledger.Now()
+	j := l.ledger.State().Job(p.Job)
+	now := l.ledger.Now()
 	// Skip a job that is gone or was retried. A retry resets the rate limiter.
 	if j == nil || j.Reopened > 0 {
 		return
 	}
-	interval, step := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))], jobStep{p.Job, p.Step}
+	interval := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))]
+	step := jobStep{p.Job, p.Step}
 	paidUntil, known := l.paidUntil[step]
 	if !known && p.Job <= l.lastInherited {
 		paidUntil = l.began.Add(interval)

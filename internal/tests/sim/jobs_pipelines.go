@@ -17,14 +17,20 @@ func (w *world) makePipelines() {
 			c.def = w.drawJob(n)
 		}
 		p := c.def.plan
-		scan, calls := p.Stages[0], p.Stages[1]
-		scan.Feeds, scan.PrefixLimit, calls.Runs, calls.Cut = true, nil, nil, &workpb.Cut{}
+		scan := p.Stages[0]
+		calls := p.Stages[1]
+		scan.Feeds = true
+		scan.PrefixLimit = nil
+		calls.Runs = nil
+		calls.Cut = &workpb.Cut{}
 		if w.chance(0.5) {
 			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
 		}
 		if w.chance(0.5) {
 			middle := plan.Copy(calls)
-			middle.Feeds, middle.PrefixLimit, middle.Output = true, nil, scan.Output
+			middle.Feeds = true
+			middle.PrefixLimit = nil
+			middle.Output = scan.Output
 			calls.Reads = []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
 			p.Stages = slices.Insert(p.Stages, 1, middle)
 			// A slow record is now slow in both stages, so halve its time.
@@ -63,8 +69,10 @@ func (j *jobModel) flow() {
 		for n, at := 0, plan.Position(0); n < len(from.done) && from.done[n].from == at; n++ {
 			x := &from.done[n]
 			more := j.def.resultsIn(x.pieces)
-			to.input, to.width = append(slices.Clip(to.input[:to.width]), more...), to.width+plan.Position(len(more))
-			x.pieces, at = nil, x.to
+			to.input = append(slices.Clip(to.input[:to.width]), more...)
+			to.width += plan.Position(len(more))
+			x.pieces = nil
+			at = x.to
 		}
 		to.growing = !from.complete()
 	}

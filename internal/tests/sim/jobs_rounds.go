@@ -24,13 +24,15 @@ func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
 // drops the finished round's work from the model, so the checker reports a fault if an old output is used later.
 func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 	step := plan.RepeatOf(j.plan.Stages[f.Range.Stage-1])
-	rounds, result := j.stages[step.Last-1].rounds+1, j.stages[step.After-1]
+	rounds := j.stages[step.Last-1].rounds + 1
+	result := j.stages[step.After-1]
 	if f.Last || rounds == step.MaxRounds {
 		return false
 	}
 	b.w.note("round")
 	j.setTail(int(step.First-1), j.plan.Stages[step.First-1:])
-	j.stages[step.Before-1], j.stages[step.Last-1].rounds = result, rounds
+	j.stages[step.Before-1] = result
+	j.stages[step.Last-1].rounds = rounds
 	return true
 }
 

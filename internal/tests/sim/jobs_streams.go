@@ -90,7 +90,8 @@ func (k *worker) keep(a *attempt) {
 		p.queue.Join(true)
 		sink.begin(p)
 	}
-	p.lease, a.keeper = a, p
+	p.lease = a
+	a.keeper = p
 	p.tick(a)
 }
 
@@ -104,7 +105,8 @@ func (p *keeper) status() *pb.StreamStatus {
 
 // tick does the keeper's periodic work, until the keeper's lease ends or the sink fences the keeper off.
 func (p *keeper) tick(a *attempt) {
-	k, w := p.worker, p.worker.w
+	k := p.worker
+	w := p.worker.w
 	if p.sink.keeper != p || !slices.Contains(k.attempts, a) {
 		return
 	}
@@ -184,7 +186,8 @@ func (p *keeper) read() {
 func (p *keeper) assign() {
 	w := p.worker.w
 	for _, order := range p.queue.Assign(wall(w.now)) {
-		e, s := order.Slice, order.Slice.Value.slice
+		e := order.Slice
+		s := order.Slice.Value.slice
 		got := &answer{slice: s, name: e.Name, late: clock.At(wall(recordTime(s.partition, s.from))) < e.Bound}
 		w.checker.checkSliceRun(p, e.Name)
 		if i := slices.IndexFunc(p.crew, func(x executor) bool { return x.id == order.To }); i >= 0 {

@@ -33,7 +33,8 @@ func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint3
 
 // request sends a request to the leader until it is answered.
 func (c *client) request(e ledger.Event, done func(ledger.Answer)) {
-	w, answered := c.w, false
+	w := c.w
+	answered := false
 	if leader := w.leader(); leader != nil && !w.fails(0.1) {
 		leader.later(w.between(0, w.params.latency), func() {
 			leader.ask(e, func(a ledger.Answer) {
@@ -63,7 +64,8 @@ func (c *client) submit() {
 		e.Uploads = c.spec()
 	}
 	if old := c.w.checker.durable.Job(c.replaces()); old != nil {
-		e.Settings.Replaces, e.Settings.Writer = uint64(old.ID), cmp.Or(old.Settings.Writer, uint64(old.ID))
+		e.Settings.Replaces = uint64(old.ID)
+		e.Settings.Writer = cmp.Or(old.Settings.Writer, uint64(old.ID))
 	}
 	c.request(e, c.submitted)
 }
@@ -168,7 +170,9 @@ func (c *client) poll() {
 
 // read reads the new part of a result.
 func (c *client) read(leader *coordinator, j *state.Job) {
-	over, from, to := j.Phase.Over(), c.readTo, c.readTo
+	over := j.Phase.Over()
+	from := c.readTo
+	to := c.readTo
 	var list []piece
 	if g := j.Result(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) && !j.MayLoseResult() {
 		for _, x := range g.Done.List {
@@ -185,7 +189,8 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 			if !exists {
 				return // try again later: the leader may be deposed
 			}
-			list, to = append(list, pieces...), x.To
+			list = append(list, pieces...)
+			to = x.To
 		}
 	}
 	if to == from && !over {
@@ -199,7 +204,8 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 		if model := c.w.checker.jobs[c.id]; !over && model != nil && model.needsHeld() {
 			c.w.checker.fail("a client gets rows of job %d, which still needs its holders", c.id)
 		}
-		c.readTo, c.result = to, append(c.result, list...)
+		c.readTo = to
+		c.result = append(c.result, list...)
 		if over {
 			c.w.checker.checkResult(c)
 			c.finish()
@@ -213,9 +219,12 @@ func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
 	case j != nil && j.CanReopen() && (c.retries == 0 || j.Sending() || j.Suspended != nil && c.retries == 1) && c.w.chance(0.7):
-		c.retries, c.readTo, c.result = c.retries+1, 0, nil
+		c.retries++
+		c.readTo = 0
+		c.result = nil
 		if c.w.chance(0.7) {
-			c.def.flaws, c.def.fixed = nil, true
+			c.def.flaws = nil
+			c.def.fixed = true
 		}
 		c.retry(j)
 	case c.w.chance(0.2):
@@ -235,11 +244,14 @@ func (c *client) finish() {
 
 // retry retries the job, often with other limits or new uploads. It sometimes cancels a first retry.
 func (c *client) retry(j *state.Job) {
-	w, e := c.w, ledger.JobRetried{Job: c.id, DiscardFailedRetry: c.w.chance(0.2)}
+	w := c.w
+	e := ledger.JobRetried{Job: c.id, DiscardFailedRetry: c.w.chance(0.2)}
 	if w.chance(0.5) {
 		s := proto.CloneOf(j.Settings)
-		s.Priority, s.Limits.Concurrency = int32(w.pick(-1, 1)), uint32(w.pick(0, 4))
-		s.Limits.Deadline, s.Limits.RetryBudget = nil, 0
+		s.Priority = int32(w.pick(-1, 1))
+		s.Limits.Concurrency = uint32(w.pick(0, 4))
+		s.Limits.Deadline = nil
+		s.Limits.RetryBudget = 0
 		if w.chance(0.5) {
 			s.MaxBad = &facts.Allowance{Records: uint64(c.def.records)}
 		}
@@ -264,7 +276,8 @@ const slowRead = 70 * time.Second
 // readSlowly keeps a reader of the job's result open until the given time. It reopens the reader at each new
 // leader. The parameter open is the leader at which the reader is open now, or nil.
 func (c *client) readSlowly(until moment, open *leader) {
-	model, at := c.w.checker.jobs[c.id], c.w.leader()
+	model := c.w.checker.jobs[c.id]
+	at := c.w.leader()
 	if c.w.now >= until {
 		model.reading = false
 		if at != nil && at.leader == open {

@@ -52,11 +52,13 @@ func (k *worker) duration(a *attempt) time.Duration {
 	if a.calls() != nil {
 		lasts = k.makeCalls(a)
 	}
-	a.lasts, a.reads = lasts, int64(a.Range.To-a.Range.From)
+	a.lasts = lasts
+	a.reads = int64(a.Range.To - a.Range.From)
 	if f := a.flaw(k.w); f != nil && f.kind == hangs {
 		from, to := a.records(k.w)
 		done := float64(f.record-from) / float64(to-from)
-		a.lasts, a.reads = time.Duration(done*float64(lasts)), int64(done*float64(a.reads))
+		a.lasts = time.Duration(done * float64(lasts))
+		a.reads = int64(done * float64(a.reads))
 		lasts = 24 * time.Hour
 	}
 	if a.Timeout != nil {
@@ -131,7 +133,8 @@ func (k *worker) bisect(a *attempt) *workpb.Outcome {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := a.records(k.w)
-	o, cuts := &workpb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
+	o := &workpb.Outcome{Class: plan.ClassDone}
+	cuts := []int{(from + to + 1) / 2}
 	if f := a.def.flawIn(from, to); f != nil && f.kind <= badData && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
 	}
@@ -197,7 +200,8 @@ func (k *worker) scan(a *attempt) *workpb.Outcome {
 		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
 	}}
 	if bad > 0 {
-		o.Class, o.Failure = plan.ClassDoneWithSkips, &pb.Failure{Message: "skipped"}
+		o.Class = plan.ClassDoneWithSkips
+		o.Failure = &pb.Failure{Message: "skipped"}
 		k.addDeadLetters(a, o, from, to)
 	}
 	read, exists := k.readInputs(a)
@@ -238,12 +242,14 @@ func (k *worker) read(a *attempt, outputs []*workpb.Output) (all []piece, _ bool
 // readInputs reads the outputs of other stages. It returns their hash, which the checker compares with
 // jobModel.inputHash. It also reports whether all outputs exist.
 func (k *worker) readInputs(a *attempt) (uint64, bool) {
-	h, tables := stageHash(a.plan, a.Range.Stage), a.Tables
+	h := stageHash(a.plan, a.Range.Stage)
+	tables := a.Tables
 	var inputs [][]piece
 	for _, r := range readsOf(a.plan, a.Range.Stage) {
 		outputs := a.Inputs
 		if r.Table != "" {
-			outputs, tables = tables[0].Outputs, tables[1:]
+			outputs = tables[0].Outputs
+			tables = tables[1:]
 		}
 		if plan.ByKey(r) {
 			k.w.checker.noteBounds(a, outputs)

@@ -35,7 +35,11 @@ func (c *coordinator) clock() plan.Time {
 // start starts the process.
 func (c *coordinator) start() {
 	c.begin()
-	c.started, c.leader, c.led, c.answers, c.steppingLog = c.w.now, nil, 0, nil, false
+	c.started = c.w.now
+	c.leader = nil
+	c.led = 0
+	c.answers = nil
+	c.steppingLog = false
 	config := consensus.Config{Writer: c.name, SnapshotBytes: c.w.params.snapshotBytes}
 	binary.BigEndian.PutUint64(config.Nonce[:], c.w.Uint64())
 	binary.BigEndian.PutUint64(config.Fresh[:], c.w.Uint64())
@@ -66,7 +70,8 @@ func (c *coordinator) stepLog(a consensus.Answer) {
 	c.steppingLog = true
 	life := c.life
 	for len(c.answers) > 0 && c.w.checker.fault == nil {
-		a, c.answers = c.answers[0], c.answers[1:]
+		a = c.answers[0]
+		c.answers = c.answers[1:]
 		orders, news := c.log.Step(c.w.now-c.started, a)
 		for _, n := range news {
 			c.handleNews(n)
@@ -134,7 +139,8 @@ func (c *coordinator) resign() {
 		return
 	}
 	links := c.leader.links
-	c.replica.State, c.leader = c.leader.ledger.State(), nil
+	c.replica.State = c.leader.ledger.State()
+	c.leader = nil
 	for _, k := range c.w.workers {
 		if l := links[k.id]; l != nil {
 			l.cut()
@@ -167,7 +173,8 @@ func (w *world) leader() *coordinator {
 func (c *coordinator) recordGossip(g ledger.Gossiped) {
 	i := slices.IndexFunc(c.opinions, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
 	if i < 0 {
-		i, c.opinions = len(c.opinions), append(c.opinions, g)
+		i = len(c.opinions)
+		c.opinions = append(c.opinions, g)
 	}
 	c.opinions[i] = g
 	c.step(g)

@@ -42,8 +42,12 @@ func (c *coordinator) lead(term plan.Term) {
 	durable := c.replica.State.Facts
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
-	l.renewed, l.handover, l.slotOwners = map[plan.WorkerID]plan.Time{}, inherited, slotOwners{}
-	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[jobStep]plan.Time{}
+	l.renewed = map[plan.WorkerID]plan.Time{}
+	l.handover = inherited
+	l.slotOwners = slotOwners{}
+	l.began = l.ledger.Now()
+	l.lastInherited = c.replica.State.LastJob
+	l.paidUntil = map[jobStep]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})

@@ -93,7 +93,8 @@ func (l *link) cut() {
 		return
 	}
 	l.broken = true
-	k, c := l.worker, l.leader
+	k := l.worker
+	c := l.leader
 	l.w.after(l.notice(), func() { k.run(l.life, func() { k.step(session.Broken{Session: l.session}) }) })
 	if c == nil {
 		return

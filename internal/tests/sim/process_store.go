@@ -54,10 +54,12 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 		s.soon(func() {
 			// Read the snapshot only after the delay. The ledger may have changed meanwhile, which must not affect
 			// the snapshot.
-			snapshot, err := o.Snapshot(), errStore
+			snapshot := o.Snapshot()
+			err := errStore
 			if !s.fails() {
 				data, _ := io.ReadAll(snapshot.Content())
-				s.log[snapshot.Ref().Object()], err = data, nil
+				s.log[snapshot.Ref().Object()] = data
+				err = nil
 				s.w.checker.checkSnapshot(snapshot)
 			}
 			s.soon(func() { answer(snapshot.Saved(err)) })

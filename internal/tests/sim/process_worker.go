@@ -75,11 +75,15 @@ func (k *worker) start() {
 	k.begin()
 	k.incarnation = uint64(k.w.now) + 1
 	if k.supervisor == 0 {
-		k.supervisor, k.crashes = k.incarnation<<8|uint64(k.index), 0
+		k.supervisor = k.incarnation<<8 | uint64(k.index)
+		k.crashes = 0
 	}
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
-	k.link, k.attempts, k.returnedFrom = nil, nil, map[plan.Fence]int64{}
-	k.files, k.handedOver = map[string]bool{}, map[plan.JobID]bool{}
+	k.link = nil
+	k.attempts = nil
+	k.returnedFrom = map[plan.Fence]int64{}
+	k.files = map[string]bool{}
+	k.handedOver = map[plan.JobID]bool{}
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
 }
@@ -133,7 +137,8 @@ func (k *worker) step(e session.Event) {
 	if r, is := e.(session.Received); is {
 		k.w.checker.checkResponse(k, r.Response)
 	}
-	life, wasDraining := k.life, k.machine.Draining()
+	life := k.life
+	wasDraining := k.machine.Draining()
 	for _, effect := range k.machine.Step(k.clock(), k.w.Uint64(), e) {
 		if k.alive && k.life == life {
 			k.do(effect)
@@ -202,7 +207,9 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 
 // receive converts a worker's message into ledger events.
 func (l *link) receive(m session.Message) {
-	k, c, n := l.worker, l.leader.coordinator, plan.SessionID(l.session)
+	k := l.worker
+	c := l.leader.coordinator
+	n := plan.SessionID(l.session)
 	if m.Attach != nil {
 		l.leader.arriving = l
 		hello := ledger.WorkerAttached{Hello: workers.Hello{
@@ -260,7 +267,8 @@ func (k *worker) launch(a *attempt) {
 		default:
 			o := k.compute(a)
 			if plan.Succeeded(o.Class) {
-				o.Stop, k.returnedFrom[a.Fence] = a.stop, a.returnsFrom
+				o.Stop = a.stop
+				k.returnedFrom[a.Fence] = a.returnsFrom
 			}
 			o.Elapsed = durationpb.New(k.w.now - a.began)
 			a.def.slotTime += (k.w.now - a.began) * time.Duration(a.Slots)
@@ -290,11 +298,17 @@ func (k *worker) kill(e session.Kill) {
 
 func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
-	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.returnedFrom[a.Fence]
-	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
+	o.Fence = a.Lease.Fence
+	o.Kind = a.Kind
+	o.Range = a.Lease.Range
+	o.ReleasedFrom = k.returnedFrom[a.Fence]
+	k.w.checker.reports[fence(a.Fence)] = o
+	a.run.read = a.read(k.w.now)
+	a.run.ended = k.w.now
 	// Set the class only if it is still unknown. The leader may have timed the attempt out already.
 	if a.run.class == plan.ClassExpired {
-		a.run.class, a.run.missedHolder = o.Class, o.UnreachableHolders != nil
+		a.run.class = o.Class
+		a.run.missedHolder = o.UnreachableHolders != nil
 	}
 	// A failure counts against the attempt's whole range, even if the attempt would have stopped early.
 	if failing(o.Class) && o.Stop == nil {

@@ -62,8 +62,10 @@ func (a *agenda) add(at moment, do func()) {
 }
 
 func (a *agenda) take() scheduled {
-	first, last := a.heap[0], len(a.heap)-1
-	a.heap[0], a.heap[last] = a.heap[last], scheduled{}
+	first := a.heap[0]
+	last := len(a.heap) - 1
+	a.heap[0] = a.heap[last]
+	a.heap[last] = scheduled{}
 	a.heap = a.heap[:last]
 	for i := 0; 2*i+1 < last; {
 		child := 2*i + 1
@@ -155,7 +157,9 @@ type process struct {
 // begin starts a process.
 func (p *process) begin() {
 	p.life++
-	p.alive, p.frozen, p.backlog = true, false, nil
+	p.alive = true
+	p.frozen = false
+	p.backlog = nil
 	p.w.note("begin "+p.name, uint64(p.life))
 	p.w.trace("%s starts", p.name)
 }
@@ -165,7 +169,9 @@ func (p *process) end() {
 	p.w.note("end "+p.name, uint64(p.life))
 	p.w.trace("%s is dead", p.name)
 	p.w.lost++
-	p.alive, p.frozen, p.backlog = false, false, nil
+	p.alive = false
+	p.frozen = false
+	p.backlog = nil
 }
 
 // later schedules a function in a process. The function is dropped if the process ends first. A frozen process
@@ -193,7 +199,8 @@ func (p *process) freeze() {
 
 func (p *process) thaw() {
 	p.w.trace("%s thaws", p.name)
-	p.frozen, p.thawed = false, p.w.now
+	p.frozen = false
+	p.thawed = p.w.now
 	backlog := p.backlog
 	p.backlog = nil
 	for _, do := range backlog {

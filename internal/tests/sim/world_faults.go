@@ -50,9 +50,13 @@ func (w *world) begin() {
 	w.repeat(l.cordons, w.cordon)
 	w.repeat(l.disks, func() {
 		k := one(w, w.workers)
-		k.full, k.broken = w.chance(0.5), w.chance(0.5)
+		k.full = w.chance(0.5)
+		k.broken = w.chance(0.5)
 		k.wasFull = k.wasFull || k.full
-		w.after(w.between(0, 10*time.Second), func() { k.full, k.broken = false, false })
+		w.after(w.between(0, 10*time.Second), func() {
+			k.full = false
+			k.broken = false
+		})
 	})
 	w.repeat(l.outages, func() {
 		w.down = true
@@ -79,7 +83,8 @@ func (w *world) repeat(mean time.Duration, do func()) {
 
 // endFaults stops injecting faults, and lets the processes recover.
 func (w *world) endFaults() {
-	w.faulty, w.down = false, false
+	w.faulty = false
+	w.down = false
 	w.note("calm")
 	w.trace("from now on there are no faults")
 	for _, c := range w.coordinators {
@@ -90,7 +95,8 @@ func (w *world) endFaults() {
 		}
 	}
 	for _, k := range w.workers {
-		k.full, k.broken = false, false
+		k.full = false
+		k.broken = false
 		if k.twin != nil && k.twin.index < k.index {
 			k.lost = true
 			if k.alive {
@@ -163,7 +169,8 @@ func (w *world) freezeLeader() {
 		return
 	}
 	c.freeze()
-	lasts, l := w.between(0, 20*time.Second), &w.params.ledger
+	lasts := w.between(0, 20*time.Second)
+	l := &w.params.ledger
 	// Lengthen the freeze. If it ended just as a lease expires, the leader could not detect that it was frozen.
 	if w.params.steady && lasts > l.Fleet.Lease/2 {
 		lasts += l.Fleet.Lease/2 + 2*l.StandStill

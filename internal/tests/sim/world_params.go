@@ -42,7 +42,8 @@ func (w *world) drawParams() params {
 		snapshotBytes: w.pick(0, 20_000), faultsEnd: w.between(20*time.Second, 60*time.Second),
 	}
 	if w.chance(0.03) {
-		l.padding, l.large = 60<<10, 0
+		l.padding = 60 << 10
+		l.large = 0
 	}
 	l.ledger = w.drawConfig(l.recordWidth)
 	l.faultless = w.chance(0.15)
@@ -51,13 +52,17 @@ func (w *world) drawParams() params {
 	}
 	l.steady = w.chance(0.28)
 	if l.steady {
-		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.SpeculationFactor = time.Minute, time.Minute, 100*time.Millisecond, 0
+		l.ledger.Grace = time.Minute
+		l.ledger.Fleet.Gone = time.Minute
+		l.ledger.StandStill = 100 * time.Millisecond
+		l.ledger.SpeculationFactor = 0
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 3) {
 		case 0:
 			l.leaderCrashes = often
 		case 1:
-			l.oneCoordinator, l.leaderFreezes = true, often
+			l.oneCoordinator = true
+			l.leaderFreezes = often
 		case 2:
 			l.falseGossip = often
 		case 3:
@@ -65,8 +70,11 @@ func (w *world) drawParams() params {
 		}
 		return l
 	}
-	l.storeFails, l.storeLags, l.lags = 0.05*w.Float64(), 0.02*w.Float64(), 0.01*w.Float64()
-	l.twins, l.losesSupervisors = 0.2, w.chance(0.2)
+	l.storeFails = 0.05 * w.Float64()
+	l.storeLags = 0.02 * w.Float64()
+	l.lags = 0.01 * w.Float64()
+	l.twins = 0.2
+	l.losesSupervisors = w.chance(0.2)
 	if w.chance(0.3) {
 		l.wrongTakeovers = 0.1
 	}
@@ -84,13 +92,22 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c.Fleet.Lease = w.between(2*time.Second, 8*time.Second)
 	c.Fleet.Heartbeat = c.Fleet.Lease / time.Duration(w.pick(4, 10))
 	c.Fleet.Gone = c.Fleet.Lease + w.between(0, 20*time.Second)
-	c.Fleet.PauseAfter, c.Fleet.PauseMin, c.Fleet.PauseMax = w.pick(2, 4), w.between(100*time.Millisecond, time.Second), w.between(time.Second, 5*time.Second)
+	c.Fleet.PauseAfter = w.pick(2, 4)
+	c.Fleet.PauseMin = w.between(100*time.Millisecond, time.Second)
+	c.Fleet.PauseMax = w.between(time.Second, 5*time.Second)
 	s := &c.Sizes
 	s.Target = w.between(100*time.Millisecond, 2*time.Second)
-	s.First, s.Min, s.Max = int64(w.pick(8, 60))*recordWidth, int64(w.pick(1, 8))*recordWidth, int64(w.pick(60, 600))*recordWidth
-	s.FirstRecords, s.MinRecords, s.MaxRecords = s.First, s.Min, s.Max
-	s.MaxFiles, s.Exchange = w.pick(2, 20), int64(w.pick(20, 500))
-	s.Piece, s.FanIn, s.MergeCost = s.Exchange*int64(s.MaxFiles-1), int64(s.MaxFiles/4+2), s.Exchange%2
+	s.First = int64(w.pick(8, 60)) * recordWidth
+	s.Min = int64(w.pick(1, 8)) * recordWidth
+	s.Max = int64(w.pick(60, 600)) * recordWidth
+	s.FirstRecords = s.First
+	s.MinRecords = s.Min
+	s.MaxRecords = s.Max
+	s.MaxFiles = w.pick(2, 20)
+	s.Exchange = int64(w.pick(20, 500))
+	s.Piece = s.Exchange * int64(s.MaxFiles-1)
+	s.FanIn = int64(s.MaxFiles/4 + 2)
+	s.MergeCost = s.Exchange % 2
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
 	// StandStill must be at least timerLag. Otherwise the leader would mistake a late timer for a suspension of
@@ -98,15 +115,21 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c.StandStill = max(w.between(0, 3*time.Second), timerLag)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck = w.between(2*time.Second, 20*time.Second)
-	c.SpeculationFactor, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
+	c.SpeculationFactor = one(w, []float64{0, 1, 1.5, 3})
+	c.Alike = w.pick(2, 8)
+	c.BreakerMax = w.between(c.BackoffMax, 10*time.Second)
 	c.PreemptAfter = c.Stuck / 2
 	c.LargeStageBytes = int64(w.pick(0, 1000)) * recordWidth
-	c.MergeFanIn, c.MergeBytes, c.InlineBytes = w.pick(2, 8), int64(w.pick(0, 2000)), w.pick(0, 2000)
+	c.MergeFanIn = w.pick(2, 8)
+	c.MergeBytes = int64(w.pick(0, 2000))
+	c.InlineBytes = w.pick(0, 2000)
 	if w.chance(0.4) {
-		c.Quotas, c.DefaultQuota = map[string]int{"ann": w.pick(1, 4)}, w.pick(0, 5)
+		c.Quotas = map[string]int{"ann": w.pick(1, 4)}
+		c.DefaultQuota = w.pick(0, 5)
 	}
 	if w.chance(0.2) {
-		c.KeepFor, c.KeepKey = w.between(10*time.Second, time.Minute), w.between(time.Minute, 2*time.Minute)
+		c.KeepFor = w.between(10*time.Second, time.Minute)
+		c.KeepKey = w.between(time.Minute, 2*time.Minute)
 	}
 	if w.chance(0.1) {
 		c.MaxOutputs = w.pick(2, 20)
@@ -115,7 +138,8 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 		c.UnreadBytes = int64(w.pick(1, 1000))
 	}
 	if w.chance(0.2) {
-		c.MaxJobs, c.KeepJobs = w.pick(1, 4), w.pick(5, 9)
+		c.MaxJobs = w.pick(1, 4)
+		c.KeepJobs = w.pick(5, 9)
 	}
 	return c
 }
@@ -138,10 +162,12 @@ func newWorld(seed uint64) *world {
 	if w.params.oneCoordinator {
 		coordinators = 1
 	}
-	workers, jobs := w.pick(1, 6), w.pick(1, 6)
+	workers := w.pick(1, 6)
+	jobs := w.pick(1, 6)
 	w.params.crowded = seed%crowdedEvery == 0 && w.params.recordWidth == 1
 	if w.params.crowded {
-		workers, jobs = 1, 4
+		workers = 1
+		jobs = 4
 	}
 	w.populate(coordinators, workers, jobs)
 	return w
@@ -156,8 +182,11 @@ func (w *world) populate(coordinators, workers, jobs int) {
 		w.workers = append(w.workers, w.drawWorker(i))
 	}
 	if n := len(w.workers); n > 2 && w.chance(w.params.twins) {
-		a, b := w.workers[n-2], w.workers[n-1]
-		a.twin, b.twin, b.id = b, a, a.id
+		a := w.workers[n-2]
+		b := w.workers[n-1]
+		a.twin = b
+		b.twin = a
+		b.id = a.id
 	}
 	for n := range jobs {
 		w.clients = append(w.clients, &client{w: w, def: w.drawJob(n)})

@@ -34,8 +34,10 @@ const (
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.
 func (w *world) makeLocal(setup Setup) {
 	p := &w.params
-	w.coordinators, w.inProcess = w.coordinators[:1], w.drawWorker(0)
-	w.inProcess.name, w.inProcess.id = "lone", "lone"
+	w.coordinators = w.coordinators[:1]
+	w.inProcess = w.drawWorker(0)
+	w.inProcess.name = "lone"
+	w.inProcess.id = "lone"
 	p.ledger.InProcessWorker = true
 	// In `run`, a leader's crash also loses the running attempts, so a world with such crashes is not steady.
 	p.steady = p.steady && p.leaderCrashes == 0
@@ -46,7 +48,8 @@ func (w *world) makeLocal(setup Setup) {
 	}
 	w.workers = []*worker{w.inProcess}
 	p.ledger.Cores = w.maybeNumber(0.5, 1, w.inProcess.slots)
-	p.drains, p.cordons = 0, 0
+	p.drains = 0
+	p.cordons = 0
 	// Remove the records that kill their worker. In `run` they would kill the coordinator too, so the crash would
 	// never be counted.
 	for _, c := range w.clients {

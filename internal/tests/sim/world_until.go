@@ -28,7 +28,8 @@ func (k *worker) drawUntil() session.Time {
 // duration of batches. A worker that has only just started is exempt.
 func (b *checker) checkTimeLeft(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	r, left := plan.RangeOf(g.Lease.Range), w.Until.Sub(l.ledger.Now())
+	r := plan.RangeOf(g.Lease.Range)
+	left := w.Until.Sub(l.ledger.Now())
 	fresh := w.Life > 0 && left >= w.Life/10*9
 	stream := l.ledger.State().Job(r.Job).StagePlan(r.Stage).GetCut().GetSerial()
 	if w.Until == 0 || fresh || stream {

@@ -83,7 +83,8 @@ func (h *Hosts) Command(host string, args ...string) *exec.Cmd {
 func (h *Hosts) OtherCommand(args ...string) *exec.Cmd {
 	h.t.Helper()
 	const otherID = userID + 1
-	home, id := filepath.Join(h.dir, "head/home/other"), strconv.Itoa(otherID)
+	home := filepath.Join(h.dir, "head/home/other")
+	id := strconv.Itoa(otherID)
 	h.check(os.MkdirAll(home, 0o755))
 	h.check(os.Chown(home, otherID, otherID))
 	return exec.CommandContext(h.t.Context(), "nsenter", append([]string{

@@ -36,7 +36,9 @@ func (d *Damaged) CrossesNetwork() bool { return d.Distant }
 func (d *Damaged) Flip(object string, at int64, reads int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.object, d.at, d.reads = object, at, reads
+	d.object = object
+	d.at = at
+	d.reads = reads
 }
 
 // Read implements store.Store.

@@ -174,7 +174,8 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 	r.Sent = int64(len(body))
 	p.mu.Lock()
 	p.requests = append(p.requests, r)
-	hook, delay := p.hook, p.delay
+	hook := p.hook
+	delay := p.delay
 	p.mu.Unlock()
 	var f Fault
 	if hook != nil {
@@ -196,7 +197,9 @@ func (p *Proxy) serve(w http.ResponseWriter, req *http.Request) {
 func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault) {
 	// The clone keeps the Host header, which the request's signature covers.
 	out := r.HTTP.Clone(r.HTTP.Context())
-	out.URL.Scheme, out.URL.Host, out.Body = p.target.Scheme, p.target.Host, nil
+	out.URL.Scheme = p.target.Scheme
+	out.URL.Host = p.target.Host
+	out.Body = nil
 	if len(body) > 0 {
 		out.Body = io.NopCloser(bytes.NewReader(body))
 	}
@@ -216,7 +219,8 @@ func (p *Proxy) forward(w http.ResponseWriter, r *Request, body []byte, f Fault)
 		w.Header().Set("Location", p.Endpoint+path)
 	}
 	w.WriteHeader(resp.StatusCode)
-	content, broken := io.Reader(resp.Body), f.Cut || f.Stall
+	content := io.Reader(resp.Body)
+	broken := f.Cut || f.Stall
 	if broken {
 		content = io.LimitReader(content, f.After)
 	}

@@ -59,16 +59,19 @@ func describe(req *http.Request, bucket string) *Request {
 	}
 	r.Key = strings.TrimPrefix(key, "/")
 	_, target, isRewrite := strings.Cut(key, "/rewriteTo/b/"+bucket+"/o/")
-	isGet, isUpload := req.Method == http.MethodGet, q.Has("uploadId") || q.Has("upload_id")
+	isGet := req.Method == http.MethodGet
+	isUpload := q.Has("uploadId") || q.Has("upload_id")
 	switch {
 	case isGet && r.Key == "":
-		r.Op, r.Key = List, q.Get("prefix")
+		r.Op = List
+		r.Key = q.Get("prefix")
 	case req.Method == http.MethodHead, isGet && isGoogle && !q.Has("alt"):
 		r.Op = Stat
 	case isGet:
 		r.Op = Read
 	case isRewrite:
-		r.Op, r.Key = Copy, target
+		r.Op = Copy
+		r.Key = target
 	case req.Header.Get("X-Amz-Copy-Source") != "", req.Header.Get("X-Ms-Copy-Source") != "":
 		r.Op = Copy
 	case req.Method == http.MethodDelete && !isUpload, q.Has("delete"):

@@ -203,7 +203,8 @@ func (f failing) Read([]byte) (int, error) { return 0, f.error }
 func (t tester) concurrentCreates(n, size int) {
 	for round := range 5 {
 		name := fmt.Sprint("contested/", round)
-		contents, errs := make([][]byte, n), make([]error, n)
+		contents := make([][]byte, n)
+		errs := make([]error, n)
 		var group sync.WaitGroup
 		for i := range n {
 			contents[i] = random(size)

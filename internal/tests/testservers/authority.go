@@ -58,10 +58,13 @@ func (a *Authority) issue(template *x509.Certificate) (file string, err error) {
 	if err != nil {
 		return "", err
 	}
-	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
-	parent, signer := a.own.Leaf, a.own.PrivateKey
+	template.NotBefore = time.Now().Add(-time.Hour)
+	template.NotAfter = time.Now().Add(24 * time.Hour)
+	parent := a.own.Leaf
+	signer := a.own.PrivateKey
 	if parent == nil {
-		parent, signer = template, key
+		parent = template
+		signer = key
 	}
 	certificate, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
 	if err != nil {

@@ -107,7 +107,8 @@ func (s *Secured) giveToken(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	s.Tokens.Add(1)
-	encode, seconds := base64.RawURLEncoding.EncodeToString, s.TokenSeconds.Load()
+	encode := base64.RawURLEncoding.EncodeToString
+	seconds := s.TokenSeconds.Load()
 	claims := fmt.Appendf(nil, `{"sub":%q,"exp":%.3f}`, r.PostFormValue("client_id"), float64(time.Now().UnixMilli())/1000+float64(seconds))
 	fmt.Fprintf(w, `{"access_token":"%s.%s.","token_type":"Bearer","expires_in":%d}`, encode([]byte(`{"alg":"none"}`)), encode(claims), seconds)
 }
@@ -149,7 +150,8 @@ func (s *Secured) grant(ctx context.Context, user string, right Right) error {
 	if err != nil {
 		return err
 	}
-	acl, pattern := kadm.NewACLs().Allow("User:"+user).AllowHosts("*").Operations(operation), kadm.ACLPatternLiteral
+	acl := kadm.NewACLs().Allow("User:" + user).AllowHosts("*").Operations(operation)
+	pattern := kadm.ACLPatternLiteral
 	name, isPrefix := strings.CutSuffix(words[2], "*")
 	if isPrefix {
 		pattern = kadm.ACLPatternPrefixed

@@ -68,12 +68,15 @@ func (s *Server) launch() error {
 		return err
 	}
 	defer out.Close()
-	process, ended := s.command(), make(chan struct{})
-	process.Stdout, process.Stderr = out, out
+	process := s.command()
+	ended := make(chan struct{})
+	process.Stdout = out
+	process.Stderr = out
 	if err := process.Start(); err != nil {
 		return err
 	}
-	s.process, s.ended = process, ended
+	s.process = process
+	s.ended = ended
 	go func() {
 		defer close(ended)
 		process.Wait() //nolint:errcheck // the error only reports the kill

@@ -16,7 +16,8 @@ import (
 // as CSV. The statements are separated by ";\n".
 func query(script string) error {
 	statements := strings.Split(script, ";\n")
-	setup, sql := statements[:len(statements)-1], statements[len(statements)-1]
+	setup := statements[:len(statements)-1]
+	sql := statements[len(statements)-1]
 	if !strings.HasPrefix(sql, "COPY ") {
 		sql = "COPY (" + sql + ") TO '/dev/stdout' (FORMAT csv, HEADER)"
 	}

@@ -72,7 +72,8 @@ func (c *counts) add(word []byte, n int64) {
 		index = len(c.totals)
 		text := string(word)
 		c.indexes[text] = index
-		c.words, c.totals = append(c.words, text), append(c.totals, 0)
+		c.words = append(c.words, text)
+		c.totals = append(c.totals, 0)
 	}
 	c.totals[index] += n
 }

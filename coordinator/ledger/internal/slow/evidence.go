@@ -91,9 +91,11 @@ func quote(text string) string {
 func percent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }
 
 func size(bytes int64) string {
-	n, units := float64(bytes)/1000, []string{"kB", "MB", "GB", "TB"}
+	n := float64(bytes) / 1000
+	units := []string{"kB", "MB", "GB", "TB"}
 	for n >= 1000 && len(units) > 1 {
-		n, units = n/1000, units[1:]
+		n = n / 1000
+		units = units[1:]
 	}
 	return fmt.Sprintf("%.1f %s", n, units[0])
 }

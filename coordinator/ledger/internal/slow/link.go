@@ -73,7 +73,8 @@ func (e *evidence) narrowLink() (plan.WorkerID, float64) {
 	if !plan.HasRecords(e.stage) {
 		return "", 0
 	}
-	each, all := map[plan.WorkerID]total{}, total{}
+	each := map[plan.WorkerID]total{}
+	all := total{}
 	for id, w := range e.workers {
 		each[id], all = w.onLink, all.plus(w.onLink)
 	}

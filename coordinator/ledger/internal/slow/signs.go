@@ -167,7 +167,8 @@ func largeFile(e *evidence) finding {
 	if !e.readsFiles() || !e.leavesSlotsIdle() {
 		return finding{}
 	}
-	split, bytes := e.Layout.Ends(b.From, b.To)[0], e.Layout.SizeOf(b.From, b.To)
+	split := e.Layout.Ends(b.From, b.To)[0]
+	bytes := e.Layout.SizeOf(b.From, b.To)
 	f := e.file(split)
 	bytes = cmp.Or(f.GetSizeBytes(), bytes)
 	worthSplitting := bytes >= largeBytes || b.Took >= longBatch && e.others.batches == 0
@@ -175,12 +176,15 @@ func largeFile(e *evidence) finding {
 	if !worthSplitting || usualSize || !e.Layout.IsWholeFile(b.From, b.To) {
 		return finding{}
 	}
-	cause, advice := "can't be split", "Divide it into several files."
+	cause := "can't be split"
+	advice := "Divide it into several files."
 	switch {
 	case jobspec.Compresses(f.GetCompression()):
-		cause, advice = "is compressed and can't be split", "Decompress it, divide it into several files, or convert it to Parquet."
+		cause = "is compressed and can't be split"
+		advice = "Decompress it, divide it into several files, or convert it to Parquet."
 	case e.stage.Cut.GetWholeFiles() && !f.GetWhole():
-		cause, advice = "is processed as a whole", "Divide it into several files, or set --batch 64MB if its records are independent."
+		cause = "is processed as a whole"
+		advice = "Divide it into several files, or set --batch 64MB if its records are independent."
 	}
 	return finding{e.heldUp(), fmt.Sprintf("The file %s (%s) %s, so %s.", e.fileName(split), size(bytes), cause, e.idleSlots()), advice}
 }
@@ -196,7 +200,8 @@ func slowWorker(e *evidence) finding {
 		all = all.plus(w.usual)
 		slower := name == "" || cmp.Or(cmp.Compare(w.usual.speed(), slowest.speed()), cmp.Compare(id, name)) < 0
 		if slower && w.usual.batches >= leastBatches {
-			name, slowest = id, w.usual
+			name = id
+			slowest = w.usual
 		}
 	}
 	rest := all.minus(slowest)
@@ -215,11 +220,13 @@ func slowWorker(e *evidence) finding {
 }
 
 func straggler(e *evidence) finding {
-	b, usual := e.longest, e.others.meanTime()
+	b := e.longest
+	usual := e.others.meanTime()
 	if e.others.batches == 0 || b.Took <= max(longBatch, outlier*usual) {
 		return finding{}
 	}
-	verb, place := "ran", ""
+	verb := "ran"
+	place := ""
 	if b.Running {
 		verb = "has run"
 	}
@@ -267,7 +274,8 @@ func smallFiles(e *evidence) finding {
 	}
 	width := e.Layout.Total()
 	files := int64(e.Layout.Finished(0, width))
-	meanBytes, secondsEach := e.Layout.SizeOf(0, width)/files, float64(width)/float64(files)/e.done.speed()
+	meanBytes := e.Layout.SizeOf(0, width) / files
+	secondsEach := float64(width) / float64(files) / e.done.speed()
 	if files < manyStarts || meanBytes >= smallBytes || secondsEach >= shortStart.Seconds() {
 		return finding{}
 	}
@@ -276,7 +284,8 @@ func smallFiles(e *evidence) finding {
 }
 
 func streamLag(e *evidence) finding {
-	lag, target := e.Stream.GetLag().AsDuration(), e.Stream.GetTarget().AsDuration()
+	lag := e.Stream.GetLag().AsDuration()
+	target := e.Stream.GetTarget().AsDuration()
 	return finding{lag - target, fmt.Sprintf("The results are %v behind the input, and the target is %v.", why.Shown(lag), target),
 		lagAdvice(e.Stream)}
 }

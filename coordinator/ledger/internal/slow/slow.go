@@ -65,7 +65,8 @@ func (s Stage) Brief(now plan.Time) bool {
 // With checks one more stage for signs of slowness. It returns a copy of the findings that includes the results
 // for that stage.
 func (all Findings) With(s Stage, m Moment) Findings {
-	e, all := newEvidence(s, m), slices.Clone(all)
+	e := newEvidence(s, m)
+	all = slices.Clone(all)
 	var shown []string
 	for _, sign := range signs {
 		explained := slices.ContainsFunc(sign.unless, func(kind string) bool { return slices.Contains(shown, kind) })
@@ -73,7 +74,8 @@ func (all Findings) With(s Stage, m Moment) Findings {
 			continue
 		}
 		if f := sign.find(e); f.cost > 0 {
-			all, shown = all.add(sign.kind, f), append(shown, sign.kind)
+			all = all.add(sign.kind, f)
+			shown = append(shown, sign.kind)
 		}
 	}
 	return all

@@ -109,7 +109,9 @@ func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
 		passed = scale(passed, 1-float64(s.running)/float64(max(s.Slots, s.running, 1)))
 	}
 	s.lost[s.wait] += passed
-	s.since, s.wait, s.running = now, wait, running
+	s.since = now
+	s.wait = wait
+	s.running = running
 }
 
 // Reported adds the times from an attempt's outcome. It is for attempts that did not fail as a whole, although

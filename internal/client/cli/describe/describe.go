@@ -87,13 +87,15 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 		}
 	}
 	for _, s := range plan.GetSnapshots() {
-		in.Format, in.Version = jobspec.ShortName(s.GetFormat()), new(s.GetVersion())
+		in.Format = jobspec.ShortName(s.GetFormat())
+		in.Version = new(s.GetVersion())
 		if plan.GetFragments()[0].GetPath() == "" {
 			in.Files = 0
 		}
 	}
 	if files := plan.GetFragments(); len(files) > 0 && files[0].GetPostgres() != nil {
-		in.Format, in.Files = postgres, 0
+		in.Format = postgres
+		in.Files = 0
 	}
 	if plan.GetFormat() == pb.Format_FORMAT_CSV {
 		in.CSV = dialectOf(plan.GetCsv())

@@ -40,7 +40,8 @@ type stack struct {
 
 // stacks groups the columns into stacks. It also returns the number of columns in the largest stack.
 func (in *Input) stacks() (all []*stack, height int) {
-	columns, byType := in.summarized(), map[string]*stack{}
+	columns := in.summarized()
+	byType := map[string]*stack{}
 	for i, c := range columns {
 		if unorderedType.MatchString(c.Type) {
 			c.Type = ""
@@ -84,11 +85,14 @@ func (s *stack) values(height int) (values, types string) {
 // the number of records.
 func (in *Input) Query() string {
 	stacks, height := in.stacks()
-	level, grouping := "0", ""
+	level := "0"
+	grouping := ""
 	if height > 1 {
-		level, grouping = fmt.Sprintf("unnest(range(%d))", height), " GROUP BY level"
+		level = fmt.Sprintf("unnest(range(%d))", height)
+		grouping = " GROUP BY level"
 	}
-	inner, summaries := []string{level + " AS level"}, []string{}
+	inner := []string{level + " AS level"}
+	summaries := []string{}
 	for i, s := range stacks {
 		values, types := s.values(height)
 		inner = append(inner, fmt.Sprintf("%s AS v%d, %s AS t%[2]d", values, i, types))
@@ -105,7 +109,8 @@ func (in *Input) summaryOf(s *stack, value, typ string) string {
 	if !in.DistinctIsExact {
 		distinct = in.sketch().bitsOf(value)
 	}
-	extremes, moments := "min: NULL, max: NULL", "numbers: 0, mean: NULL, stddev: NULL"
+	extremes := "min: NULL, max: NULL"
+	moments := "numbers: 0, mean: NULL, stddev: NULL"
 	if s.typ != "" {
 		extremes = fmt.Sprintf("min: min(%s)::VARCHAR, max: max(%[1]s)::VARCHAR", value)
 	}
@@ -160,7 +165,8 @@ func (in *Input) AddSummary(result []byte) error {
 				s.Distinct = min(in.sketch().estimate(s.Distinct), got.Values)
 			}
 			if got.Numbers < got.Values {
-				s.Mean, s.Stddev = nil, nil
+				s.Mean = nil
+				s.Stddev = nil
 			}
 			c := stacks[i].columns[row.Position]
 			c.Type, c.Summary = got.Type, &s

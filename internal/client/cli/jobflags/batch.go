@@ -31,7 +31,9 @@ func (f *Flags) batch() {
 		}
 		// Replace all three size fields, because the job file may give the size in a different unit than the flag.
 		if hasSize(given) {
-			spec.Batch.Batches, spec.Batch.Records, spec.Batch.Bytes = given.Batches, given.Records, given.Bytes
+			spec.Batch.Batches = given.Batches
+			spec.Batch.Records = given.Records
+			spec.Batch.Bytes = given.Bytes
 		}
 		if given.Files > 0 {
 			spec.Batch.Files = given.Files
@@ -64,7 +66,9 @@ func addBatchLimit(b *pb.Batching, text string) (err error) {
 	case part.Files > 0:
 		b.Files = part.Files
 	default:
-		b.Batches, b.Records, b.Bytes = part.Batches, part.Records, part.Bytes
+		b.Batches = part.Batches
+		b.Records = part.Records
+		b.Bytes = part.Bytes
 	}
 	return nil
 }

@@ -48,7 +48,8 @@ func (f *Flags) takeIfChanged(job *Job) {
 	if f.restarts {
 		job.IfChanged = "restart"
 	} else if onlyKeeps && !repeats(job.Spec) {
-		job.IfChanged, job.Spec.IfChanged = "keep", nil
+		job.IfChanged = "keep"
+		job.Spec.IfChanged = nil
 	}
 }
 

@@ -143,7 +143,8 @@ func (c *copyTarget) apply(job *Job) error {
 	if err := c.compress(sink); err != nil {
 		return err
 	}
-	job.Spec.Sink, job.Format = sink, jobspec.ShortName(sink.Format)
+	job.Spec.Sink = sink
+	job.Format = jobspec.ShortName(sink.Format)
 	if sink.Format == pb.Format_FORMAT_CSV {
 		job.CSV = c.csv
 	}
@@ -158,7 +159,9 @@ func (c *copyTarget) apply(job *Job) error {
 		}
 		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.ofParts}
 		if adds := c.appends || c.overwritesPartitions; adds && c.format == pb.Format_FORMAT_UNSPECIFIED {
-			sink.Files.DefaultFormat, sink.Format, job.Format = sink.Format, c.format, ""
+			sink.Files.DefaultFormat = sink.Format
+			sink.Format = c.format
+			job.Format = ""
 		}
 		for choice, given := range map[pb.IfExists]bool{
 			pb.IfExists_IF_EXISTS_OVERWRITE: empties, pb.IfExists_IF_EXISTS_APPEND: c.appends, pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
@@ -174,7 +177,8 @@ func (c *copyTarget) apply(job *Job) error {
 	case job.Spec.GetFollow() != nil:
 		return errors.New("a stream adds a file at each checkpoint, so it can't write just one: write to a folder, as in TO 'out/'")
 	case c.path != "/dev/stdout":
-		job.OutputFile, job.Overwrite = c.path, c.overwrite == nil || *c.overwrite
+		job.OutputFile = c.path
+		job.Overwrite = c.overwrite == nil || *c.overwrite
 	}
 	return nil
 }

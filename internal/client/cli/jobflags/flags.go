@@ -203,7 +203,8 @@ func (f *Flags) boolean(name, path, usage string) *jobFlag {
 // enum adds a flag for an enum field. The flag accepts the short names of the enum's values, such as csv
 // for FORMAT_CSV.
 func (f *Flags) enum(name, path, usage string) *jobFlag {
-	enum, names := fieldAt(path).Enum(), jobspec.Choices(fieldAt(path))
+	enum := fieldAt(path).Enum()
+	names := jobspec.Choices(fieldAt(path))
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := jobspec.ParseEnum(enum, s)
 		if s == "protobuf" && strings.HasSuffix(name, "format") {
@@ -222,11 +223,13 @@ func (f *Flags) enum(name, path, usage string) *jobFlag {
 // pairs adds a repeatable flag for a map field. Each use of the flag, such as --env NAME=VALUE, adds one
 // entry.
 func (f *Flags) pairs(name, path, usage string) *jobFlag {
-	all, steps := map[string]string{}, 0
+	all := map[string]string{}
+	steps := 0
 	return repeatable(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
 		// If a new step has begun, start a new map, because each step has its own entries.
 		if stageField(path) != "" && steps < len(f.steps) {
-			all, steps = map[string]string{}, len(f.steps)
+			all = map[string]string{}
+			steps = len(f.steps)
 		}
 		key, v, ok := strings.Cut(s, "=")
 		if !ok && name == "env" {

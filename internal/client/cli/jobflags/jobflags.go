@@ -62,12 +62,15 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if err != nil {
 		return nil, err
 	}
-	spec, files := &pb.JobSpec{}, queries.files()
+	spec := &pb.JobSpec{}
+	files := queries.files()
 	if !f.anyGiven(processorFlags...) && len(args) > 0 && IsJobFile(args[0]) {
 		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
 		}
-		f.fromFile, files, args = true, args[:1], args[1:]
+		f.fromFile = true
+		files = args[:1]
+		args = args[1:]
 	}
 	if len(args) > 0 && len(lists) > 0 {
 		return nil, fmt.Errorf("%q comes before :::, but a job has either files or lists: put the whole command in quotes, as in --command 'gzip {}' ::: a b", args[0])
@@ -75,7 +78,11 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if len(args)+len(lists) > 0 {
 		// The arguments replace the job file's input. The file's format options still apply.
 		s := ensureSource(spec)
-		s.Files, s.Stdin, s.Records, s.Range, s.Lists = withRanges(args), false, nil, nil, lists
+		s.Files = withRanges(args)
+		s.Stdin = false
+		s.Records = nil
+		s.Range = nil
+		s.Lists = lists
 		f.namesTopic = s.Kafka == nil && slices.ContainsFunc(args, isKafka)
 		if err := takeTopics(spec); err != nil {
 			return nil, err

@@ -54,16 +54,19 @@ func resolveTopic(sink *pb.Sink) (err error) {
 // connectionParameters, and any others that the caller names. Errors don't quote the URL, which may hold a
 // password.
 func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
-	k, rest := &pb.Kafka{}, strings.TrimPrefix(address, kafkaScheme)
+	k := &pb.Kafka{}
+	rest := strings.TrimPrefix(address, kafkaScheme)
 	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
-		k.User, rest = rest[:at], rest[at+1:]
+		k.User = rest[:at]
+		rest = rest[at+1:]
 		if strings.ContainsAny(k.User, ":/?") {
 			return nil, errors.New("a Kafka URL has only the user before @: put the password in MILLRACE_KAFKA_PASSWORD, and write any other @ as %40")
 		}
 	}
 	rest, query, _ := strings.Cut(rest, "?")
 	brokers, topics, _ := strings.Cut(rest, "/")
-	k.Brokers, k.Topics = strings.Split(brokers, ","), strings.Split(topics, ",")
+	k.Brokers = strings.Split(brokers, ",")
+	k.Topics = strings.Split(topics, ",")
 	user, userErr := url.PathUnescape(k.User)
 	values, queryErr := url.ParseQuery(query)
 	badNames := slices.Contains(k.Brokers, "") || slices.Contains(k.Topics, "") || strings.Contains(topics, "/")

@@ -33,7 +33,8 @@ func ProtectLists(root *cobra.Command, args []string) ([]string, error) {
 	if before := flagNamed(cmd, args[first-1]); before != nil && before.NoOptDefVal == "" {
 		return args, nil // the ::: is the value of the preceding flag
 	}
-	lists, flags := args[first:], []string(nil)
+	lists := args[first:]
+	flags := []string(nil)
 	if at := slices.IndexFunc(lists, func(arg string) bool { return flagIn(cmd, arg) != nil || arg == "--help" }); at >= 0 {
 		lists, flags = lists[:at], JoinOptionalValues(lists[at:])
 		if mayListOptions(lists) || !areFlagsWithValue(cmd, flags) {
@@ -95,7 +96,8 @@ func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
 // listToLines converts a job's ::: list into lines of text, one for each value. It does so only if the job has a
 // single list, and the first stage is a Python or Go function.
 func listToLines(spec *pb.JobSpec) error {
-	s, stages := spec.GetSource(), spec.GetStages()
+	s := spec.GetSource()
+	stages := spec.GetStages()
 	if len(s.GetLists()) != 1 || len(stages) == 0 {
 		return nil
 	}
@@ -106,7 +108,9 @@ func listToLines(spec *pb.JobSpec) error {
 	case strings.ContainsAny(strings.Join(values, ""), "\r\n"):
 		return errors.New("a function gets each value after ::: as one line: put values with line breaks in a CSV or JSON file")
 	default:
-		s.Lists, s.Records, s.Format = nil, values, cmp.Or(s.Format, pb.Format_FORMAT_LINES)
+		s.Lists = nil
+		s.Records = values
+		s.Format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 	}
 	return nil
 }

@@ -96,11 +96,14 @@ func (f *Flags) displayName(path string) string {
 		return "the lists after " + listMark
 	}
 	var exact, related []string
-	fallback, field := path, listIndex.ReplaceAllString(path, "")
+	fallback := path
+	field := listIndex.ReplaceAllString(path, "")
 	for _, known := range Fields() {
-		flagField, given := known.Path, f.anyGiven(known.Flag)
+		flagField := known.Path
+		given := f.anyGiven(known.Flag)
 		if n := f.stepAt(path); n > 0 {
-			flagField, given = stageField(known.Path), f.givenAfter(known.Flag, n) || !f.setsOwn(n, field) && f.givenAfter(known.Flag, 0)
+			flagField = stageField(known.Path)
+			given = f.givenAfter(known.Flag, n) || !f.setsOwn(n, field) && f.givenAfter(known.Flag, 0)
 		}
 		flagField = strings.ReplaceAll(flagField, "[]", "")
 		mapKey, setsField := cutPath(field, flagField)

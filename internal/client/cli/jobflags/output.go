@@ -82,7 +82,8 @@ func resolveWebhook(sink *pb.Sink) error {
 		return errors.New("a webhook has no files: leave out flags such as --overwrite and --partition-by")
 	}
 	sink.Webhook = cmp.Or(sink.Webhook, &pb.Webhook{})
-	sink.Files, sink.Webhook.Url = nil, address
+	sink.Files = nil
+	sink.Webhook.Url = address
 	return nil
 }
 
@@ -90,7 +91,8 @@ func resolveWebhook(sink *pb.Sink) error {
 // the result, not the workers. Flags.apply has stored the path in job.Spec as the workers' output folder, so
 // resolveOutput removes it from there.
 func (f *Flags) resolveOutput(job *Job) error {
-	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
+	spec := job.Spec
+	to := job.Spec.GetSink().GetFiles()
 	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 	sendsMessages := isKafka(to.GetFolder()) || jobspec.SendsMessages(spec.GetSink())
 	switch path := to.GetFolder(); {
@@ -103,7 +105,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 	case spec.GetFollow() != nil && location.Of(path).IsWeb():
 		return resolveWebhook(spec.GetSink())
 	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
-		spec.Sink.Files, spec.StartOver = nil, true
+		spec.Sink.Files = nil
+		spec.StartOver = true
 	case slices.Contains(documentExtensions, strings.ToLower(location.Ext(path))) && f.makesFolderByDefault(path):
 		return fmt.Errorf("can't write %s files: name a file such as out.csv, or redirect standard output; for a folder, write %s/", location.Ext(path), path)
 	case slices.Contains(formatWords, path) && f.makesFolderByDefault(path):
@@ -126,7 +129,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 	case spec.GetFollow() != nil:
 		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
-		job.OutputFile, job.Overwrite = path, overwrites
+		job.OutputFile = path
+		job.Overwrite = overwrites
 		spec.StartOver = spec.GetStartOver() || overwrites && spec.GetIncremental()
 		spec.Sink = &pb.Sink{Parquet: spec.GetSink().GetParquet()}
 		if spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
@@ -179,7 +183,8 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 		if name[0] != '*' || !jobspec.IsExtension(name[1:]) {
 			return fmt.Errorf("the output %s can have a * only before an extension, as in 'out/*.csv.gz': for other names, use --output-name", files.GetFolder())
 		}
-		files.Folder, files.Extension = location.Dir(files.GetFolder()), name[1:]
+		files.Folder = location.Dir(files.GetFolder())
+		files.Extension = name[1:]
 	}
 	isNamedDelta := strings.HasSuffix(location.Clean(files.GetFolder()), ".delta") && files.GetExtension() == "" && files.GetName() == ""
 	if isNamedDelta && sink.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && !location.IsCatalog(files.GetFolder()) {
@@ -188,7 +193,8 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
 	isNumbered := files != nil && files.GetName() == ""
 	if isNumbered && f.anyGiven("compression") && suitsText {
-		files.Compression, sink.Parquet.Compression = pb.Compression(number), pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
+		files.Compression = pb.Compression(number)
+		sink.Parquet.Compression = pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
 		if proto.Size(sink.GetParquet()) == 0 {
 			sink.Parquet = nil
 		}
@@ -209,6 +215,7 @@ func resolveTable(sink *pb.Sink) error {
 	if files.GetFolder() != "" {
 		sink.Postgres = &pb.PostgresSink{Url: files.GetFolder()}
 	}
-	sink.Files, sink.Postgres.IfExists = nil, files.GetIfExists()
+	sink.Files = nil
+	sink.Postgres.IfExists = files.GetIfExists()
 	return nil
 }

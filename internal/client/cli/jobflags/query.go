@@ -126,7 +126,9 @@ func (q Query) place(message string) (line, column int) {
 	if match == nil {
 		return 0, 0
 	}
-	label, excerpt, indent := match[1], match[3], match[4]
+	label := match[1]
+	excerpt := match[3]
+	indent := match[4]
 	lines := strings.Split(q.Text, "\n")
 	line, _ = strconv.Atoi(match[2])
 	if line < 1 || line > len(lines) {
@@ -161,7 +163,8 @@ func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
 		}
 		for i := range faults {
 			if f := &faults[i]; q.Text != "" && f.Path == fmt.Sprintf("stages[%d].sql", n) {
-				f.Path, f.File = name, q.File
+				f.Path = name
+				f.File = q.File
 				if q.File != "" {
 					f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
 				}

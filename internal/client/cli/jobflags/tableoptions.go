@@ -52,7 +52,10 @@ func splitTableOption(s string) (table, option, value string, ok bool) {
 	table = s
 	for _, flag := range formatFlags().all {
 		if before, after, found := strings.Cut(s, "."+flag.name+"="); found && len(before) < len(table) {
-			table, option, value, ok = before, flag.name, after, true
+			table = before
+			option = flag.name
+			value = after
+			ok = true
 		}
 	}
 	return table, option, value, ok

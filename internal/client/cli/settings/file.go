@@ -179,11 +179,13 @@ func (f *File) parse(data []byte, sections []string) {
 }
 
 func (f *File) syntaxFault(err error) {
-	at, problem := &field{line: 1, column: 1}, err.Error()
+	at := &field{line: 1, column: 1}
+	problem := err.Error()
 	if e, ok := err.(yaml.Error); ok {
 		problem = e.GetMessage()
 		if token := e.GetToken(); token != nil && token.Position != nil {
-			at.line, at.column = token.Position.Line, token.Position.Column
+			at.line = token.Position.Line
+			at.column = token.Position.Column
 		}
 	}
 	f.fault(at, "the file", "can't be read as YAML", problem)

@@ -158,7 +158,8 @@ func showBytes(n int64) string {
 	units := []string{"", "KiB", "MiB", "GiB", "TiB"}
 	i := 0
 	for n != 0 && n%1024 == 0 && i < len(units)-1 {
-		n, i = n/1024, i+1
+		n = n / 1024
+		i++
 	}
 	return strconv.FormatInt(n, 10) + units[i]
 }
@@ -201,7 +202,9 @@ func (f Flags) List(to *[]string, name, kind, defaultText, usage string) {
 		}
 		before := *to
 		if !given {
-			before, given = nil, true // the first value replaces the default
+			// the first value replaces the default
+			before = nil
+			given = true
 		}
 		return append(before, texts...), nil
 	}, joinList)

@@ -41,7 +41,8 @@ func CheckRepeats(flags *pflag.FlagSet, args []string) error {
 	}
 	var places []place
 	var texts []string
-	parser, steps := pflag.NewFlagSet("", pflag.ContinueOnError), 0
+	parser := pflag.NewFlagSet("", pflag.ContinueOnError)
+	steps := 0
 	parser.AddFlagSet(flags)
 	// Ignore parse errors, because they are reported when the command parses its arguments itself.
 	_ = parser.ParseAll(args, func(flag *pflag.Flag, text string) error {
@@ -51,7 +52,8 @@ func CheckRepeats(flags *pflag.FlagSet, args []string) error {
 		} else if ours && v.oncePerStep {
 			at.step = steps
 		}
-		places, texts = append(places, at), append(texts, text)
+		places = append(places, at)
+		texts = append(texts, text)
 		return nil
 	})
 	given := map[place]string{}

@@ -101,7 +101,8 @@ func Resolve(cmd *cobra.Command, lookup func(string) (string, bool), file *File)
 	var errs []error
 	for _, flag := range Of(cmd) {
 		setting, err := resolve(flag, cmd.Name(), lookup, file)
-		all, errs = append(all, setting), append(errs, err)
+		all = append(all, setting)
+		errs = append(errs, err)
 	}
 	return all, errors.Join(errs...)
 }
@@ -115,12 +116,14 @@ func resolve(flag *pflag.Flag, section string, lookup func(string) (string, bool
 	case flag.Changed:
 		s.Origin = FromFlag
 	case text != "":
-		s.Origin, s.Where = FromEnvironment, variable
+		s.Origin = FromEnvironment
+		s.Where = variable
 		if err := flag.Value.Set(text); err != nil {
 			return s, fmt.Errorf("%s: %w", variable, err)
 		}
 	case found != nil:
-		s.Origin, s.Where = FromFile, fmt.Sprintf("%s:%d", file.Path, found.line)
+		s.Origin = FromFile
+		s.Where = fmt.Sprintf("%s:%d", file.Path, found.line)
 		if err := found.applyTo(flag); err != nil {
 			return s, fmt.Errorf("%s: %s: %w", s.Where, flag.Name, err)
 		}

@@ -11,7 +11,8 @@ func fieldAt(node ast.Node) *field {
 		node = pair.Key
 	}
 	if node != nil && node.GetToken() != nil && node.GetToken().Position != nil {
-		at.line, at.column = node.GetToken().Position.Line, node.GetToken().Position.Column
+		at.line = node.GetToken().Position.Line
+		at.column = node.GetToken().Position.Column
 	}
 	return at
 }

@@ -165,7 +165,8 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 			if err := l.Cancel(ctx, all[i]); err != nil {
 				return nil, err
 			}
-			all[i].State, all[i].Reason = pool.Ended, "the PodTemplate changed while it was pending"
+			all[i].State = pool.Ended
+			all[i].Reason = "the PodTemplate changed while it was pending"
 		}
 	}
 	l.explainMissingPod(ctx, all)

@@ -62,15 +62,20 @@ func (j job) allocation(p *pod) pool.Allocation {
 	a := pool.Allocation{ID: j.Metadata.Name, Worker: j.Metadata.Name}
 	switch {
 	case p == nil && slices.ContainsFunc(j.Status.Conditions, condition.endsJob):
-		a.State, a.Reason = pool.Ended, "its pod was deleted"
+		a.State = pool.Ended
+		a.Reason = "its pod was deleted"
 	case p == nil:
-		a.State, a.Reason = pool.Pending, noPod
+		a.State = pool.Pending
+		a.Reason = noPod
 	case p.isOverdue():
-		a.State, a.Reason = pool.Ended, "its pod was deleted"
+		a.State = pool.Ended
+		a.Reason = "its pod was deleted"
 	case p.Status.Phase == "Pending":
-		a.State, a.Reason = pool.Pending, p.whyPending()
+		a.State = pool.Pending
+		a.Reason = p.whyPending()
 	case p.Status.Phase == "Succeeded", p.Status.Phase == "Failed", p.outlivesWorker():
-		a.State, a.Reason = pool.Ended, p.whyEnded()
+		a.State = pool.Ended
+		a.Reason = p.whyEnded()
 	default:
 		a.State = pool.Running
 	}

@@ -63,7 +63,8 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 		if len(words) == 0 {
 			continue
 		}
-		state, known := pool.Pending, false
+		state := pool.Pending
+		known := false
 		if len(words) >= 3 {
 			state, known = states[words[2]]
 		}

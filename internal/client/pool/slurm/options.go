@@ -46,7 +46,9 @@ func checkOptions(options []string) error {
 		if parts == nil {
 			continue
 		}
-		long, short, value := parts[1], "-"+parts[2], parts[3]
+		long := parts[1]
+		short := "-" + parts[2]
+		value := parts[3]
 		if value == "" && i+1 < len(options) {
 			value = options[i+1]
 		}

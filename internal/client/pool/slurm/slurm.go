@@ -120,7 +120,8 @@ func (l *Launcher) allocations(queue string) []pool.Allocation {
 	for line := range strings.Lines(queue) {
 		if f := strings.SplitN(strings.TrimSpace(line), "|", 4); len(f) == 4 && l.names.MatchString(f[1]) {
 			a := l.allocation(f[0], f[1], f[2], f[3])
-			listed, isLive[a.Worker] = append(listed, a), a.State != pool.Ended
+			listed = append(listed, a)
+			isLive[a.Worker] = a.State != pool.Ended
 		}
 	}
 	for _, worker := range l.logs.trim(isLive) {
@@ -141,7 +142,8 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 		a.State = pool.Pending
 	// A held job counts as pending. Slurm holds a job when its reservation ends, for example.
 	case state == "PENDING", strings.HasSuffix(state, "_HOLD"):
-		a.State, a.Reason = pool.Pending, reason
+		a.State = pool.Pending
+		a.Reason = reason
 	case !hasEnded:
 		a.State = pool.Running
 	case bySlurm:

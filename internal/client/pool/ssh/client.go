@@ -103,7 +103,8 @@ func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Durat
 	}
 	state := Failed
 	if !readyAt.IsZero() {
-		state, lived = Lost, time.Since(readyAt)
+		state = Lost
+		lived = time.Since(readyAt)
 	}
 	switch exit := p.stop(ctx.Err() != nil); {
 	case ctx.Err() != nil:

@@ -48,7 +48,8 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 	hosts := l.client.Hosts
 	works, stop := context.WithCancel(ctx)
 	defer stop()
-	errs, failed := make([]error, len(hosts)), make(chan struct{}, len(hosts))
+	errs := make([]error, len(hosts))
+	failed := make(chan struct{}, len(hosts))
 	for i := range hosts {
 		l.runs.Go(func() {
 			ctx, cancel := context.WithCancel(l.alive)
@@ -126,7 +127,8 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 func (l *Launcher) set(a *allocation, state pool.State, reason error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a.State, a.Reason = state, ""
+	a.State = state
+	a.Reason = ""
 	if reason != nil {
 		a.Reason = reason.Error()
 	}

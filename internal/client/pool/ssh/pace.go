@@ -79,7 +79,9 @@ func (p *paced) count(written int) {
 
 // sendPing sends a ping after the bytes written so far. Its answer confirms that those bytes have arrived.
 func (p *paced) sendPing() {
-	behind, inTransit, began := p.written, p.written-p.arrived, time.Now()
+	behind := p.written
+	inTransit := p.written - p.arrived
+	began := time.Now()
 	p.pinged = behind
 	go func() {
 		// Ignore the error: if the session has ended, the next write fails.

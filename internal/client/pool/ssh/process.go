@@ -50,7 +50,9 @@ func startProcess(ssh string, host Host, logger *slog.Logger) (*process, error) 
 	p.from, theirs.to, errs[1] = os.Pipe()
 	defer theirs.Close()
 	p.cmd = exec.Command(ssh, slices.Concat(options, host.destination(), []string{remoteCommand})...)
-	p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = theirs.from, theirs.to, p.stderr
+	p.cmd.Stdin = theirs.from
+	p.cmd.Stdout = theirs.to
+	p.cmd.Stderr = p.stderr
 	// Run ssh in its own session, without a terminal. The ssh process for a jump host doesn't inherit batch mode,
 	// so this, together with SSH_ASKPASS_REQUIRE, is what keeps it from prompting. It also keeps Ctrl-C from
 	// reaching ssh, so the worker can be stopped cleanly.

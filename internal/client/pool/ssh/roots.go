@@ -98,7 +98,8 @@ func (r *roots) check(ctx context.Context, host Host, ask func(setup, word strin
 	if _, err := ask(fmt.Sprintf(lookScript, maxNames), "ready"); err != nil {
 		return err
 	}
-	seen, isProven := map[*root]sight{}, true
+	seen := map[*root]sight{}
+	isProven := true
 	for _, root := range r.list {
 		signs, mark := root.signs()
 		answer, err := ask("", `"$(look `+quote(append([]string{root.path}, signs...)...)+`)"`)

@@ -56,7 +56,8 @@ func OpenTunnel() (*Tunnel, error) {
 	if err := errors.Join(inErr, outErr); err != nil {
 		return nil, err
 	}
-	streams, t := pipes{from, to}, &Tunnel{}
+	streams := pipes{from, to}
+	t := &Tunnel{}
 	_, err := fmt.Fprintf(streams, "\n%sworker\n", marker)
 	if err != nil {
 		return nil, err

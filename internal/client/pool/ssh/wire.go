@@ -34,8 +34,10 @@ const (
 
 func sessionConfig() *yamux.Config {
 	c := yamux.DefaultConfig()
-	c.KeepAliveInterval, c.MaxStreamWindowSize = pingEvery, maxWindow
-	c.ConnectionWriteTimeout, c.StreamOpenTimeout = stuckAfter, stuckAfter
+	c.KeepAliveInterval = pingEvery
+	c.MaxStreamWindowSize = maxWindow
+	c.ConnectionWriteTimeout = stuckAfter
+	c.StreamOpenTimeout = stuckAfter
 	c.LogOutput = io.Discard
 	return c
 }

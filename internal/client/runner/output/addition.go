@@ -85,7 +85,8 @@ func (w *Writer) Continue(b *pb.JobBookmark) error {
 	if b.GetNothingNew() {
 		return nil
 	}
-	w.file.draft, w.file.addition = a, a
+	w.file.draft = a
+	w.file.addition = a
 	return a.truncate()
 }
 
@@ -162,7 +163,8 @@ func (a *addition) Write(p []byte) (int, error) {
 
 // truncate discards this run's rows from the draft, and leaves only the rows of earlier runs.
 func (a *addition) truncate() error {
-	a.sum, a.written.Header = sha256.New(), a.kept.Header
+	a.sum = sha256.New()
+	a.written.Header = a.kept.Header
 	if err := a.draft.truncate(); err != nil || a.kept.Bytes == 0 {
 		return err
 	}
@@ -181,11 +183,13 @@ func (a *addition) skipHeader(p []byte) ([]byte, error) {
 	for a.header != nil && len(p) > 0 {
 		end := cmp.Or(bytes.IndexByte(p, '\n')+1, len(p))
 		header := append(a.header, p[:end]...)
-		a.header, p = header, p[end:]
+		a.header = header
+		p = p[end:]
 		if header[len(header)-1] != '\n' || bytes.Count(header, []byte(`"`))%2 == 1 {
 			continue
 		}
-		a.header, a.written.Header = nil, fmt.Sprintf("%.8x", sha256.Sum256(header))
+		a.header = nil
+		a.written.Header = fmt.Sprintf("%.8x", sha256.Sum256(header))
 		if a.kept.Header == "" {
 			return append(header, p...), nil
 		} else if a.kept.Header != a.written.Header {

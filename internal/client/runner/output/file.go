@@ -205,7 +205,9 @@ func (f *file) commit() error {
 
 func (f *file) truncate() (err error) {
 	if f.compressor != nil {
-		err, f.compressor, f.start = f.compressor.Close(), nil, nil
+		err = f.compressor.Close()
+		f.compressor = nil
+		f.start = nil
 	}
 	return errors.Join(err, f.draft.truncate())
 }

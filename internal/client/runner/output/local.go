@@ -44,7 +44,8 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	}
 	// Make the paths absolute, because continuing an earlier job may change the working directory.
 	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) {
-		f.target, f.tempPath = workDir+"/"+f.target, workDir+"/"+f.tempPath
+		f.target = workDir + "/" + f.target
+		f.tempPath = workDir + "/" + f.tempPath
 	}
 	return f, nil
 }

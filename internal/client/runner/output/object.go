@@ -64,7 +64,8 @@ func (o *object) Write(p []byte) (int, error) {
 
 func (o *object) truncate() error {
 	o.upload.Abort()
-	o.upload, o.uploaded.Size = sink.StartUpload(o.ctx, o.bucket, o.uploaded.Key), 0
+	o.upload = sink.StartUpload(o.ctx, o.bucket, o.uploaded.Key)
+	o.uploaded.Size = 0
 	return nil
 }
 

@@ -71,7 +71,9 @@ func (w *Writer) Describe() *recordpb.Output {
 
 // Restore applies the settings that Describe has returned. Call it instead of Prepare.
 func (w *Writer) Restore(o *recordpb.Output) {
-	w.Format, w.CSV, w.parquet = o.GetFormat(), Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}, o.GetParquet()
+	w.Format = o.GetFormat()
+	w.CSV = Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}
+	w.parquet = o.GetParquet()
 }
 
 // Guard tells the Writer which job's data it will write next. If the output is a terminal and Terminal.Untrusted

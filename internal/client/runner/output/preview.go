@@ -132,7 +132,8 @@ func (p *Preview) Rows() Rows {
 	if !p.isCSV && bytes.IndexByte(p.text, 0) >= 0 {
 		return Rows{Binary: true}
 	}
-	rows, text := Rows{}, strings.ToValidUTF8(string(p.text), "\uFFFD")
+	rows := Rows{}
+	text := strings.ToValidUTF8(string(p.text), "\uFFFD")
 	if p.isCSV {
 		rows.Columns, rows.Values = firstOfCSV(text)
 	} else {
@@ -150,7 +151,8 @@ func (p *Preview) Rows() Rows {
 func firstOfCSV(text string) (header []string, rows [][]string) {
 	for text != "" && len(rows) <= previewRows {
 		// Treat an empty line as a row with one NULL. Package csv would skip the line.
-		row, size := []string{""}, 1
+		row := []string{""}
+		size := 1
 		if text[0] != '\n' {
 			reader := csv.NewReader(strings.NewReader(text))
 			reader.LazyQuotes = true

@@ -34,7 +34,8 @@ func (w *Writer) Records() *RecordWriter {
 
 // writeArrow writes a result that is an Arrow stream.
 func (w *Writer) writeArrow(result io.Reader, as string) error {
-	records, from := &RecordWriter{format: as, to: w}, &errorKeeper{Reader: result}
+	records := &RecordWriter{format: as, to: w}
+	from := &errorKeeper{Reader: result}
 	if err := records.Write(format.ArrowRecords(from)); err != nil {
 		return cmp.Or(from.err, err)
 	}
@@ -124,7 +125,8 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 // checkSameColumns fails if two schemas have different column names or types. That happens when a program
 // returns different columns for different batches.
 func checkSameColumns(first, next *arrow.Schema) error {
-	one, other := format.DescribeColumns(first), format.DescribeColumns(next)
+	one := format.DescribeColumns(first)
+	other := format.DescribeColumns(next)
 	if one == other {
 		return nil
 	}

@@ -132,11 +132,13 @@ func spanClass(s *pb.Span) string {
 }
 
 func timelineOf(d *pb.JobDetail) *timeline {
-	rows, columns := d.GetTimeline().GetRows(), len(d.GetTimeline().GetSamples())
+	rows := d.GetTimeline().GetRows()
+	columns := len(d.GetTimeline().GetSamples())
 	if len(rows) == 0 || columns == 0 {
 		return nil
 	}
-	idle, columnSeconds := foldOf(d.GetTimeline()), d.GetTimeline().GetWidth().AsDuration().Seconds()
+	idle := foldOf(d.GetTimeline())
+	columnSeconds := d.GetTimeline().GetWidth().AsDuration().Seconds()
 	t := &timeline{Width: idle.x(columns), Dense: len(rows) > 12}
 	gap := min(1+t.Width/500, cellWidth/2)
 	used := map[string]bool{}
@@ -145,7 +147,8 @@ func timelineOf(d *pb.JobDetail) *timeline {
 		for _, span := range row.GetSpans() {
 			class := spanClass(span)
 			if bars[class] == nil {
-				bars[class], used[class] = &dashes{}, true
+				bars[class] = &dashes{}
+				used[class] = true
 			}
 			bars[class].add(idle.x(int(span.GetFrom())), idle.x(int(span.GetTo()))-gap)
 		}

@@ -30,7 +30,9 @@ func (c chart) draw(values, limits []float64, format func(float64) string) chart
 			top = v
 		}
 	}
-	c.Line, c.Limit, c.Top = points(values, top), points(limits, top), format(top)
+	c.Line = points(values, top)
+	c.Limit = points(limits, top)
+	c.Top = format(top)
 	return c
 }
 
@@ -79,11 +81,13 @@ func means(samples []*pb.JobSample, n int, value, weight measure) []float64 {
 func jobCharts(d *pb.JobDetail) []chart {
 	const maxPoints, batchesPerPoint = 60, 4
 	const minSpeedPoints = 12 // enough to show that a job has stalled
-	job, samples := d.GetJob(), d.GetTimeline().GetSamples()
+	job := d.GetJob()
+	samples := d.GetTimeline().GetSamples()
 	if len(samples) == 0 {
 		return nil
 	}
-	from, to := "start", "now"
+	from := "start"
+	to := "now"
 	if api.Ended(job.GetState()) {
 		if !job.GetFollows() && job.GetStats().GetBatchesDone() == 0 {
 			return nil // the charts would be empty
@@ -92,14 +96,17 @@ func jobCharts(d *pb.JobDetail) []chart {
 	}
 	// Average over enough batches for each point. A batch is counted at the time when it ends, so a point that
 	// covers few batches would show only noise.
-	smooth, weight := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints)), measure(perBatch)
+	smooth := int(min(job.GetStats().GetBatchesDone()/batchesPerPoint+1, maxPoints))
+	weight := measure(perBatch)
 	if job.GetFollows() {
-		smooth, weight = maxPoints, func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
+		smooth = maxPoints
+		weight = func(s *pb.JobSample) float32 { return min(s.GetBatchRecords(), 1) }
 	}
 	draw := func(label, note string, n int, value, weight measure, limits []float64, format func(float64) string) chart {
 		c := chart{Label: label, Value: unknown, From: from, To: to}
 		if mean := means(samples, 1, value, weight)[0]; !math.IsNaN(mean) {
-			c.Value, c.Note = format(mean), note
+			c.Value = format(mean)
+			c.Note = note
 		}
 		return c.draw(means(samples, n, value, weight), limits, format)
 	}
@@ -123,10 +130,13 @@ func jobCharts(d *pb.JobDetail) []chart {
 		return slices.Insert(charts, 0, c)
 	}
 	wanted := means(samples, maxPoints, (*pb.JobSample).GetWantedSlots, perColumn)
-	note, limitName := "busy", "wanted"
+	note := "busy"
+	limitName := "wanted"
 	if most := slices.Max(wanted); most > 3*slices.Max(means(samples, maxPoints, (*pb.JobSample).GetBusySlots, perColumn)) {
 		// Omit the line of wanted slots. It is so high that the line of busy slots would look flat.
-		note, limitName, wanted = "busy, up to "+amount(most)+" wanted", "", nil
+		note = "busy, up to " + amount(most) + " wanted"
+		limitName = ""
+		wanted = nil
 	}
 	c := draw("Slots", note, maxPoints, (*pb.JobSample).GetBusySlots, perColumn, wanted, amount)
 	c.LimitName = limitName
@@ -151,8 +161,10 @@ func (c chart) history(o *pb.Overview, read func(*pb.ClusterSample) (value float
 	var values, limits []float64
 	for _, s := range samples {
 		value, limit := read(s)
-		values, limits = append(values, value), append(limits, float64(limit))
+		values = append(values, value)
+		limits = append(limits, float64(limit))
 	}
-	c.From, c.To = roughly(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds())+" ago", "now"
+	c.From = roughly(o.GetNow().GetSeconds()-samples[0].GetTime().GetSeconds()) + " ago"
+	c.To = "now"
 	return c.draw(values, limits, amount)
 }

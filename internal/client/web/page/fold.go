@@ -26,7 +26,8 @@ func foldOf(t *pb.Timeline) fold {
 		if busy[i] {
 			from = i + 1
 		} else if i+1-from > f.to-f.from {
-			f.from, f.to = from, i+1
+			f.from = from
+			f.to = i + 1
 		}
 	}
 	idle := f.to - f.from

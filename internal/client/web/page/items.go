@@ -22,7 +22,8 @@ func itemsOf(d *pb.JobDetail) *itemTable {
 	if len(t.GetRows()) == 0 {
 		return nil
 	}
-	counts, workers := map[pb.ItemState]int64{}, map[string]bool{}
+	counts := map[pb.ItemState]int64{}
+	workers := map[string]bool{}
 	for _, rest := range t.Unlisted {
 		counts[rest.State] += rest.Items
 	}
@@ -33,7 +34,8 @@ func itemsOf(d *pb.JobDetail) *itemTable {
 		t.Troubled = t.Troubled || row.Error != "" || row.State == pb.ItemState_ITEM_STATE_FAILED
 	}
 	delete(workers, "")
-	t.All, t.Workers = byState(counts), len(workers) > 1
+	t.All = byState(counts)
+	t.Workers = len(workers) > 1
 	return t
 }
 

@@ -62,7 +62,8 @@ func longestStages(n int, stages []*pb.StageStats) []*pb.StageStats {
 func (r room) plan(all []*pb.StageStats) graph {
 	stages := longestStages(max(r.of(40), 8), all)
 	nodes, layers := layered(stages)
-	g, columns := graph{NodeWidth: narrowNode}, 1
+	g := graph{NodeWidth: narrowNode}
+	columns := 1
 	for _, layer := range layers {
 		columns = max(columns, len(layer))
 	}
@@ -70,10 +71,12 @@ func (r room) plan(all []*pb.StageStats) graph {
 	if g.Chain {
 		g.NodeWidth = wideNode
 	}
-	g.Width, g.Right = columns*(g.NodeWidth+columnGap)+columnGap, g.NodeWidth-nodePadding
+	g.Width = columns*(g.NodeWidth+columnGap) + columnGap
+	g.Right = g.NodeWidth - nodePadding
 	var total, longest float64
 	for _, s := range all {
-		total, longest = total+slotSeconds(s), max(longest, slotSeconds(s))
+		total += slotSeconds(s)
+		longest = max(longest, slotSeconds(s))
 	}
 	for _, s := range stages {
 		n := nodes[s.GetIndex()]
@@ -124,15 +127,21 @@ func layered(stages []*pb.StageStats) (map[uint32]*node, [][]*node) {
 func (n *node) describe(s *pb.StageStats, letters int) {
 	const maxSteps = 8
 	c := s.GetCounters()
-	n.Class, n.Name, n.Height = stageClass(s.GetIndex()), view.Clip(stageName(s), letters), nodeHeight
-	n.Time, n.Batches = seconds(slotSeconds(s)), count(s.GetBatches(), "batch", "batches")
+	n.Class = stageClass(s.GetIndex())
+	n.Name = view.Clip(stageName(s), letters)
+	n.Height = nodeHeight
+	n.Time = seconds(slotSeconds(s))
+	n.Batches = count(s.GetBatches(), "batch", "batches")
 	n.Records = flow(c.GetRecordsIn(), c.GetRecordsOut(), func(n int64) string { return view.Compact(float64(n)) }) + " records"
 	n.Bytes = flow(c.GetBytesIn(), c.GetBytesOut(), view.Size)
 	switch {
 	case s.GetRunning() > 0:
 		n.Mark = number(s.GetRunning()) + " running"
 	case !s.GetDone() && slotSeconds(s) == 0:
-		n.Time, n.Records, n.Bytes, n.Batches = "", "not started", "", ""
+		n.Time = ""
+		n.Records = "not started"
+		n.Bytes = ""
+		n.Batches = ""
 		n.Height -= stepHeight
 	}
 	if len(s.GetSteps()) < 2 {
@@ -156,10 +165,12 @@ func flow(in, out int64, format func(int64) string) string {
 
 // place centres each layer below the previous one.
 func (g *graph) place(layers [][]*node) {
-	y, pitch := 1, g.NodeWidth+columnGap
+	y := 1
+	pitch := g.NodeWidth + columnGap
 	for _, layer := range layers {
 		for i, n := range layer {
-			n.X, n.Y = (g.Width+columnGap-len(layer)*pitch)/2+i*pitch, y
+			n.X = (g.Width+columnGap-len(layer)*pitch)/2 + i*pitch
+			n.Y = y
 			g.Height = max(g.Height, y+n.Height+1)
 		}
 		y = g.Height + layerGap

@@ -78,7 +78,8 @@ func jobFile(spec *pb.JobSpec) string {
 // break followed by the indentation, and is written before each field.
 func yamlMessage(m protoreflect.Message, newline string) string {
 	var b strings.Builder
-	fields, inner := m.Descriptor().Fields(), newline+"  "
+	fields := m.Descriptor().Fields()
+	inner := newline + "  "
 	for i := range fields.Len() {
 		field := fields.Get(i)
 		if !m.Has(field) {

@@ -27,7 +27,8 @@ func percent(job *pb.Job) int {
 func sentence(d *pb.JobDetail) string {
 	job := d.GetJob()
 	stats := job.GetStats()
-	word, elapsed := capital(view.JobState(job)), duration(stats.GetElapsed())
+	word := capital(view.JobState(job))
+	elapsed := duration(stats.GetElapsed())
 	progress := ""
 	if !job.GetFollows() && stats.GetPositionsTotal() > 0 {
 		progress = fmt.Sprintf(", %d%% done", percent(job))
@@ -87,7 +88,8 @@ func items(stats *pb.JobStats) *pb.Items {
 
 // speed returns a job's mean speed, such as "2.3M records/s", or "" if it is unknown.
 func speed(stats *pb.JobStats) string {
-	done, elapsed := items(stats), stats.GetElapsed().AsDuration().Seconds()
+	done := items(stats)
+	elapsed := stats.GetElapsed().AsDuration().Seconds()
 	if done.GetDone() == 0 || elapsed <= 0 {
 		return ""
 	}
@@ -118,7 +120,8 @@ type figure struct{ Label, Value, Note string }
 
 func figures(job *pb.Job) []figure {
 	stats := job.GetStats()
-	done, counters := items(stats), stats.GetCounters()
+	done := items(stats)
+	counters := stats.GetCounters()
 	input := figure{Label: capital(done.GetUnit()) + "s", Value: number(done.GetDone())}
 	if done.GetTotal() > done.GetDone() {
 		input.Note = "of " + number(done.GetTotal())

@@ -28,7 +28,8 @@ const (
 // readCheckpoint passes a checkpoint's actions to apply. From Parquet files, it reads only the given columns. It
 // also reads the sidecar files if the columns include "sidecar".
 func (t *Table) readCheckpoint(ctx context.Context, c checkpoint, columns []string, apply func(action)) error {
-	sidecars, count := map[string]bool{}, 0
+	sidecars := map[string]bool{}
+	count := 0
 	visit := func(a action) error {
 		count++
 		if count > maxActions {
@@ -112,7 +113,8 @@ func (t *Table) checkpointIfDue(ctx context.Context, s *state) {
 		slog.Warn("writing a checkpoint of a Delta table failed", "table", t.folder, "error", err)
 		return
 	}
-	t.latest, t.tried = s, 0
+	t.latest = s
+	t.tried = 0
 }
 
 // writeCheckpoint writes a classic checkpoint, which every table allows. It returns a state that is based on the
@@ -134,7 +136,8 @@ func (t *Table) writeCheckpoint(ctx context.Context, s *state) (*state, error) {
 		return nil, err
 	}
 	s = new(*s)
-	s.checkpoint, s.commits = checkpoint{s.version, []string{name}}, nil
+	s.checkpoint = checkpoint{s.version, []string{name}}
+	s.commits = nil
 	content, _ = json.Marshal(hint{s.version, len(actions)}) // can't fail: a hint has only numbers
 	return s, t.storage.Replace(ctx, t.inLog(hintName), content)
 }
@@ -151,7 +154,8 @@ func (s *state) checkpointActions(live []*add, removed []*remove, now time.Time)
 	}
 	for _, a := range live {
 		kept := *a
-		kept.DataChange, kept.Stats = new(false), cmp.Or(a.Stats, string(a.ParsedStats))
+		kept.DataChange = new(false)
+		kept.Stats = cmp.Or(a.Stats, string(a.ParsedStats))
 		actions = append(actions, action{Add: &kept})
 	}
 	retention, expires := s.metadata.retention()

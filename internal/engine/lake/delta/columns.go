@@ -110,7 +110,8 @@ func structDecoder(c *array.Struct, t reflect.Type) (decoder, error) {
 			if err != nil {
 				return nil, fmt.Errorf("%s %w", f.name, err)
 			}
-			indexes, decoders = append(indexes, f.index), append(decoders, decode)
+			indexes = append(indexes, f.index)
+			decoders = append(decoders, decode)
 		}
 	}
 	return func(row int, into reflect.Value) {
@@ -126,7 +127,8 @@ func mapDecoder(c *array.Map, t reflect.Type) (decoder, error) {
 		return nil, err
 	}
 	decodeValue, err := decoderOf(c.Items(), t.Elem())
-	key, value := reflect.New(t.Key()).Elem(), reflect.New(t.Elem()).Elem()
+	key := reflect.New(t.Key()).Elem()
+	value := reflect.New(t.Elem()).Elem()
 	return func(row int, into reflect.Value) {
 		into.Set(reflect.MakeMap(t))
 		for i, end := c.ValueOffsets(row); i < end; i++ {

@@ -139,7 +139,8 @@ func (t *Table) draft(ctx context.Context, c *lake.Change, latest *state) (_ *dr
 		if base, err = t.baseOf(ctx, d, latest); err != nil {
 			return nil, err
 		}
-		d.schema, d.checked = base.schema, base.version
+		d.schema = base.schema
+		d.checked = base.version
 	}
 	for _, file := range c.Add {
 		a, err := t.newAdd(d.schema, file)
@@ -312,7 +313,8 @@ func (d *draft) conflicts(folder string, a action) bool {
 
 // encode returns the content of the commit that applies the draft on top of a state.
 func (d *draft) encode(s *state, now time.Time) []byte {
-	millis, mode := now.UnixMilli(), "Overwrite"
+	millis := now.UnixMilli()
+	mode := "Overwrite"
 	if d.isAppend() {
 		mode = "Append"
 	}
@@ -324,7 +326,8 @@ func (d *draft) encode(s *state, now time.Time) []byte {
 	}
 	actions := []action{{Info: info}}
 	if s.version < 0 {
-		d.metadata.ID, d.metadata.Created = uuid.NewString(), &millis
+		d.metadata.ID = uuid.NewString()
+		d.metadata.Created = &millis
 		actions = append(actions, action{Protocol: d.protocol}, action{Metadata: d.metadata})
 	}
 	actions = append(actions, action{Txn: &txn{d.Writer, d.Epoch, &millis}})

@@ -138,7 +138,8 @@ func (t *Table) appended(ctx context.Context, after int64, s *state) ([]*add, er
 					return nil, t.refuse("in version %d %v", c.version, err)
 				}
 			case a.Add != nil && changesData(a.Add.DataChange) && !seen[a.Add.Path]:
-				adds, seen[a.Add.Path] = append(adds, a.Add), true
+				adds = append(adds, a.Add)
+				seen[a.Add.Path] = true
 			}
 		}
 	}

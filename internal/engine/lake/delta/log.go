@@ -55,7 +55,8 @@ func (t *Table) list(ctx context.Context, from int64) (*listing, error) {
 		parts   int
 		name    string // the file's name, if the checkpoint has one part
 	}
-	l, found := &listing{last: -1, modified: map[int64]time.Time{}}, map[identity][]string{}
+	l := &listing{last: -1, modified: map[int64]time.Time{}}
+	found := map[identity][]string{}
 	for entry, err := range t.storage.List(ctx, t.inLog(""), fmt.Sprintf("%020d", from)) {
 		if err != nil {
 			return nil, err

@@ -76,7 +76,8 @@ func readParquet(ctx context.Context, in *io.SectionReader, columns []string, vi
 	}
 	// Drop any Arrow schema that the writer has recorded, so that the column types don't depend on the writer.
 	stored.MetaData().FileMetaData.KeyValueMetadata = nil
-	leaves, missing := leavesOf(stored, columns), stored.NumRows()
+	leaves := leavesOf(stored, columns)
+	missing := stored.NumRows()
 	if missing > maxActions {
 		return fmt.Errorf("it has %d rows, and the limit is %d", missing, maxActions)
 	} else if len(leaves) == 0 {

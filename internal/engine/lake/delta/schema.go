@@ -88,7 +88,8 @@ func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 			c.name = s.fields[i].Name
 			c.stored = cmp.Or(append(s.fields[i].Stored, c.name)...)
 			c.wasFloat = slices.ContainsFunc(typeChanges(f), func(change any) bool { return member[string](change, "fromType") == "float" })
-			s.columns[c.stored], byName[sqlname.Fold(c.name)] = c, c
+			s.columns[c.stored] = c
+			byName[sqlname.Fold(c.name)] = c
 		}
 	}
 	for _, name := range m.PartitionColumns {
@@ -96,7 +97,8 @@ func parseSchema(p *protocol, m *metadata) (_ *schema, err error) {
 		if c == nil || s.columns[c.stored] == nil {
 			return nil, fmt.Errorf("can't be partitioned by %.200q", name)
 		}
-		s.partitions, s.partitionBy = append(s.partitions, c), append(s.partitionBy, c.name)
+		s.partitions = append(s.partitions, c)
+		s.partitionBy = append(s.partitionBy, c.name)
 		delete(s.columns, c.stored)
 	}
 	return s, nil
@@ -126,7 +128,8 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 	taken := map[any]bool{} // the names, stored names and IDs that were seen so far
 	type storedName string
 	for _, f := range member[[]any](of, "fields") {
-		name, notes := member[string](f, "name"), member[object](f, "metadata")
+		name := member[string](f, "name")
+		notes := member[object](f, "metadata")
 		field, err := s.parseType(name, member[any](f, "type"), member[any](f, "nullable"), prefix+name, depth)
 		if err != nil {
 			return nil, err
@@ -134,13 +137,18 @@ func (s *schema) parseMembers(of any, prefix string, depth int) (fields []lake.F
 		keys := []any{sqlname.Fold(name)}
 		isValid := name != ""
 		if stored := member[string](notes, "delta.columnMapping.physicalName"); s.mapping != "none" {
-			field.Stored, keys, isValid = []string{stored}, append(keys, storedName(stored)), isValid && stored != ""
+			field.Stored = []string{stored}
+			keys = append(keys, storedName(stored))
+			isValid = isValid && stored != ""
 		}
 		if id, ok := notes["delta.columnMapping.id"].(float64); s.mapping == "id" {
-			field.ID, keys, isValid = int32(id), append(keys, int32(id)), isValid && ok && math.Abs(id) <= math.MaxInt32
+			field.ID = int32(id)
+			keys = append(keys, int32(id))
+			isValid = isValid && ok && math.Abs(id) <= math.MaxInt32
 		}
 		for _, key := range keys {
-			isValid, taken[key] = isValid && !taken[key], true
+			isValid = isValid && !taken[key]
+			taken[key] = true
 		}
 		if !isValid {
 			return nil, fmt.Errorf("has the column %.200q, which lacks a name or an ID of its own", prefix+name)
@@ -213,7 +221,8 @@ func (s *schema) parseType(name string, of, nullable any, path string, depth int
 		f.Type = c.duckType()
 	// Files don't store a void column, so it is always NULL.
 	case named == "void":
-		f.Type, s.obstacle = "INTEGER", "the type void in the column "+path
+		f.Type = "INTEGER"
+		s.obstacle = "the type void in the column " + path
 	case nested == "struct":
 		f.Type = "STRUCT"
 		f.Children, err = s.parseMembers(of, path+".", depth+1)
@@ -236,7 +245,8 @@ func describe(columns []lake.Field, partitionBy []string) (*protocol, *metadata,
 	}
 	text, _ := json.Marshal(root) // can't fail: it has only strings and booleans
 	m := &metadata{Schema: string(text), PartitionColumns: append([]string{}, partitionBy...), Configuration: map[string]string{}}
-	m.Format.Provider, m.Format.Options = "parquet", map[string]string{}
+	m.Format.Provider = "parquet"
+	m.Format.Options = map[string]string{}
 	if len(partitionBy) >= len(columns) {
 		return nil, nil, processor.Fatal("a Delta table needs a column that it is not partitioned by")
 	}

@@ -49,9 +49,11 @@ func emptyState() *state {
 func (s *state) apply(a action) {
 	switch {
 	case a.Protocol != nil:
-		s.protocol, s.schema = a.Protocol, nil
+		s.protocol = a.Protocol
+		s.schema = nil
 	case a.Metadata != nil:
-		s.metadata, s.schema = a.Metadata, nil
+		s.metadata = a.Metadata
+		s.schema = nil
 	case a.Txn != nil:
 		s.txns[a.Txn.Writer] = a.Txn
 	case a.Domain != nil && a.Domain.Removed:
@@ -65,7 +67,9 @@ func (s *state) apply(a action) {
 // the resulting version.
 func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
 	s := new(*from)
-	s.commits, s.txns, s.domains = slices.Concat(s.commits, commits), maps.Clone(s.txns), maps.Clone(s.domains)
+	s.commits = slices.Concat(s.commits, commits)
+	s.txns = maps.Clone(s.txns)
+	s.domains = maps.Clone(s.domains)
 	for _, c := range commits {
 		for _, a := range c.actions {
 			s.apply(a)
@@ -88,7 +92,9 @@ func (t *Table) advance(from *state, commits ...*commit) (_ *state, err error) {
 
 // reach sets the state's version, checksum and time from a commit.
 func (s *state) reach(c *commit) {
-	s.version, s.checksum, s.time = c.version, c.checksum, timeIn(c.info.Timestamp)
+	s.version = c.version
+	s.checksum = c.checksum
+	s.time = timeIn(c.info.Timestamp)
 	if s.recordsTimes() {
 		s.time = timeIn(c.info.InCommitTimestamp)
 	}
@@ -257,7 +263,8 @@ func (t *Table) atTime(ctx context.Context, at time.Time) (*state, error) {
 func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live []*add, removed []*remove, _ error) {
 	// The same path with a different deletion vector is a different logical file.
 	type logicalFile struct{ path, vector string }
-	adds, removes := map[logicalFile]*add{}, map[logicalFile]*remove{}
+	adds := map[logicalFile]*add{}
+	removes := map[logicalFile]*remove{}
 	apply := func(a action) {
 		if a.Add != nil {
 			file := logicalFile{identify(t.folder, a.Add.Path), a.Add.Vector.id()}
@@ -282,7 +289,8 @@ func (t *Table) replay(ctx context.Context, s *state, columns ...string) (live [
 		if paths[file.path] {
 			return nil, nil, t.damaged("version %d has the file %.200q twice", s.version, a.Path)
 		}
-		live, paths[file.path] = append(live, a), true
+		live = append(live, a)
+		paths[file.path] = true
 	}
 	slices.SortFunc(live, func(a, b *add) int { return cmp.Or(cmp.Compare(a.Modified, b.Modified), cmp.Compare(a.Path, b.Path)) })
 	return live, slices.Collect(maps.Values(removes)), nil

@@ -33,7 +33,8 @@ func (s *schema) readStats(a *add) (rows int64, bounds map[string]lake.Bounds) {
 	if !json.Valid([]byte(text)) {
 		return -1, nil
 	}
-	rows, bounds = -1, make(map[string]lake.Bounds, min(len(s.columns), len(text)/32))
+	rows = -1
+	bounds = make(map[string]lake.Bounds, min(len(s.columns), len(text)/32))
 	isTight := a.Vector == nil
 	for part, values := range members(text) {
 		switch part {
@@ -156,7 +157,9 @@ func above(prefix string) (string, bool) {
 // than decoding into maps, which would dominate the time to list a table.
 func members(object string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
-		depth, start, name := 0, 0, ""
+		depth := 0
+		start := 0
+		name := ""
 		for i := 0; i < len(object); i++ {
 			switch b := object[i]; {
 			case b == '"':
@@ -168,13 +171,15 @@ func members(object string) iter.Seq2[string, string] {
 			case b == '[' && depth == 0:
 				return
 			case b == '{' && depth == 0:
-				depth, start = 1, i+1
+				depth = 1
+				start = i + 1
 			case b == '{' || b == '[':
 				depth++
 			case depth > 1 && (b == '}' || b == ']'):
 				depth--
 			case depth == 1 && b == ':':
-				name, start = unquote(strings.TrimSpace(object[start:i])), i+1
+				name = unquote(strings.TrimSpace(object[start:i]))
+				start = i + 1
 			case depth == 1 && (b == ',' || b == '}'):
 				if value := strings.TrimSpace(object[start:i]); value != "" && !yield(name, value) {
 					return
@@ -202,14 +207,17 @@ func (s *schema) formatStats(file *lake.File) string {
 	if file.Rows < 0 {
 		return ""
 	}
-	lows, highs, nulls := object{}, object{}, object{}
+	lows := object{}
+	highs := object{}
+	nulls := object{}
 	for name, c := range s.columns {
 		b, ok := file.Bounds[name]
 		if ok && b.Nulls >= 0 {
 			nulls[name] = b.Nulls
 		}
 		if low, high := c.statistic(b.Min, false), c.statistic(b.Max, true); low != nil && high != nil {
-			lows[name], highs[name] = low, high
+			lows[name] = low
+			highs[name] = high
 		}
 	}
 	// This can't fail, because all values are valid.

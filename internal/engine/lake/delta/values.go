@@ -29,7 +29,8 @@ func (s *schema) values(stored map[string]*string) (map[string]*string, error) {
 	if len(s.partitions) == 0 {
 		return nil, nil
 	}
-	values, found := make(map[string]*string, len(s.partitions)), 0
+	values := make(map[string]*string, len(s.partitions))
+	found := 0
 	for _, c := range s.partitions {
 		text, ok := lookUp(stored, c.stored)
 		if ok {

@@ -62,7 +62,9 @@ func (t *Table) deletes(a *add, rows int64) (d lake.Deletes, err error) {
 		decoded := decodeZ85(v.Where)
 		isValid = isValid && len(decoded) >= int(v.Bytes)
 		if isValid {
-			d.Inline, d.Offset, d.Length = decoded[:v.Bytes], 0, 0
+			d.Inline = decoded[:v.Bytes]
+			d.Offset = 0
+			d.Length = 0
 		}
 	case "p":
 		d.Path, err = resolve(t.folder, v.Where)

@@ -78,7 +78,8 @@ func (a *appending) prepare(ctx context.Context, r reader) (request object, err 
 		return nil, processor.Fatal("can't append to %s, because its manifest list is incomplete (%v): rewrite it, as with Spark's rewrite_manifests", r.name, err)
 	}
 	path := a.newPath(fmt.Sprintf("snap-%d-", s.ID))
-	s.List, s.Summary = r.spell(path), summary(parent, a.change)
+	s.List = r.spell(path)
+	s.Summary = summary(parent, a.change)
 	return a.request(s), r.storage.Create(ctx, path, list)
 }
 
@@ -105,7 +106,10 @@ func (a *appending) moveMain(id int64) object {
 	for name, value := range a.Refs.Main {
 		update[name] = value
 	}
-	update["action"], update["ref-name"], update["type"], update["snapshot-id"] = "set-snapshot-ref", "main", "branch", id
+	update["action"] = "set-snapshot-ref"
+	update["ref-name"] = "main"
+	update["type"] = "branch"
+	update["snapshot-id"] = id
 	return update
 }
 
@@ -137,7 +141,8 @@ func (a *appending) newPath(prefix string) string {
 // spell rewrites a path to use the same scheme and prefix as the table's location in the catalog, so that other
 // engines can open it with their settings. A path outside the table's bucket or file system is returned unchanged.
 func (m *metadata) spell(path string) string {
-	theirs, ours := strings.TrimRight(m.Location, "/"), m.folder
+	theirs := strings.TrimRight(m.Location, "/")
+	ours := m.folder
 	key := location.Of(ours).Key
 	if rest, isSameStore := strings.CutPrefix(path, strings.TrimSuffix(ours, key)); isSameStore && strings.HasSuffix(theirs, key) {
 		return strings.TrimSuffix(theirs, key) + rest
@@ -163,7 +168,8 @@ func (a *appending) merge(ctx context.Context, manifests []*manifest) ([]*manife
 	err := inOrder(ctx, small, func(ctx context.Context, m *manifest) (live []*entry, err error) {
 		err = a.entries(ctx, m, func(e *entry) error {
 			if e.Status != deleted {
-				e.Status, live = existing, append(live, e)
+				e.Status = existing
+				live = append(live, e)
 			}
 			return a.widen(&e.File)
 		})
@@ -197,7 +203,8 @@ func (a *appending) widen(d *dataFile) (err error) {
 // their sequence number from the manifest list, so the manifest can be reused after a lost race.
 func (a *appending) writeAdded(ctx context.Context) (err error) {
 	if a.added != nil && a.added.SpecID == a.SpecID {
-		a.added.Sequence, a.added.MinSequence = a.sequence, a.sequence
+		a.added.Sequence = a.sequence
+		a.added.MinSequence = a.sequence
 		return nil
 	}
 	var entries []*entry
@@ -279,18 +286,25 @@ func (a *appending) writeManifest(ctx context.Context, entries []*entry) (*manif
 	for _, e := range entries {
 		files[e.Status]++
 		rows[e.Status] += *e.File.Rows
-		m.MinSequence, e.File.Partition = min(m.MinSequence, *cmp.Or(e.Sequence, &a.sequence)), map[string]any{}
+		m.MinSequence = min(m.MinSequence, *cmp.Or(e.Sequence, &a.sequence))
+		e.File.Partition = map[string]any{}
 	}
-	m.Added, m.Existing, m.Deleted = &files[added], &files[existing], &files[deleted]
-	m.AddedRows, m.ExistingRows, m.DeletedRows = &rows[added], &rows[existing], &rows[deleted]
+	m.Added = &files[added]
+	m.Existing = &files[existing]
+	m.Deleted = &files[deleted]
+	m.AddedRows = &rows[added]
+	m.ExistingRows = &rows[existing]
+	m.DeletedRows = &rows[deleted]
 	var partition []object
 	for i, f := range spec {
 		c, _ := a.schema.column(f.Source)
-		name, values := avroName(f.Name), make([]any, len(entries))
+		name := avroName(f.Name)
+		values := make([]any, len(entries))
 		for j, e := range entries {
 			e.File.Partition[name], values[j] = e.File.values[i], e.File.values[i]
 		}
-		partition, *m.Partitions = append(partition, optional(f.ID, name, c.t.avroType(f.ID))), append(*m.Partitions, c.t.span(values))
+		partition = append(partition, optional(f.ID, name, c.t.avroType(f.ID)))
+		*m.Partitions = append(*m.Partitions, c.t.span(values))
 	}
 	specText, _ := json.Marshal(spec) // can't fail: it has only numbers and text
 	content, err := writeAvro(manifestSchema(partition), map[string]string{
@@ -301,6 +315,7 @@ func (a *appending) writeManifest(ctx context.Context, entries []*entry) (*manif
 		return nil, processor.Fatal("write a manifest of %s: %v", a.name, err)
 	}
 	path := a.newPath(ownManifestPrefix)
-	m.Path, m.Length = a.spell(path), int64(len(content))
+	m.Path = a.spell(path)
+	m.Length = int64(len(content))
 	return m, a.storage.Create(ctx, path, content)
 }

@@ -62,7 +62,8 @@ func InCatalog(storage lake.Storage, rules *network.Rules, tableURL string) (lak
 		return nil, processor.Fatal("the URL of an Iceberg table is malformed: %s", urlForm)
 	}
 	c := &inCatalog{client: rules.Client(network.Iceberg, requestTimeout), name: "iceberg://" + to.Host + to.Path}
-	c.storage, c.load = storage, c.loadTable
+	c.storage = storage
+	c.load = c.loadTable
 	if err := cmp.Or(c.parseNames(to), c.parseParameters(to)); err != nil {
 		return nil, err
 	}
@@ -84,7 +85,8 @@ func (c *inCatalog) parseNames(to *url.URL) error {
 	if len(names) < 2 || slices.ContainsFunc(names, isNoName) {
 		return processor.Fatal("%s doesn't name a namespace and a table: %s", c.name, urlForm)
 	}
-	c.namespace, c.tableName = names[:len(names)-1], names[len(names)-1]
+	c.namespace = names[:len(names)-1]
+	c.tableName = names[len(names)-1]
 	return nil
 }
 
@@ -196,7 +198,9 @@ func (c *inCatalog) callForTable(ctx context.Context, path string, body any) (*m
 
 // call sends a GET, or a POST if there is a body. It decodes the response into answer, unless answer is nil.
 func (c *inCatalog) call(ctx context.Context, path string, body, answer any) (err error) {
-	method, content, token := http.MethodGet, []byte(nil), ""
+	method := http.MethodGet
+	content := []byte(nil)
+	token := ""
 	if body != nil {
 		method = http.MethodPost
 		if content, err = json.Marshal(body); err != nil {

@@ -147,7 +147,8 @@ func (c *inCatalog) create(ctx context.Context, request object) (*metadata, erro
 	if err != nil {
 		return nil, err
 	}
-	request["name"], request["properties"] = c.tableName, object{"format-version": strconv.Itoa(writtenFormat)}
+	request["name"] = c.tableName
+	request["properties"] = object{"format-version": strconv.Itoa(writtenFormat)}
 	m, err := c.callForTable(ctx, r.tables, request)
 	if statusOf(err) != http.StatusNotFound {
 		return m, err

@@ -32,7 +32,8 @@ func Deleted(ctx context.Context, storage lake.Storage, d lake.Deletes) (*roarin
 		return nil, err
 	}
 	defer opened.Close()
-	rows, in := roaring64.New(), &watched{Opened: opened}
+	rows := roaring64.New()
+	in := &watched{Opened: opened}
 	err = decode(d.Path, func() error { return readPositions(ctx, io.NewSectionReader(in, 0, in.Size()), d.Of, rows) })
 	return rows, cmp.Or(context.Cause(ctx), in.failure, err)
 }
@@ -63,7 +64,8 @@ func readPositions(ctx context.Context, in *io.SectionReader, of string, rows *r
 	if err != nil {
 		return err
 	}
-	pathAt, positionAt := pf.MetaData().Schema.ColumnIndexByName("file_path"), pf.MetaData().Schema.ColumnIndexByName("pos")
+	pathAt := pf.MetaData().Schema.ColumnIndexByName("file_path")
+	positionAt := pf.MetaData().Schema.ColumnIndexByName("pos")
 	if pathAt < 0 || positionAt < 0 {
 		return errors.New("it lacks the column file_path or pos")
 	}
@@ -110,7 +112,9 @@ func lacksPath(group *file.RowGroupReader, column int, path string) bool {
 
 func addPositions(ctx context.Context, paths *file.ByteArrayColumnChunkReader, positions *file.Int64ColumnChunkReader, count int64, of string, rows *roaring64.Bitmap) error {
 	const batch = 4096
-	names, numbers, levels := make([]parquet.ByteArray, batch), make([]int64, batch), make([]int16, batch)
+	names := make([]parquet.ByteArray, batch)
+	numbers := make([]int64, batch)
+	levels := make([]int16, batch)
 	for ; count > 0 && ctx.Err() == nil; count -= batch {
 		wanted := min(count, batch)
 		_, gotNames, namesErr := paths.ReadBatch(wanted, names, levels, nil)

@@ -71,14 +71,19 @@ func (r reader) deleteFile(e *entry) (f deleteFile, err error) {
 	if err != nil {
 		return f, err
 	}
-	f.lower, f.upper = cmp.Or(d.Of, pathBound(d.Lower)), cmp.Or(d.Of, pathBound(d.Upper))
+	f.lower = cmp.Or(d.Of, pathBound(d.Lower))
+	f.upper = cmp.Or(d.Of, pathBound(d.Upper))
 	switch {
 	case d.Format == "PARQUET":
-		f.Kind, f.Count = lake.IcebergPositions, -1
+		f.Kind = lake.IcebergPositions
+		f.Count = -1
 	case d.Offset == nil || d.Length == nil || d.Of == "":
 		return f, damaged(f.Path, errors.New("its manifest doesn't say where a deletion vector is, or which file it belongs to"))
 	default:
-		f.Kind, f.Offset, f.Length, f.Count = lake.IcebergVector, *d.Offset, *d.Length, *d.Rows
+		f.Kind = lake.IcebergVector
+		f.Offset = *d.Offset
+		f.Length = *d.Length
+		f.Count = *d.Rows
 	}
 	return f, nil
 }

@@ -51,7 +51,9 @@ func (r reader) manifests(ctx context.Context, s *snapshot) (list []*manifest, e
 	var refusal error
 	err = decode(path, func() error {
 		return readAvro(content, func(*avro.Schema) error { return nil }, func(m *manifest) bool {
-			m.Added, m.Existing, m.Deleted = cmp.Or(m.Added, m.OldAdded), cmp.Or(m.Existing, m.OldExisting), cmp.Or(m.Deleted, m.OldDeleted)
+			m.Added = cmp.Or(m.Added, m.OldAdded)
+			m.Existing = cmp.Or(m.Existing, m.OldExisting)
+			m.Deleted = cmp.Or(m.Deleted, m.OldDeleted)
 			list = append(list, m)
 			_, refusal = r.resolve(m.Path)
 			return refusal == nil
@@ -111,10 +113,12 @@ func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 func (e *entry) complete(m *manifest, partitionNames []string) bool {
 	e.Snapshot = cmp.Or(e.Snapshot, m.Snapshot)
 	if e.Status == added || m.Sequence == 0 {
-		e.Sequence, e.FileSequence = cmp.Or(e.Sequence, &m.Sequence), cmp.Or(e.FileSequence, &m.Sequence)
+		e.Sequence = cmp.Or(e.Sequence, &m.Sequence)
+		e.FileSequence = cmp.Or(e.FileSequence, &m.Sequence)
 	}
 	f := &e.File
-	f.specID, f.Format = m.SpecID, strings.ToUpper(f.Format)
+	f.specID = m.SpecID
+	f.Format = strings.ToUpper(f.Format)
 	for _, name := range partitionNames {
 		f.values = append(f.values, f.Partition[name])
 	}
@@ -137,7 +141,8 @@ func inOrder[Item, Result any](ctx context.Context, items []Item, read func(cont
 	var pending []chan outcome
 	for len(items)+len(pending) > 0 {
 		for ; len(items) > 0 && len(pending) < readAhead; items = items[1:] {
-			item, done := items[0], make(chan outcome, 1)
+			item := items[0]
+			done := make(chan outcome, 1)
 			readers.Go(func() {
 				results, err := read(ctx, item)
 				done <- outcome{results, err}

@@ -178,7 +178,8 @@ func (m *metadata) snapshotAt(at lake.At) (*lake.Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	schemaID, timeMs := m.SchemaID, m.UpdatedMs
+	schemaID := m.SchemaID
+	timeMs := m.UpdatedMs
 	if s := m.byID[id]; s != nil {
 		timeMs = s.TimeMs
 		if s.SchemaID != nil && (at.Version != nil || !at.Time.IsZero()) {

@@ -215,7 +215,8 @@ func typeOf(f lake.Field) (any, error) {
 	case f.Type == "LIST" && len(parts) == 1:
 		return object{"type": "list", "element-id": parts[0]["id"], "element": parts[0]["type"], "element-required": parts[0]["required"]}, nil
 	case f.Type == "MAP" && len(parts) == 2:
-		key, value := parts[0], parts[1]
+		key := parts[0]
+		value := parts[1]
 		return object{"type": "map", "key-id": key["id"], "key": key["type"], "value-id": value["id"], "value": value["type"], "value-required": value["required"]}, nil
 	case t.name == "decimal":
 		return fmt.Sprintf("decimal(%d, %d)", t.precision, t.scale), nil

@@ -220,7 +220,8 @@ func (t primitive) transformBounds(transform string, value any) (lower, upper an
 	// Give no bounds for partitions up to 0. Writers before Iceberg 0.11 put times before 1970 into the following
 	// partition, which can be partition 0.
 	n, _ := value.(int32)
-	start, end := periodStart(transform, int(n)), periodStart(transform, int(n)+1)
+	start := periodStart(transform, int(n))
+	end := periodStart(transform, int(n)+1)
 	switch {
 	case n <= 0 || start.IsZero() || end.Year() > 9999:
 	case t.name == "date":
@@ -258,7 +259,8 @@ func (t primitive) span(values []any) partitionSpan {
 	s := partitionSpan{HasNull: slices.ContainsFunc(values, isNull), HasNaN: new(slices.ContainsFunc(values, isNaN))}
 	values = slices.DeleteFunc(slices.DeleteFunc(values, isNull), isNaN)
 	if len(values) > 0 {
-		s.Lower, s.Upper = new(t.encode(slices.MinFunc(values, t.compare))), new(t.encode(slices.MaxFunc(values, t.compare)))
+		s.Lower = new(t.encode(slices.MinFunc(values, t.compare)))
+		s.Upper = new(t.encode(slices.MaxFunc(values, t.compare)))
 	}
 	return s
 }

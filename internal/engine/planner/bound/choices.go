@@ -46,7 +46,8 @@ func (p *Plan) Choices(bytes []int64) (choices []Choice) {
 	seen := map[string]bool{}
 	add := func(c Choice) {
 		if name := fmt.Sprint(c); !seen[name] && p.Check(c) == nil {
-			seen[name], choices = true, append(choices, Choice{maps.Clone(c.Tables), slices.Clone(c.Types)})
+			seen[name] = true
+			choices = append(choices, Choice{maps.Clone(c.Tables), slices.Clone(c.Types)})
 		}
 	}
 	for _, table := range tables {
@@ -80,10 +81,12 @@ func (o *operator) each(visit func(*operator)) {
 // join columns of two tables form a candidate, and so do the columns by which an operator groups its rows. Each of
 // these columns is also a candidate on its own.
 func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
-	owner, stored := map[columnID]int{}, map[columnID]bool{}
+	owner := map[columnID]int{}
+	stored := map[columnID]bool{}
 	for _, table := range tables {
 		for _, id := range p.tables[table] {
-			owner[id], stored[related.find(id)] = table+1, true
+			owner[id] = table + 1
+			stored[related.find(id)] = true
 		}
 	}
 	add := func(ids []columnID) {
@@ -105,7 +108,8 @@ func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 			add(group)
 		}
 		sides := func(e equality) [2]int {
-			l, r := owner[p.origin(e.left)], owner[p.origin(e.right)]
+			l := owner[p.origin(e.left)]
+			r := owner[p.origin(e.right)]
 			return [2]int{min(l, r), max(l, r)}
 		}
 		for _, e := range o.equal {
@@ -151,6 +155,7 @@ func (p *Plan) hashOn(c *Choice, table int, key []columnID, related classes) boo
 		}
 		indexes = append(indexes, index)
 	}
-	c.Tables[table], c.Types = indexes, types
+	c.Tables[table] = indexes
+	c.Types = types
 	return true
 }

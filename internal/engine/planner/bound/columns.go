@@ -9,7 +9,8 @@ import (
 // unknown.
 func (p *Plan) fresh(types ...object) (ids []columnID) {
 	for _, typ := range types {
-		ids, p.columns = append(ids, columnID(len(p.columns))), append(p.columns, column{typ: typ, from: -1})
+		ids = append(ids, columnID(len(p.columns)))
+		p.columns = append(p.columns, column{typ: typ, from: -1})
 	}
 	return ids
 }
@@ -17,7 +18,8 @@ func (p *Plan) fresh(types ...object) (ids []columnID) {
 // nullable returns copies of the given columns. The copies may be NULL in additional rows, as after an outer join.
 func (p *Plan) nullable(of ...columnID) (ids []columnID) {
 	for _, id := range of {
-		ids, p.columns = append(ids, columnID(len(p.columns))), append(p.columns, column{typ: p.columns[id].typ, from: id})
+		ids = append(ids, columnID(len(p.columns)))
+		p.columns = append(p.columns, column{typ: p.columns[id].typ, from: id})
 	}
 	return ids
 }

@@ -77,7 +77,8 @@ func (known forms) of(e object, in []columnID) *workpb.Form {
 		return &workpb.Form{Parts: map[string]*workpb.Form{"0": known.of(arguments[0], in)}}
 	case name == "struct_extract", name == "struct_extract_at":
 		key := field(arguments[1], "value")
-		member, members := text(key, "value"), membersOf(arguments[0])
+		member := text(key, "value")
+		members := membersOf(arguments[0])
 		if at := number(key["value"]) - 1; at >= 0 && at < len(members) {
 			member = members[at]
 		}

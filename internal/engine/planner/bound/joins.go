@@ -13,7 +13,8 @@ import (
 // SameJoined is like Same, but ignores the order of joins and filters. The tables argument maps each table's
 // number in the other plan to its number in this plan. SameJoined can't distinguish two equal lists of constants.
 func (p *Plan) SameJoined(other *Plan, tables []int) bool {
-	own, others := p.joinedMeanings(func(i int) int { return i }), other.joinedMeanings(func(i int) int { return tables[i] })
+	own := p.joinedMeanings(func(i int) int { return i })
+	others := other.joinedMeanings(func(i int) int { return tables[i] })
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
 }
 
@@ -114,7 +115,8 @@ func compared(kind string, left, right meaning) []meaning {
 	case kind == "COMPARE_NOT_DISTINCT_FROM" && left == right:
 		return nil
 	case strings.Contains(kind, "GREATER"):
-		kind, left, right = strings.Replace(kind, "GREATER", "LESS", 1), right, left
+		kind = strings.Replace(kind, "GREATER", "LESS", 1)
+		left, right = right, left
 	case !strings.Contains(kind, "LESS"):
 		left, right = min(left, right), max(left, right)
 	}
@@ -155,7 +157,8 @@ func (p *Plan) readImplied(o *operator, condition object, in []columnID) {
 		m.columns[id] = meaning(strconv.Itoa(int(id)))
 	}
 	for _, e := range m.implied(condition, in) {
-		left, right := field(e, "left"), field(e, "right")
+		left := field(e, "left")
+		right := field(e, "right")
 		// Unless the join is an inner join, an equality counts only if it compares the left side with the right
 		// side. Swap the operands if necessary, so that the left side comes first.
 		if o.combines != innerJoin {

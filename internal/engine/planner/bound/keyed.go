@@ -18,7 +18,8 @@ type Keyed struct {
 // plan of a second query, which reads only that table. Each output column of that query is an equivalent way to
 // write the key. KeyedBy ignores the order of the answer.
 func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
-	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumns(key.root.out)
+	own := p.meaningsOver(table)
+	wanted := key.meaningsOver(0).ofColumns(key.root.out)
 	isKey := func(id columnID) bool { return slices.Contains(wanted, own.ofColumn(id)) }
 	c := &checker{Plan: p, choice: Choice{Tables: map[int][]int{table: nil}}}
 	c.isComplete = func(o *operator, group []columnID) bool {

@@ -26,7 +26,8 @@ func digest(parts ...any) meaning {
 		case string:
 			s = part
 		default:
-			text, s = append(text, '#'), fmt.Sprintf("%#v", part)
+			text = append(text, '#')
+			s = fmt.Sprintf("%#v", part)
 		}
 		text = append(append(strconv.AppendInt(text, int64(len(s)), 10), ':'), s...)
 	}
@@ -59,7 +60,8 @@ func (p *Plan) meaningsOver(table int) *meanings {
 
 // Same reports whether two plans compute the same answer in the same way, apart from names and projections.
 func (p *Plan) Same(other *Plan) bool {
-	own, others := p.meanings(), other.meanings()
+	own := p.meanings()
+	others := other.meanings()
 	return own.ofRows(p.root) == others.ofRows(other.root) && slices.Equal(own.ofColumns(p.root.out), others.ofColumns(other.root.out))
 }
 

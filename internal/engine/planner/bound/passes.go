@@ -17,7 +17,9 @@ func (p *Plan) OnlyPasses(mark string, allowed ...string) bool {
 			return !slices.ContainsFunc(list, func(item any) bool { return !passes(item, mayBeMarked) })
 		}
 		n, _ := v.(object)
-		kind, name, marked := text(n, "type"), text(n, "name"), hasMark(n["return_type"], mark)
+		kind := text(n, "type")
+		name := text(n, "name")
+		marked := hasMark(n["return_type"], mark)
 		comparesRows := n["setop_all"] == false || kind == "LOGICAL_EXCEPT" || kind == "LOGICAL_INTERSECT"
 		converts := kind == "OPERATOR_CAST" && field(field(n, "child"), "value")["is_null"] != true
 		usesValue := marked && (converts || !mayBeMarked)

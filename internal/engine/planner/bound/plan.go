@@ -171,7 +171,8 @@ func (p *Plan) operator(n object) *operator {
 	}
 	for _, c := range children {
 		child := p.operator(c)
-		o.children, o.in = append(o.children, child), append(o.in, child.out...)
+		o.children = append(o.children, child)
+		o.in = append(o.in, child.out...)
 	}
 	if len(children) == 0 {
 		p.leaves++
@@ -224,14 +225,17 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 		o.groups = [][]columnID{p.keys(o, objects(n, "distinct_targets"), in)}
 	case order, limit:
 		p.reads(o, []any{n["orders"], n["limit_val"], n["offset_val"]}, in)
-		o.groups, o.out = [][]columnID{nil}, p.pick(in, n["projections"])
+		o.groups = [][]columnID{nil}
+		o.out = p.pick(in, n["projections"])
 	case "SAMPLE":
 		o.groups = [][]columnID{nil}
 	case "POSITIONAL_JOIN":
-		o.groups, o.out = [][]columnID{nil}, p.nullable(in...)
+		o.groups = [][]columnID{nil}
+		o.out = p.nullable(in...)
 	case "RECURSIVE_CTE":
 		p.use(in...)
-		o.groups, o.out = [][]columnID{nil}, p.fresh(make([]object, number(n["column_count"]))...)
+		o.groups = [][]columnID{nil}
+		o.out = p.fresh(make([]object, number(n["column_count"]))...)
 	case "PIVOT": // a PIVOT turns the lists in each row into columns
 		p.use(in...)
 		o.out = p.fresh(objects(field(n, "bound_pivot"), "types")...)
@@ -248,7 +252,8 @@ func (p *Plan) describe(o *operator, n object, in []columnID) {
 // readWith handles a reference to a WITH query. The first reference gets the query's own columns, and later
 // references get copies.
 func (p *Plan) readWith(o *operator, n object) {
-	with, types := p.with[number(n["cte_index"])], objects(n, "chunk_types")
+	with := p.with[number(n["cte_index"])]
+	types := objects(n, "chunk_types")
 	switch {
 	// The WITH query isn't registered yet, so this is a recursive query that reads its own rows.
 	case with == nil:
@@ -257,7 +262,9 @@ func (p *Plan) readWith(o *operator, n object) {
 	case len(with.root.out) != len(types):
 		p.fail("its WITH query is not understood")
 	}
-	o.children, o.in, o.out = []*operator{with.root}, with.root.out, with.root.out
+	o.children = []*operator{with.root}
+	o.in = with.root.out
+	o.out = with.root.out
 	if with.read {
 		o.out = p.nullable(o.in...)
 	}
@@ -288,7 +295,8 @@ func (p *Plan) scan(o *operator, n object, in []columnID) {
 	all := p.fresh(objects(n, "returned_types")...)
 	for _, parameter := range objects(n, "named_parameters") {
 		if table := number(field(parameter, "value")["value"]) - firstTable; text(n, "name") == "repeat_row" && table >= 0 && table < len(p.tables) {
-			o.table, p.tables[table] = table, all
+			o.table = table
+			p.tables[table] = all
 		}
 	}
 	o.out = nil
@@ -370,7 +378,8 @@ const outerValues = "duplicate_eliminated_columns"
 
 // join fills in o for a join. DuckDB has already turned right joins into left joins.
 func (p *Plan) join(o *operator, n object, in []columnID) {
-	left, right := o.children[0].out, o.children[1].out
+	left := o.children[0].out
+	right := o.children[1].out
 	for _, e := range objects(n, "conditions") {
 		// Each side of the comparison is evaluated once per row of the corresponding child, so a volatile function
 		// in it is attributed to that child.
@@ -385,14 +394,18 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 		o.combines = leftJoin
 	case kind == "INNER":
 	case kind == "LEFT", kind == "SINGLE":
-		o.combines, o.out = leftJoin, slices.Concat(left, p.nullable(right...))
+		o.combines = leftJoin
+		o.out = slices.Concat(left, p.nullable(right...))
 	case kind == "SEMI", kind == "ANTI":
-		o.combines, o.out = leftJoin, left
+		o.combines = leftJoin
+		o.out = left
 	case kind == "MARK":
 		o.mark = p.fresh(nil)[0]
-		o.combines, o.out = leftJoin, append(slices.Clone(left), o.mark)
+		o.combines = leftJoin
+		o.out = append(slices.Clone(left), o.mark)
 	case kind == "FULL":
-		o.combines, o.out = fullJoin, p.nullable(in...)
+		o.combines = fullJoin
+		o.out = p.nullable(in...)
 	default:
 		p.fail("it has a join of the type " + kind)
 	}
@@ -404,7 +417,8 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 // numbersRows reports whether a join identifies its left rows with a window function that numbers them. DuckDB
 // adds that window if a subquery reads a list value from the outer query. Any numbering gives the same result.
 func numbersRows(join *operator) bool {
-	left, conditions := join.children[0], objects(join.node, "conditions")
+	left := join.children[0]
+	conditions := objects(join.node, "conditions")
 	return join.name == "DELIM_JOIN" && left.name == window && len(conditions) == 1 &&
 		number(field(conditions[0], "left")["index"]) == len(left.in)
 }
@@ -413,17 +427,21 @@ func numbersRows(join *operator) bool {
 // columns. They also count duplicates, so equal rows must be in the same batch.
 func (p *Plan) setOperation(o *operator, n object, in []columnID) {
 	p.use(in...)
-	left, right := o.children[0].out, o.children[1].out
+	left := o.children[0].out
+	right := o.children[1].out
 	switch {
 	case len(left) != len(right):
 		p.fail("its set operation is not understood")
 	case o.name == "UNION":
-		o.combines, o.out = union, p.fresh(make([]object, len(left))...)
+		o.combines = union
+		o.out = p.fresh(make([]object, len(left))...)
 		if n["setop_all"] == false {
 			o.groups = [][]columnID{nil}
 		}
 	default:
-		o.combines, o.out, o.groups = leftJoin, left, [][]columnID{left}
+		o.combines = leftJoin
+		o.out = left
+		o.groups = [][]columnID{left}
 		for i := range left {
 			o.equal = append(o.equal, equality{left[i], right[i], true})
 		}

@@ -40,7 +40,8 @@ const maxTests = 1000
 // Selection returns the columns and rows that the scans of a table read. It considers only the columns for which
 // stored returns true.
 func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*workpb.Column) bool) *workpb.Selection {
-	selection, tests := &workpb.Selection{Table: table, Rows: &workpb.Condition{Operator: "OR"}}, 0
+	selection := &workpb.Selection{Table: table, Rows: &workpb.Condition{Operator: "OR"}}
+	tests := 0
 	use := func(index any) bool {
 		i := number(index)
 		if i >= len(columns) || !stored(columns[i]) {
@@ -61,7 +62,8 @@ func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*wo
 			if i := number(filter["key"]); use(filter["key"]) {
 				c := &filtered{column: columns[i], typ: objects(scan, "returned_types")[i]}
 				if condition := c.condition(field(filter, "value")); tests+c.tests <= maxTests {
-					all.Operands, tests = append(all.Operands, condition), tests+c.tests
+					all.Operands = append(all.Operands, condition)
+					tests += c.tests
 				}
 			}
 		}

@@ -25,12 +25,14 @@ type Select struct {
 
 // Select returns the plan's outermost SELECT.
 func (p *Plan) Select() *Select {
-	s, o := &Select{plan: p}, p.root
+	s := &Select{plan: p}
+	o := p.root
 	if dropsSortKeys(o) {
 		o = o.children[0]
 	}
 	for ; o.isModifier(); o = o.children[0] {
-		s.modifiers, s.Rows = append(s.modifiers, o), p.below(o)
+		s.modifiers = append(s.modifiers, o)
+		s.Rows = p.below(o)
 	}
 	if o.name != projection { // the query is a set operation, such as UNION
 		return s
@@ -43,7 +45,8 @@ func (p *Plan) Select() *Select {
 			s.volatile = o.volatile
 		}
 		if o.name == aggregate {
-			s.aggregate, s.Records = o, p.below(o)
+			s.aggregate = o
+			s.Records = p.below(o)
 			break
 		}
 	}
@@ -155,7 +158,8 @@ func (s *Select) orders(o *operator) (keys []SortKey, err error) {
 // Find looks for a sort key in `in`, the plan of a second query. That query must return the same rows as this
 // SELECT, with extra columns at the end. Find returns the key's index among the extra columns, or -1.
 func (s *Select) Find(key SortKey, in *Plan) int {
-	own, others := s.plan.meanings(), in.meanings()
+	own := s.plan.meanings()
+	others := in.meanings()
 	if own.ofRows(s.Rows.root) != others.ofRows(in.root) {
 		return -1
 	}

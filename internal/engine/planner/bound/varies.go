@@ -147,7 +147,8 @@ func seesOrder(call object) bool {
 
 // sortsArguments reports whether an aggregate sorts its rows by all of its arguments.
 func sortsArguments(call object, in []columnID) bool {
-	arguments, keys := objects(call, "children"), columnsIn(sortKeys(field(call, "order_bys")), in)
+	arguments := objects(call, "children")
+	keys := columnsIn(sortKeys(field(call, "order_bys")), in)
 	columns := columnsIn(arguments, in)
 	return len(columns) == len(arguments) && containsAll(keys, columns)
 }

@@ -97,7 +97,8 @@ type query struct {
 // number.
 func queriesOf(stages []*pb.Stage, list, prefix string) (all []query) {
 	for i, s := range stages {
-		path, name := fmt.Sprintf("%s[%d]", list, i), cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1))
+		path := fmt.Sprintf("%s[%d]", list, i)
+		name := cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1))
 		if p, ok := s.GetProcessor().(*pb.Stage_Sql); ok {
 			all = append(all, query{&p.Sql, path + ".sql", name})
 		}
@@ -179,7 +180,8 @@ func (c *Catalog) nameFiles(r *reader) string {
 // add adds a table. Its options are merged in this order: the job's source options (only if the job has no input),
 // the given options, and the table's entry in table_options.
 func (c *Catalog) add(name string, given *pb.Source) {
-	own, set := proto.CloneOf(given), c.Spec.GetTableOptions()[name]
+	own := proto.CloneOf(given)
+	set := c.Spec.GetTableOptions()[name]
 	proto.Merge(own, set)
 	if given.GetTypes() != "" && set.GetTypes() != "" {
 		own.Types = given.GetTypes() + ", " + set.GetTypes()
@@ -194,7 +196,8 @@ func (c *Catalog) add(name string, given *pb.Source) {
 		proto.Merge(src, c.Spec.GetSource())
 	}
 	proto.Merge(src, own)
-	src.Files, src.Folder = given.GetFiles(), c.Spec.GetSource().GetFolder()
+	src.Files = given.GetFiles()
+	src.Folder = c.Spec.GetSource().GetFolder()
 	c.Tables = append(c.Tables, &workpb.Table{Name: name, Source: src})
 }
 

@@ -71,7 +71,8 @@ func (c *Catalog) readerOf(q *script.Query, ref *script.Ref) (r *reader, err err
 		if location.Of(path).IsWeb() {
 			return nil, q.Refuse(ref, "a file on a web server has no %s", chosen.Name)
 		}
-		r.source.Files[0], r.name = chosen.In(path), chosen.In(r.name)
+		r.source.Files[0] = chosen.In(path)
+		r.name = chosen.In(r.name)
 	}
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
 	if faults := jobspec.Check(job); len(faults) > 0 {
@@ -168,8 +169,11 @@ func (r *reader) finish() error {
 func (r *reader) finishCSV() {
 	if r.undetected {
 		c := r.csv()
-		c.Delimiter, c.Quote, c.Comment = cmp.Or(c.Delimiter, new(",")), cmp.Or(c.Quote, new(`"`)), cmp.Or(c.Comment, new(""))
-		c.Header, c.Skip = cmp.Or(c.Header, new(false)), cmp.Or(c.Skip, new(uint32(0)))
+		c.Delimiter = cmp.Or(c.Delimiter, new(","))
+		c.Quote = cmp.Or(c.Quote, new(`"`))
+		c.Comment = cmp.Or(c.Comment, new(""))
+		c.Header = cmp.Or(c.Header, new(false))
+		c.Skip = cmp.Or(c.Skip, new(uint32(0)))
 	}
 	// The `columns` option hides a file's other fields only with strict_mode = false. Otherwise the query sees all
 	// fields, and also the columns that come from folder names.

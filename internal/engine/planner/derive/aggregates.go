@@ -112,7 +112,8 @@ func (p *parts) add(partial, combine, wire string) string {
 
 // takeApart adds the partial columns of an aggregate, and sets its final expression.
 func (p *parts) takeApart(a *aggregate) error {
-	name, one := a.name, len(a.args) == 1
+	name := a.name
+	one := len(a.args) == 1
 	switch {
 	case name == "count_star" || name == "count" && len(a.args) == 0:
 		a.final = p.countOf(a, "*")
@@ -126,7 +127,8 @@ func (p *parts) takeApart(a *aggregate) error {
 	case one && (name == "fsum" || name == "kahan_sum" || name == "sumkahan"):
 		a.final = p.add(a.call("fsum", a.args[0]), "fsum(%s)", "")
 	case name == "favg" && one:
-		s, n := p.add(a.call("fsum", a.args[0]), "fsum(%s)", ""), p.countOf(a, a.args[0])
+		s := p.add(a.call("fsum", a.args[0]), "fsum(%s)", "")
+		n := p.countOf(a, a.args[0])
 		a.final = s + " / " + n
 	case one && (name == "avg" || name == "mean"):
 		return p.takeAverage(a)
@@ -198,7 +200,8 @@ func (p *parts) takeMoments(a *aggregate) {
 // the last digit, because DuckDB divides using the machine's long double type.
 func (p *parts) takeAverage(a *aggregate) error {
 	kind := a.argType
-	sum, count := p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(kind)), p.countOf(a, a.args[0])
+	sum := p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(kind))
+	count := p.countOf(a, a.args[0])
 	var width, scale int
 	switch n, _ := fmt.Sscanf(kind, "DECIMAL(%d,%d)", &width, &scale); {
 	case kind == "FLOAT" || kind == "DOUBLE" || kind == "UHUGEINT":

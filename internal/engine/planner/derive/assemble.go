@@ -68,8 +68,15 @@ func (of *Derivation) adopt(parts *Derivation, err error) error {
 	} else if err != nil {
 		return err
 	}
-	of.Kind, of.Reason, of.postponed, of.merging = parts.Kind, parts.Reason, parts.postponed, parts.merging
-	of.Partial, of.PartialColumns, of.Combine, of.Merge, of.PrefixLimit = parts.Partial, parts.PartialColumns, parts.Combine, parts.Merge, parts.PrefixLimit
+	of.Kind = parts.Kind
+	of.Reason = parts.Reason
+	of.postponed = parts.postponed
+	of.merging = parts.merging
+	of.Partial = parts.Partial
+	of.PartialColumns = parts.PartialColumns
+	of.Combine = parts.Combine
+	of.Merge = parts.Merge
+	of.PrefixLimit = parts.PrefixLimit
 	return nil
 }
 
@@ -84,8 +91,10 @@ func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation,
 		return nil, err
 	}
 	// Work on copies, because a Memo may have handed the originals to other callers.
-	d, out := *of.postponed, *of
-	d.q, d.in.NoPartials = q, false
+	d := *of.postponed
+	out := *of
+	d.q = q
+	d.in.NoPartials = false
 	err = out.adopt(d.split(ctx, root, 1, of.ResultColumns))
 	return &out, err
 }

@@ -43,7 +43,8 @@ func IsKey(c *workpb.Column) bool { return !partName.MatchString(c.GetName()) &&
 // Carried returns the queries with which an incremental job keeps this query's state between runs. The query must
 // not be Direct. If its state can't be kept, Carried returns nil and the reason.
 func (of *Derivation) Carried(ctx context.Context, q Querier) (_ *Carried, reason string, _ error) {
-	d, reason := &deriver{q: q, columns: of.BatchColumns}, strings.TrimPrefix(of.Reason, protocol.OneBatchLabel)
+	d := &deriver{q: q, columns: of.BatchColumns}
+	reason = strings.TrimPrefix(of.Reason, protocol.OneBatchLabel)
 	root := d.parseOverInput(ctx, of.tree)
 	if root == nil {
 		return nil, reason, ctx.Err()
@@ -143,7 +144,8 @@ func newDistinct(rows string, columns, result []*workpb.Column, keys []int) (c *
 		c.State = append(c.State, &workpb.Column{Name: keyName(i), Type: columns[at].GetType()})
 		c.Stored = append(c.Stored, &workpb.Column{Name: keyName(i), Type: c.Columns[at].GetType()})
 	}
-	made, own := fmt.Sprintf("(%s) AS made(%s)", rows, duckdb.NameList(columns)), c.Columns[:len(result)]
+	made := fmt.Sprintf("(%s) AS made(%s)", rows, duckdb.NameList(columns))
+	own := c.Columns[:len(result)]
 	c.Source = fmt.Sprintf("SELECT %s FROM %s", strings.Join(c.keys, ", "), made)
 	c.Partial = c.firstOfEachKey(made, columns)
 	c.Combine = c.firstOfEachKey("(SELECT "+castList(c.Columns, columns)+" FROM batch)", columns)
@@ -188,7 +190,9 @@ func (c *Carried) Update(ctx context.Context, q Querier, earlier []*workpb.Colum
 // error if the cast changes the value of a key. If the new type isn't wider than the old one, it raises the error
 // for every value except NULL.
 func converted(from, to *workpb.Column) string {
-	name, old, typ := quote(to.GetName()), from.GetType(), to.GetType()
+	name := quote(to.GetName())
+	old := from.GetType()
+	typ := to.GetType()
 	fits := "true"
 	switch {
 	case old == typ:

@@ -64,7 +64,8 @@ func (s *spreader) sortedWays(ctx context.Context, query node) (ways []way, cann
 	}
 	tables, bytes := s.sizes(query, plan)
 	cannot = unsplittable("each batch would repeat most of the work")
-	alone, inSteps := s.cost(tables, bytes, bound.Choice{}), s.costInSteps(tables, bytes)
+	alone := s.cost(tables, bytes, bound.Choice{})
+	inSteps := s.costInSteps(tables, bytes)
 	// spills means that the hash tables wouldn't fit in memory if the query ran as one batch.
 	spills := total(bytes)-slices.Max(bytes) > s.fleet.room()
 	outer := plan.Select()
@@ -110,7 +111,8 @@ func (s *spreader) sizes(query node, plan *bound.Plan) (tables []*Relation, byte
 	uses := plan.Uses()
 	for i, t := range tablesBelow(query) {
 		r := s.relations[tableName(t)]
-		tables, bytes = append(tables, r), append(bytes, r.sizeOf(uses.Read(i)))
+		tables = append(tables, r)
+		bytes = append(bytes, r.sizeOf(uses.Read(i)))
 	}
 	return tables, bytes
 }
@@ -177,10 +179,13 @@ func (r *Relation) sizeOf(columns []int) int64 {
 
 // cost returns the cost of a choice. For each table, bytes has the size of the columns that the query uses.
 func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
-	slots, largest := s.fleet.slots(), slices.Index(bytes, slices.Max(bytes))
+	slots := s.fleet.slots()
+	largest := slices.Index(bytes, slices.Max(bytes))
 	for i, r := range tables {
-		used, read := float64(bytes[i]), r.readCost(bytes[i])
-		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
+		used := float64(bytes[i])
+		read := r.readCost(bytes[i])
+		work := workCost * used
+		exchanged := (read + exchangeCost*used) / slots
 		key, divided := c.Tables[i]
 		// A single batch builds its hash tables from the smaller tables, and streams the largest.
 		streamed := divided || i == largest && len(c.Tables) == 0

@@ -36,7 +36,8 @@ func (d *deriver) callClocks(ctx context.Context, root node) error {
 	for n := range objects(root) {
 		// Remove the qualifier "system", because a call with that qualifier would bypass the frozen clock.
 		if isClockCall(n) && (lower(n, "catalog") == "system" || lower(n, "schema") == "system") {
-			n["catalog"], n["schema"] = "", ""
+			n["catalog"] = ""
+			n["schema"] = ""
 		}
 	}
 	for _, keyword := range slices.Sorted(maps.Keys(clockKeywords)) {

@@ -39,7 +39,9 @@ func (on *Dependence) Add(ctx context.Context, q Querier, query string, columns 
 		return ctx.Err()
 	}
 	on.TimeZone = on.TimeZone || plan.UsesTimeZone()
-	table, uses, typed := inputNumber(root), plan.Uses(), plan.TypedUses()
+	table := inputNumber(root)
+	uses := plan.Uses()
+	typed := plan.TypedUses()
 	for i, c := range columns {
 		eachField(c.GetType(), []string{c.GetName()}, func(typ string, path []string) {
 			if uses.Of(table, i, path[1:]...) >= least {

@@ -247,7 +247,8 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
-	traits, volatile := traitsOf(queries), volatileCalls(queries)
+	traits := traitsOf(queries)
+	volatile := volatileCalls(queries)
 	var out *Derivation
 	switch {
 	case len(d.in.Columns) > 0 || len(queries) > 1:
@@ -265,10 +266,13 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, err
 	}
 	if d.in.Absent {
-		out.Kind, out.Reason = One, protocol.OneBatchLabel+"the query reads no table"
+		out.Kind = One
+		out.Reason = protocol.OneBatchLabel + "the query reads no table"
 	}
-	out.BatchColumns, out.Traits = d.columns, traits
-	out.PerBatch, out.PerMicroBatch = volatile, batches > 0
+	out.BatchColumns = d.columns
+	out.Traits = traits
+	out.PerBatch = volatile
+	out.PerMicroBatch = batches > 0
 	return out, nil
 }
 
@@ -302,7 +306,8 @@ func (d *deriver) rewritten(ctx context.Context, query string, queries []any, in
 	if err != nil {
 		return nil, err
 	}
-	out.FileCondition, out.ordered = condition, ordered
+	out.FileCondition = condition
+	out.ordered = ordered
 	return out, nil
 }
 

@@ -78,7 +78,8 @@ func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, 
 		for i, table := range tables {
 			if standIns[i] != "" {
 				marker := newMarker()
-				table["alias"], table["table_name"] = alias(table), marker
+				table["alias"] = alias(table)
+				table["table_name"] = marker
 				pairs = append(pairs, marker, standIns[i])
 			}
 		}
@@ -110,7 +111,8 @@ func alias(n node) string { return cmp.Or(text(n, "alias"), text(n, "table_name"
 func overBatch(root node) node {
 	for n := range objects(root) {
 		if isData(n) {
-			n["alias"], n["table_name"] = alias(n), microBatch
+			n["alias"] = alias(n)
+			n["table_name"] = microBatch
 		}
 	}
 	return root
@@ -163,7 +165,8 @@ func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool
 	if len(columns) != len(written) {
 		return false // the columns can't be paired, so keep the current names
 	}
-	seen, names := map[string]bool{}, map[string]string{}
+	seen := map[string]bool{}
+	names := map[string]string{}
 	for i, c := range columns {
 		name := c.GetName()
 		if !seen[fold(name)] && !d.isVirtual(name) {
@@ -172,7 +175,8 @@ func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool
 		}
 		seen[fold(name)] = true
 		if now, ok := names[name]; ok {
-			c.Name, renamed = now, renamed || now != name
+			c.Name = now
+			renamed = renamed || now != name
 		}
 	}
 	return renamed

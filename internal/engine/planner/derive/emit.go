@@ -45,13 +45,15 @@ func (s *spreader) mark(query node, w way) {
 		d.MaySplit = slices.Contains(w.splits, i)
 		for k, index := range key {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
-			d.Mode, d.key = hashed, append(d.key, &workpb.Column{Name: d.Columns[index].GetName(), Type: typ})
+			d.Mode = hashed
+			d.key = append(d.key, &workpb.Column{Name: d.Columns[index].GetName(), Type: typ})
 		}
 		d.Key = computedKeys.ReplaceAllString(strings.Join(format.NamesOf(d.key), ", "), "an expression")
 		if d.partial {
 			d.Key = "the group key"
 		}
-		t["alias"], t["table_name"] = alias(t), s.standFor(d)
+		t["alias"] = alias(t)
+		t["table_name"] = s.standFor(d)
 	}
 }
 
@@ -71,7 +73,8 @@ func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*St
 	name := s.standFor(division{Read: Read{Relation: input, Mode: all}})
 	for _, t := range tablesBelow(query) {
 		if s.relations[tableName(t)] == input {
-			t["alias"], t["table_name"] = alias(t), name
+			t["alias"] = alias(t)
+			t["table_name"] = name
 		}
 	}
 	return s.emit(ctx, query, protocol.OneBatchLabel+reason)
@@ -88,10 +91,12 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 	if err := s.exchange(ctx, query); err != nil {
 		return nil, err
 	}
-	tables, input := tablesBelow(query), ""
+	tables := tablesBelow(query)
+	input := ""
 	for _, t := range tables {
 		if d, ok := s.divided[tableName(t)]; ok && (input == "" || d.Bytes > stage.Input.Bytes) {
-			input, stage.Input = tableName(t), d.Read
+			input = tableName(t)
+			stage.Input = d.Read
 		}
 	}
 	for _, t := range tables {
@@ -109,7 +114,8 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 				stage.RepeatedBytes += read.Bytes
 			}
 		}
-		t["alias"], t["table_name"] = alias(t), name
+		t["alias"] = alias(t)
+		t["table_name"] = name
 	}
 	// If a batch reads all of the input, the stage has only that one batch.
 	stage.One = stage.Input.Mode == all

@@ -57,7 +57,8 @@ func (s *spreader) exchange(ctx context.Context, query node) error {
 			name = s.standFor(division{Read: Read{stored, hashed, e.Key, e.MaySplit}})
 		}
 		if keys == "" && e.Mode == hashed && e.needed && filtered && e.bytes() <= s.fleet.MemoryBytes && !s.fleet.Once {
-			keys, keyBytes = "SELECT "+stored.hash(e.key)+" FROM "+quote(stored.Name), e.bytes()
+			keys = "SELECT " + stored.hash(e.key) + " FROM " + quote(stored.Name)
+			keyBytes = e.bytes()
 		}
 		stored.Stages[0].Copies = e.table.Earlier && len(e.conditions) == 0
 		if err := s.readCopy(ctx, e.ref, e.table, name); err != nil {
@@ -183,7 +184,8 @@ func (r *Relation) keyBy(key, typ string) {
 	stage := r.Stages[0]
 	*stage = r.unkeyed
 	stage.Query, stage.Result = withKey(stage.Query, stage.Result, key, typ)
-	stage.Keyed, stage.Key = true, key
+	stage.Keyed = true
+	stage.Key = key
 }
 
 func withKey(query string, columns []*workpb.Column, key, typ string) (string, []*workpb.Column) {

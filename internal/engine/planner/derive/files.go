@@ -43,7 +43,8 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any, isRead func(
 	if len(tables) != 1 || selectOf(tables[0]) == nil {
 		return "", nil
 	}
-	root, table := queries[len(queries)-1].(node), tables[0].node
+	root := queries[len(queries)-1].(node)
+	table := tables[0].node
 	found := slices.DeleteFunc(conjuncts(child(selectOf(tables[0]).node, "where_clause")), func(e node) bool {
 		return !namesColumns(e, table, func(name string, _ bool) bool { return isPerFile(name) })
 	})

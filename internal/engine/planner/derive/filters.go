@@ -26,7 +26,9 @@ func (s *spreader) takeFilters(ctx context.Context, query node, table *place, nu
 		if len(taken) == 0 {
 			return nil
 		}
-		written, moved, before := holder[key], s.conditionsOver(ctx, table.node, taken), s.conditions(ctx, query, number)
+		written := holder[key]
+		moved := s.conditionsOver(ctx, table.node, taken)
+		before := s.conditions(ctx, query, number)
 		holder[key] = conjunction(rest)
 		// Verify the move against the bound plan. The conditions that applied directly to the table before the
 		// move must equal the remaining conditions plus the moved ones.

@@ -64,7 +64,8 @@ func (f *Force) tries(feature string) bool {
 		f.latest = append(f.latest, feature)
 		return false
 	}
-	f.ran[feature], f.latest = false, append(f.latest, large)
+	f.ran[feature] = false
+	f.latest = append(f.latest, large)
 	return true
 }
 

@@ -42,7 +42,8 @@ type grouping struct {
 
 // newGrouping returns a grouping for a SELECT that aggregates, and finds the SELECT's keys.
 func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
-	n, base := s.alone(), d.columns
+	n := s.alone()
+	base := d.columns
 	if from := child(n, "from_table"); !isData(from) || len(list(from, "column_name_alias")) > 0 {
 		var err error
 		if base, err = d.describe(ctx, prependWith(selectNode([]any{star()}, from), withQueries(n)), d.columns); err != nil {
@@ -105,7 +106,8 @@ func (g *grouping) rewriteSelect(results []*workpb.Column, orders []bound.SortKe
 	for i := range items {
 		items[i] = aliased(g.overGroups(g.item(i)), results[i].GetName())
 	}
-	top, target := selectNode(items, nil), g.spot.target
+	top := selectNode(items, nil)
+	target := g.spot.target
 	if having := child(target, "having"); having != nil {
 		top["where_clause"] = g.overGroups(g.resolve(g.withItems(having)))
 	}
@@ -123,8 +125,10 @@ func (g *grouping) rewriteSelect(results []*workpb.Column, orders []bound.SortKe
 
 // confirm returns an unsplittable error unless the rewritten SELECT has the same plan as the original one.
 func (g *grouping) confirm(ctx context.Context, top node) error {
-	whole, inner := copyOf(top), g.unsplit()
-	whole["cte_map"], inner["cte_map"] = inner["cte_map"], node{"map": []any{}}
+	whole := copyOf(top)
+	inner := g.unsplit()
+	whole["cte_map"] = inner["cte_map"]
+	inner["cte_map"] = node{"map": []any{}}
 	whole["from_table"] = subqueryRef(inner, "merged")
 	// With grouping sets, the tree and the plan must have the same number of keys. If the plan treats two of the
 	// tree's keys as one, the merge would wrongly distinguish them.
@@ -145,7 +149,8 @@ func (g *grouping) confirm(ctx context.Context, top node) error {
 // unsplit returns a query that computes the keys and aggregates over all records at once. Its columns have the
 // same names as in the merge.
 func (g *grouping) unsplit() node {
-	items, terms := g.namedKeys(), []any{}
+	items := g.namedKeys()
+	terms := []any{}
 	for i := range g.keys {
 		terms = append(terms, integer(i+1))
 	}
@@ -159,14 +164,16 @@ func (g *grouping) unsplit() node {
 		}
 		items = append(items, node{"class": "OPERATOR", "type": "GROUPING_FUNCTION", "alias": groupingName(i), "children": arguments})
 	}
-	query, sets := g.selecting(append(items, aliased(call("count_star"), "__n"))), g.sets
+	query := g.selecting(append(items, aliased(call("count_star"), "__n")))
+	sets := g.sets
 	if sets == nil && len(terms) > 0 {
 		sets = [][]int{make([]int, len(terms))}
 		for i := range terms {
 			sets[0][i] = i
 		}
 	}
-	query["group_expressions"], query["group_sets"] = terms, []any{}
+	query["group_expressions"] = terms
+	query["group_sets"] = []any{}
 	for _, set := range sets {
 		query["group_sets"] = append(list(query, "group_sets"), listOf(set))
 	}
@@ -218,7 +225,8 @@ func (g *grouping) findKeys() {
 func (g *grouping) addKey(e node) int {
 	name := canonical(e)
 	if _, known := g.keyed[name]; !known {
-		g.keyed[name], g.keys = len(g.keys), append(g.keys, e)
+		g.keyed[name] = len(g.keys)
+		g.keys = append(g.keys, e)
 	}
 	return g.keyed[name]
 }
@@ -272,7 +280,8 @@ func (g *grouping) addAggregate(n node) int {
 	a.node["distinct"], a.node["filter"] = n["distinct"], copyValue(n["filter"])
 	same := canonical(a.node)
 	if _, known := g.found[same]; !known {
-		g.found[same], g.aggregates = len(g.aggregates), append(g.aggregates, a)
+		g.found[same] = len(g.aggregates)
+		g.aggregates = append(g.aggregates, a)
 	}
 	return g.found[same]
 }

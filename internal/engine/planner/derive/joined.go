@@ -46,7 +46,9 @@ func (s *spreader) readJoins(ctx context.Context, query node) *joined {
 	from := child(query, "from_table")
 	for _, leaf := range leavesOf(from) {
 		name := alias(leaf)
-		j.tables, j.refs[name], j.needs[name] = append(j.tables, name), leaf, j.named(leaf)
+		j.needs[name] = j.named(leaf)
+		j.tables = append(j.tables, name)
+		j.refs[name] = leaf
 	}
 	setWhere(query, append(j.takeConditions(from, false), whereOf(query)...))
 	return j
@@ -78,7 +80,9 @@ func (j *joined) takeConditions(n node, optional bool) []node {
 	if kind(n) != "JOIN" {
 		return nil
 	}
-	how, ref, on := text(n, "join_type"), text(n, "ref_type"), child(n, "condition")
+	how := text(n, "join_type")
+	ref := text(n, "ref_type")
+	on := child(n, "condition")
 	inner := how == "INNER" && (ref == "REGULAR" || ref == "CROSS") && !anywhere(on, isVolatile)
 	full := how == "FULL" || how == "RIGHT" || ref == "POSITIONAL"
 	taken := append(j.takeConditions(child(n, "left"), optional || full), j.takeConditions(child(n, "right"), optional || !inner)...)

@@ -37,7 +37,8 @@ func (s *spreader) storeLayers(ctx context.Context, query node) error {
 // mayHaveLayers reports whether a SELECT calls several window functions, or has both a window function and GROUP
 // BY.
 func mayHaveLayers(query node) bool {
-	calls, groups := len(windowCalls(query)), len(list(query, "group_sets")) > 0 || groupsByAll(query)
+	calls := len(windowCalls(query))
+	groups := len(list(query, "group_sets")) > 0 || groupsByAll(query)
 	return calls > 1 || calls == 1 && groups
 }
 
@@ -139,7 +140,9 @@ func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, r
 	if where := child(query, "where_clause"); where != nil {
 		query["where_clause"] = l.resolve(where)
 	}
-	query["select_list"], query["qualify"], query["modifiers"] = l.inner, nil, []any{}
+	query["select_list"] = l.inner
+	query["qualify"] = nil
+	query["modifiers"] = []any{}
 	top["from_table"] = subqueryRef(query, layerName)
 	child(top, "from_table")["column_name_alias"] = listOf(l.names)
 	if moved := len(windowCalls(query)); moved == 0 || moved >= len(calls) {

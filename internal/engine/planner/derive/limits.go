@@ -14,7 +14,8 @@ const sortedValueBytes = 64
 // sortsMany reports whether a sort with LIMIT or OFFSET needs so many rows that its merge should be divided into
 // several batches.
 func (s *spreader) sortsMany(partials *Relation, m bound.Modifiers) bool {
-	rows, fitting := firstRows(m), s.fleet.MemoryBytes/(sortedValueBytes*int64(len(partials.Columns)))
+	rows := firstRows(m)
+	fitting := s.fleet.MemoryBytes / (sortedValueBytes * int64(len(partials.Columns)))
 	many := rows < 0 || rows > max(fitting, fewRows) || s.fleet.Force != nil
 	return many && s.exceedsSlot("LIMIT", partials.Bytes)
 }

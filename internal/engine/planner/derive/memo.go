@@ -46,7 +46,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	defer m.mu.Unlock()
 	m.bytes += size
 	if m.known == nil || m.bytes > maxRemembered {
-		m.known, m.bytes = map[string]*Derivation{}, size
+		m.known = map[string]*Derivation{}
+		m.bytes = size
 	}
 	m.known[string(key)] = d
 	return d, nil

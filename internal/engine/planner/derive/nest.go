@@ -15,7 +15,8 @@ func prune(from node, replace func(leaf node) node) node {
 	if kind(from) != "JOIN" {
 		return replace(from)
 	}
-	left, right := prune(child(from, "left"), replace), prune(child(from, "right"), replace)
+	left := prune(child(from, "left"), replace)
+	right := prune(child(from, "right"), replace)
 	switch {
 	case left == nil:
 		return right
@@ -23,7 +24,9 @@ func prune(from node, replace func(leaf node) node) node {
 		return left
 	}
 	join := maps.Clone(from)
-	join["left"], join["right"], join["condition"] = left, right, copyValue(from["condition"])
+	join["left"] = left
+	join["right"] = right
+	join["condition"] = copyValue(from["condition"])
 	return join
 }
 
@@ -31,8 +34,10 @@ func prune(from node, replace func(leaf node) node) node {
 // the FROM clause, the subquery takes the position of the table whose alias is `place`. The last result reports
 // whether the subquery computes key expressions for the outer SELECT (see keysOver).
 func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner node, computes bool) {
-	outer, inner = copyOf(j.query), selectNode(nil, nil)
-	from, ref := child(outer, "from_table"), subqueryRef(nil, s.newName())
+	outer = copyOf(j.query)
+	inner = selectNode(nil, nil)
+	from := child(outer, "from_table")
+	ref := subqueryRef(nil, s.newName())
 	inner["from_table"] = prune(from, func(leaf node) node {
 		if slices.Contains(part.tables, alias(leaf)) {
 			return leaf
@@ -47,9 +52,11 @@ func (s *spreader) nest(j *joined, part subjoin, place string) (outer, inner nod
 		}
 		return leaf
 	})
-	holder, clause := outer, "where_clause"
+	holder := outer
+	clause := "where_clause"
 	if part.optional {
-		holder, clause = find(outer, func(n node) bool { return sameNode(n, ref) })[0].parent.node, "condition"
+		holder = find(outer, func(n node) bool { return sameNode(n, ref) })[0].parent.node
+		clause = "condition"
 	}
 	filters := !part.optional || text(holder, "join_type") != "FULL" && sameNode(child(holder, "right"), ref)
 	var moved, rest []node
@@ -93,7 +100,8 @@ func (j *joined) keysOver(outer node, conditions []node, part subjoin) (keys []n
 		return !isColumn && j.isOver(e, part.tables) && !anywhere(e, isClass("SUBQUERY"))
 	}
 	for _, n := range conditions {
-		left, right := child(n, "left"), child(n, "right")
+		left := child(n, "left")
+		right := child(n, "right")
 		if isEquality(n) && anywhere(left, isClass("COLUMN_REF")) && anywhere(right, isClass("COLUMN_REF")) {
 			keys = append(keys, left, right)
 		} else if text(n, "comparison_type") == "COMPARE_EQUAL" { // the condition is x IN (subquery)

@@ -59,7 +59,8 @@ func (s *spreader) graphOf(j *joined, bytes []int64, limit int64) *joinGraph {
 	g := &joinGraph{j, s.spanningTree(j), map[string]bool{}, map[string]int64{}, map[string]float64{}}
 	sizes := map[string]int64{}
 	for name, ref := range j.refs {
-		g.height[name], g.share[name] = s.heightOf(ref), 1
+		g.height[name] = s.heightOf(ref)
+		g.share[name] = 1
 		for _, t := range tablesBelow(ref) {
 			sizes[name] += bytes[number(t[tableNumber])]
 			g.share[name] *= cmp.Or(s.relations[tableName(t)].share, 1)
@@ -86,9 +87,11 @@ func (s *spreader) spanningTree(j *joined) (tree []edge) {
 	})
 	var edges []edge
 	for _, c := range equalitiesIn(conjunction(conditions)) {
-		left, right := child(c, "left"), child(c, "right")
+		left := child(c, "left")
+		right := child(c, "right")
 		if a, b := j.named(left), j.named(right); len(a) == 1 && len(b) == 1 {
-			l, r := s.originOf(j, left), s.originOf(j, right)
+			l := s.originOf(j, left)
+			r := s.originOf(j, right)
 			edges = append(edges, edge{[2]string{a[0], b[0]}, [2]string{canonical(left), canonical(right)}, min(l, r), max(l, r)})
 		}
 	}
@@ -161,7 +164,8 @@ func (g *joinGraph) around(core ...string) subjoin {
 func (g *joinGraph) estimate(part subjoin) (height int64, share float64) {
 	share = 1
 	for _, name := range part.tables {
-		height, share = max(height, g.height[name]), share*g.share[name]
+		height = max(height, g.height[name])
+		share = share * g.share[name]
 	}
 	return height, share
 }
@@ -176,7 +180,8 @@ func (g *joinGraph) subjoins() (parts []subjoin) {
 			sameKey := slices.DeleteFunc(slices.Clone(g.tree), func(other edge) bool {
 				return !slices.Contains(e.keys[:], other.keys[0]) && !slices.Contains(e.keys[:], other.keys[1])
 			})
-			parts, pairs = append(parts, g.around(reached(sameKey, e.tables[:], isLarge)...)), append(pairs, g.around(e.tables[:]...))
+			parts = append(parts, g.around(reached(sameKey, e.tables[:], isLarge)...))
+			pairs = append(pairs, g.around(e.tables[:]...))
 		}
 	}
 	size := func(part subjoin) float64 {

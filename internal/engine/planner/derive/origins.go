@@ -82,7 +82,8 @@ func (d *deriver) traceSelects(root node) (selects []tracedSelect) {
 	for from := find(root, isData)[0]; from != nil && selectOf(from) != nil; {
 		at := selectOf(from)
 		s := traceSelect(at.node, origins{alias(from.node), withNames(columns, from.node, "column_name_alias")})
-		selects, columns = append(selects, s), s.answer.values
+		selects = append(selects, s)
+		columns = s.answer.values
 		var with string
 		from, with = readerOf(root, at)
 		if with != "" {
@@ -167,7 +168,8 @@ func (d *deriver) terms(root node) (terms []node) {
 	seen := map[string]bool{}
 	for _, e := range append(keys, others...) {
 		if name := canonical(e); !seen[name] {
-			seen[name], terms = true, append(terms, e)
+			seen[name] = true
+			terms = append(terms, e)
 		}
 	}
 	return terms
@@ -258,7 +260,8 @@ func (d *deriver) firstTime(ctx context.Context, time string) FirstTime {
 			break
 		}
 		drops = drops || d.in.Earlier[first.Stage-1].Filters
-		d, e = before, before.through(ctx, query, e)
+		d = before
+		e = before.through(ctx, query, e)
 	}
 	return first
 }

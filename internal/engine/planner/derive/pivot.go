@@ -40,9 +40,12 @@ func (d *deriver) read(ctx context.Context, query string) ([]any, error) {
 			return !anywhere(valuesQuery(at), lacksValues)
 		})
 		at := open[next]
-		name, values := pivotType(len(queries)), valuesQuery(at)
-		at.node["pivot_enum"], at.node["entries"] = name, []any{}
-		queries, open = append(queries, values), slices.Delete(open, next, next+1)
+		name := pivotType(len(queries))
+		values := valuesQuery(at)
+		at.node["pivot_enum"] = name
+		at.node["entries"] = []any{}
+		queries = append(queries, values)
+		open = slices.Delete(open, next, next+1)
 	}
 	return append(queries, parsed[0]), nil
 }
@@ -94,7 +97,8 @@ func hasPivotType(n node) bool { return text(n, "pivot_enum") != "" }
 func inventValues(v any) {
 	for n := range objects(v) {
 		if hasPivotType(n) {
-			n["pivot_enum"], n["entries"] = "", []any{node{"values": []any{}, "star_expr": integer(0), "alias": ""}}
+			n["pivot_enum"] = ""
+			n["entries"] = []any{node{"values": []any{}, "star_expr": integer(0), "alias": ""}}
 		}
 	}
 }

@@ -50,9 +50,11 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 // standIn returns the SQL that takes the place of a table while DuckDB binds the query; see bound.StandIn. It also
 // sets the column names on the table's node.
 func standIn(number int, table node, columns []*workpb.Column) string {
-	values, names := make([]string, len(columns)), make([]any, len(columns))
+	values := make([]string, len(columns))
+	names := make([]any, len(columns))
 	for i, c := range columns {
-		values[i], names[i] = "CAST(NULL AS "+c.GetType()+")", c.GetName()
+		values[i] = "CAST(NULL AS " + c.GetType() + ")"
+		names[i] = c.GetName()
 	}
 	copy(names, list(table, "column_name_alias"))
 	table["column_name_alias"] = names

@@ -41,7 +41,8 @@ func leavesOf(from node) []node {
 // qualify rewrites a SELECT in place, as described at qualifier. It returns the column names of each table, keyed
 // by the table's new alias.
 func (s *spreader) qualify(ctx context.Context, query node) map[string][]string {
-	q, from := &qualifier{s, map[string][]binding{}, map[string][]string{}}, child(query, "from_table")
+	q := &qualifier{s, map[string][]binding{}, map[string][]string{}}
+	from := child(query, "from_table")
 	for _, leaf := range leavesOf(from) {
 		leaf["alias"] = cmp.Or(alias(leaf), functionName(child(leaf, "function")), s.newName())
 	}
@@ -99,11 +100,14 @@ func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (
 		if lateral {
 			q.resolve(ctx, n, before, nil)
 		}
-		former, name := fold(alias(n)), q.newName()
+		former := fold(alias(n))
+		name := q.newName()
 		for _, c := range columns {
 			visible = append(visible, binding{former, c, column(name, c)})
 		}
-		n["alias"], q.written[former], q.columns[name] = name, visible, columns
+		n["alias"] = name
+		q.written[former] = visible
+		q.columns[name] = columns
 		return slices.Clone(visible)
 	}
 	left := q.from(ctx, child(n, "left"), whole, before)
@@ -114,7 +118,8 @@ func (q *qualifier) from(ctx context.Context, n, whole node, before []binding) (
 	case how == "SEMI" || how == "ANTI":
 		return left
 	case how == "RIGHT" && text(n, "ref_type") == "REGULAR":
-		n["join_type"], n["left"], n["right"] = "LEFT", n["right"], n["left"]
+		n["join_type"] = "LEFT"
+		n["left"], n["right"] = n["right"], n["left"]
 	}
 	return append(left, right...)
 }
@@ -131,11 +136,13 @@ func writeUsing(join node, left, right []binding) []binding {
 	}
 	var conditions []node
 	for _, name := range using {
-		l, r := lookUp(left, name), lookUp(right, name)
+		l := lookUp(left, name)
+		r := lookUp(right, name)
 		if l < 0 || r < 0 {
 			continue
 		}
-		a, b := left[l].value, right[r].value
+		a := left[l].value
+		b := right[r].value
 		conditions = append(conditions, node{"class": "COMPARISON", "type": "COMPARE_EQUAL", "alias": "", "left": copyOf(a), "right": copyOf(b)})
 		switch text(join, "join_type") {
 		case "RIGHT":
@@ -153,7 +160,8 @@ func writeUsing(join node, left, right []binding) []binding {
 		if text(join, "ref_type") == "ASOF" {
 			conditions[len(conditions)-1]["type"] = "COMPARE_GREATERTHANOREQUALTO"
 		}
-		join["condition"], join["using_columns"] = conjunction(conditions), []any{}
+		join["condition"] = conjunction(conditions)
+		join["using_columns"] = []any{}
 	}
 	return right
 }
@@ -178,7 +186,8 @@ func (q *qualifier) expand(ctx context.Context, item node, visible []binding) (i
 		if hasName(elements[string](item, "exclude_list"), b.name) || slices.ContainsFunc(nodes(item, "qualified_exclude_list"), is) {
 			continue
 		}
-		value, name := b.value, b.name
+		value := b.value
+		name := b.name
 		for _, e := range nodes(item, "replace_list") {
 			if sameName(text(e, "key"), b.name) {
 				value = child(e, "value")
@@ -232,7 +241,8 @@ func (q *qualifier) declared(ctx context.Context, n node) (declared []string) {
 func (q *qualifier) reference(n node, visible []binding) {
 	parts := names(n)
 	if own := q.written[fold(parts[0])]; len(parts) > 1 && lookUp(own, parts[1]) >= 0 {
-		visible, parts = own, parts[1:]
+		visible = own
+		parts = parts[1:]
 	}
 	if i := lookUp(visible, parts[0]); i >= 0 {
 		overwrite(n, aliased(copyOf(visible[i].value), n["alias"]))

@@ -65,7 +65,8 @@ const another = "another member\x01"
 // read fields that the sampled records lack. The result includes the empty name if the query would also read
 // columns that the sample lacks, as `*` does.
 func Members(ctx context.Context, q Querier, query string, in Table) (names []string, err error) {
-	columns, wholes := in.Columns, make([][][]string, len(in.Columns))
+	columns := in.Columns
+	wholes := make([][][]string, len(in.Columns))
 	in.Columns = nil
 	for i, c := range columns {
 		probed := &workpb.Column{Name: c.GetName()}
@@ -133,7 +134,8 @@ func (d *deriver) uses(ctx context.Context, queries ...string) func(column int, 
 	if err != nil {
 		return func(int, ...string) bound.Use { return bound.Computed }
 	}
-	uses, tables := plan.Uses(), tablesBelow(root)
+	uses := plan.Uses()
+	tables := tablesBelow(root)
 	return func(column int, fields ...string) (use bound.Use) {
 		for i, table := range tables {
 			if isData(table) {

@@ -37,7 +37,9 @@ type piece struct {
 
 // printRepaired is like printUnchecked, but applies the repairs first.
 func printRepaired(ctx context.Context, q Querier, query node) (string, error) {
-	r, root, order := &repairer{}, copyOf(query), slices.Sorted(maps.Keys(repairs))
+	r := &repairer{}
+	root := copyOf(query)
+	order := slices.Sorted(maps.Keys(repairs))
 	// Visit inner nodes first, so that they are repaired before an outer node is cut out as a piece.
 	for _, n := range slices.Backward(slices.Collect(objects(root))) {
 		for _, name := range order {
@@ -76,7 +78,8 @@ const selectStar = "SELECT * FROM "
 // editTable arranges for a table to be printed separately, and for the edit function to be applied to its text.
 // The edited text also replaces the text `before`, which DuckDB prints in front of the table.
 func (r *repairer) editTable(table node, before string, edit func(string) string) {
-	marker, query := newMarker(), selectNode([]any{star()}, maps.Clone(table))
+	marker := newMarker()
+	query := selectNode([]any{star()}, maps.Clone(table))
 	r.pieces = append(r.pieces, piece{before + marker, query, func(s string) string { return edit(strings.TrimPrefix(s, selectStar)) }})
 	overwrite(table, tableRef(marker, ""))
 }
@@ -125,7 +128,8 @@ func (r *repairer) keepNumbers(n node) {
 // isPlainDecimal reports whether a DECIMAL value is known to have a fraction, and no needless leading zeros.
 func isPlainDecimal(value node) bool {
 	info := child(child(value, "type"), "type_info")
-	width, scale := number(info["width"]), number(info["scale"])
+	width := number(info["width"])
+	scale := number(info["scale"])
 	// A very wide value is a JSON object rather than a number, so digits stays empty.
 	digits, _ := value["value"].(json.Number)
 	return scale > 0 && width <= max(scale+1, len(strings.TrimPrefix(string(digits), "-")))

@@ -175,7 +175,9 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
 	out := &Derivation{PartialColumns: wire, Reason: rowReason(m), merging: merging{restored: inner, byKeys: m.Distinct, fewRows: firstRows(m) >= 0}}
 	if !m.Distinct {
-		out.sortKey, out.sortShown, out.limits = orders, shownOrder(orders, columns), m
+		out.sortKey = orders
+		out.sortShown = shownOrder(orders, columns)
+		out.limits = m
 	}
 	made := fmt.Sprintf("SELECT %s* FROM (%s) AS made(%s)", distinct, query, strings.Join(all, ", "))
 	if m.Distinct {

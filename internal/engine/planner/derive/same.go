@@ -86,7 +86,9 @@ func normalized(n node) node {
 		n["children"] = operands(n)
 	case kind(n) == "SET_OPERATION_NODE":
 		n = maps.Clone(n)
-		n["children"], n["left"], n["right"] = setOperands(n), nil, nil
+		n["children"] = setOperands(n)
+		n["left"] = nil
+		n["right"] = nil
 	// Sort a star's lists, because DuckDB keeps them in hash tables, in no fixed order.
 	case class(n) == "STAR":
 		n = maps.Clone(n)
@@ -95,7 +97,8 @@ func normalized(n node) node {
 		}
 	case len(list(n, "group_sets")) > 0:
 		n = maps.Clone(n)
-		n["group_sets"], n["group_expressions"] = groupingSets(n), nil
+		n["group_sets"] = groupingSets(n)
+		n["group_expressions"] = nil
 	}
 	return n
 }
@@ -134,7 +137,8 @@ func setOperands(n node) (all []any) {
 // groupingSets returns the grouping sets of a SELECT. Each set lists the key expressions themselves, rather than
 // their indexes.
 func groupingSets(n node) (sets []any) {
-	keys, order := list(n, "group_expressions"), printedKeys(n)
+	keys := list(n, "group_expressions")
+	order := printedKeys(n)
 	for _, numbers := range elements[[]any](n, "group_sets") {
 		var set []any
 		for _, i := range order {

@@ -27,7 +27,8 @@ func newScope(n node, base []*workpb.Column) *scope {
 	s := &scope{base: map[string]bool{}, tables: map[string]bool{}, shared: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
 	for _, c := range base {
 		name := fold(c.GetName())
-		s.shared[name], s.base[name] = s.base[name], true
+		s.shared[name] = s.base[name]
+		s.base[name] = true
 	}
 	s.ambiguous = maps.Clone(s.shared)
 	if from := child(n, "from_table"); kind(from) != "JOIN" || !anywhere(from, isNatural) {

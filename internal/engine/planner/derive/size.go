@@ -24,7 +24,8 @@ func checkSize(queries []any) error {
 // has the expanded size of each alias in scope.
 func expandedSize(v any, aliases map[string]float64) (sum float64) {
 	walk(v, func(n node) bool {
-		size, scope := 1+aliases[plainName(n)], aliases
+		size := 1 + aliases[plainName(n)]
+		scope := aliases
 		if kind(n) == "SELECT_NODE" {
 			scope = map[string]float64{}
 		}

@@ -66,7 +66,9 @@ func (r *Relation) sortBy(terms []sortTerm) { r.keyBy(r.sortKey(terms), "BLOB") 
 func (r *Relation) sortKey(terms []sortTerm) string {
 	var arguments []string
 	for _, t := range terms {
-		value, order, nulls := r.restored(t.column), "ASC", "NULLS LAST"
+		value := r.restored(t.column)
+		order := "ASC"
+		nulls := "NULLS LAST"
 		if normalize := normalizers[format.Find(r.Columns, t.column).GetType()]; normalize != "" {
 			value = normalize + "(" + value + ")"
 		}

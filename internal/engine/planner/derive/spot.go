@@ -98,7 +98,8 @@ func checkPlace(root node, input *place) error {
 // bindSpot binds the target as a standalone query, and stores the plan in s if that succeeds. It reports whether
 // the target treats each row of the input separately. The error says why the target can't be split.
 func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (rowwise bool, err error) {
-	alone, plan := s.alone(), whole
+	alone := s.alone()
+	plan := whole
 	if !s.root || whole == nil {
 		plan, err = d.boundPlan(ctx, alone)
 		if plan == nil && !s.root {
@@ -107,7 +108,8 @@ func (d *deriver) bindSpot(ctx context.Context, s *spot, whole *bound.Plan) (row
 			return false, err
 		}
 	}
-	s.plan, s.bound = plan, plan.Select()
+	s.plan = plan
+	s.bound = plan.Select()
 	// batches is the part of the plan that each batch would run.
 	batches := cmp.Or(s.bound.Records, s.bound.Rows, plan)
 	err = because(batches.CheckSplit(inputNumber(alone)))

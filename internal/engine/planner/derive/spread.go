@@ -199,7 +199,8 @@ func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
 // followFirst tries the given ways of dividing a SELECT in order, and plans the SELECT with the first way that
 // works. If the list is empty, it returns the error `cannot`.
 func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cannot error) (*Stage, error) {
-	before, failed := len(s.stages), map[top]bool{}
+	before := len(s.stages)
+	failed := map[top]bool{}
 	for _, w := range ways {
 		if failed[w.top] {
 			continue
@@ -211,7 +212,9 @@ func (s *spreader) followFirst(ctx context.Context, query node, ways []way, cann
 		if _, ok := errors.AsType[unsplittable](err); !ok {
 			return stage, err
 		}
-		s.stages, failed[w.top], cannot = s.stages[:before], true, err
+		s.stages = s.stages[:before]
+		failed[w.top] = true
+		cannot = err
 	}
 	return nil, cannot
 }
@@ -251,7 +254,8 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	if err != nil {
 		return nil, err
 	}
-	partials.Bytes, partials.partial = bytes, true
+	partials.Bytes = bytes
+	partials.partial = true
 	rename(query, microBatch, partials.Name)
 	last, err := s.merge(ctx, query, parts, partials)
 	if err == nil {
@@ -263,7 +267,8 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 // merge plans the merge query, which reads the partial results of the previous stage. It returns the last stage.
 func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, partials *Relation) (*Stage, error) {
 	producer := partials.Stages[0]
-	sorts, limited := partials.canSortBy(parts.sortKey), parts.limits.Limit >= 0 || parts.limits.Offset > 0
+	sorts := partials.canSortBy(parts.sortKey)
+	limited := parts.limits.Limit >= 0 || parts.limits.Offset > 0
 	switch {
 	case sorts && limited && s.sortsMany(partials, parts.limits):
 		return s.limitRanges(ctx, partials, parts.merging, len(list(query, "select_list")))
@@ -288,7 +293,8 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 	}
 	stage, err := s.oneBatch(ctx, query, "the partial results are merged")
 	if err == nil && len(stage.Tables) == 0 {
-		producer.Combine, producer.PrefixLimit = parts.Combine, parts.PrefixLimit
+		producer.Combine = parts.Combine
+		producer.PrefixLimit = parts.PrefixLimit
 	}
 	return stage, err
 }
@@ -338,7 +344,8 @@ func (s *spreader) newName() string {
 func rename(query node, from, to string) {
 	for _, t := range tablesBelow(query) {
 		if tableName(t) == from {
-			t["alias"], t["table_name"] = alias(t), to
+			t["alias"] = alias(t)
+			t["table_name"] = to
 		}
 	}
 }

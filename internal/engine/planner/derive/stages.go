@@ -15,7 +15,8 @@ import (
 func (g *grouping) takeAllApart(ctx context.Context) error {
 	var calls, args, filters []node
 	for _, a := range g.aggregates {
-		calls, args = append(calls, a.node), append(args, nodes(a.node, "children")...)
+		calls = append(calls, a.node)
+		args = append(args, nodes(a.node, "children")...)
 		if filter := child(a.node, "filter"); filter != nil {
 			filters = append(filters, filter)
 		}
@@ -35,15 +36,20 @@ func (g *grouping) takeAllApart(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	argTexts, argTypes, filterTexts := texts[:len(args)], types[len(g.keys):], texts[len(args):]
+	argTexts := texts[:len(args)]
+	argTypes := types[len(g.keys):]
+	filterTexts := texts[len(args):]
 	for i, a := range g.aggregates {
 		a.typ = results[i].GetType()
 		if n := len(list(a.node, "children")); n > 0 {
-			a.args, a.argType = argTexts[:n], argTypes[0].GetType()
-			argTexts, argTypes = argTexts[n:], argTypes[n:]
+			a.args = argTexts[:n]
+			a.argType = argTypes[0].GetType()
+			argTexts = argTexts[n:]
+			argTypes = argTypes[n:]
 		}
 		if child(a.node, "filter") != nil {
-			a.filter, filterTexts = filterTexts[0], filterTexts[1:]
+			a.filter = filterTexts[0]
+			filterTexts = filterTexts[1:]
 		}
 	}
 	return g.takeParts()
@@ -128,7 +134,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	overwrite(g.spot.target, top)
 	reason := "partial aggregates of each batch, merged once"
 	if len(g.values) > 0 {
-		keys, reason = slices.Concat(keys, g.valueNames()), "distinct values and "+reason
+		keys = slices.Concat(keys, g.valueNames())
+		reason = "distinct values and " + reason
 	}
 	return &Derivation{
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
@@ -141,7 +148,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 // mergeGroups returns the query that merges the partials by group. It selects the keys, the combined aggregate
 // states and the values of the GROUPING calls.
 func (g *grouping) mergeGroups(partials string, keys []string) string {
-	more, by := slices.Clone(g.merged), groupBy(len(keys))
+	more := slices.Clone(g.merged)
+	by := groupBy(len(keys))
 	for i, arguments := range g.groupings {
 		more = append(more, "GROUPING"+keyList(arguments)+" AS "+groupingName(i))
 	}
@@ -178,7 +186,8 @@ func keyList(indexes []int) string {
 // can store.
 func (g *grouping) partial(ctx context.Context) (string, error) {
 	const marker = "__parts"
-	partial, values := g.selecting(append(g.namedKeys(), column(marker))), g.valueItems()
+	partial := g.selecting(append(g.namedKeys(), column(marker)))
+	values := g.valueItems()
 	if g.copies {
 		if err := g.copyRecords(ctx, partial); err != nil {
 			return "", err

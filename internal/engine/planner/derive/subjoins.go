@@ -172,7 +172,8 @@ func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
 	var tests []int
 	for i, c := range whereOf(g.query) {
 		if s.readsLarge(c) {
-			tests, parts = append(tests, i), append(parts, subjoin{tables: g.tables, tests: []int{i}})
+			tests = append(tests, i)
+			parts = append(parts, subjoin{tables: g.tables, tests: []int{i}})
 		}
 	}
 	if len(tests) > 1 {
@@ -191,7 +192,8 @@ func (s *spreader) wholeJoins(g *joinGraph) (parts []subjoin) {
 // storePart stores a subjoin, and makes the query read it. It changes nothing if storing would be incorrect or
 // useless.
 func (r *rewriting) storePart(ctx context.Context, g *joinGraph, part subjoin) bool {
-	written, before := maps.Clone(g.query), len(r.stages)
+	written := maps.Clone(g.query)
+	before := len(r.stages)
 	for _, place := range part.tables {
 		outer, inner, computes := r.nest(g.joined, part, place)
 		if !computes && !isWorthStoring(inner) {
@@ -237,7 +239,8 @@ func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, i
 	origins := map[string]int64{}
 	for i, item := range nodes(inner, "select_list") {
 		if slices.Contains(used, i) || i == 0 && len(used) == 0 {
-			items, origins[lower(item, "alias")] = append(items, item), r.originOf(g.joined, item)
+			items = append(items, item)
+			origins[lower(item, "alias")] = r.originOf(g.joined, item)
 		}
 	}
 	inner["select_list"] = items
@@ -250,7 +253,9 @@ func (r *rewriting) storeUsed(ctx context.Context, g *joinGraph, part subjoin, i
 		return err
 	}
 	height, share := g.estimate(part)
-	stored.Bytes, stored.share, stored.origins = height*int64(len(items)), share, origins
+	stored.Bytes = height * int64(len(items))
+	stored.share = share
+	stored.origins = origins
 	if len(items) == len(columns) {
 		ref["table_name"] = stored.Name
 		return nil

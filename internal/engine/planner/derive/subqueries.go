@@ -49,7 +49,8 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 	for len(withQueries(query)) > 0 {
 		entry := withQueries(query)[0]
 		query["cte_map"] = node{"map": listOf(withQueries(query)[1:])}
-		name, body := lower(entry, "key"), child(child(child(entry, "value"), "query"), "node")
+		name := lower(entry, "key")
+		body := child(child(child(entry, "value"), "query"), "node")
 		readers := len(find(query, func(n node) bool { return isTable(n) && tableName(n) == name }))
 		if readers == 0 {
 			continue
@@ -80,7 +81,8 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 		case isQuery(n) && !sameNode(n, query):
 			err = s.inline(ctx, n, scope)
 		case isTable(n) && entry != nil:
-			own, given := list(n, "column_name_alias"), list(entry, "aliases")
+			own := list(n, "column_name_alias")
+			given := list(entry, "aliases")
 			n["column_name_alias"] = append(append([]any{}, own...), given[min(len(own), len(given)):]...)
 			replaceTable(n, copyOf(child(child(entry, "query"), "node")))
 		default:
@@ -105,7 +107,8 @@ func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	}
 	inner := query
 	outer := selectNode([]any{star()}, subqueryRef(inner, "united"))
-	outer["modifiers"], inner["modifiers"] = inner["modifiers"], []any{}
+	outer["modifiers"] = inner["modifiers"]
+	inner["modifiers"] = []any{}
 	if isUnion(inner) && inner["setop_all"] != true {
 		distinct := node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}
 		inner["setop_all"], outer["modifiers"] = true, append([]any{distinct}, list(outer, "modifiers")...)
@@ -226,7 +229,8 @@ func (s *spreader) storeUnmeasured(ctx context.Context, query node) (*Relation, 
 	if err != nil {
 		return nil, err
 	}
-	r.Bytes, r.awaitsKey = bytes, len(stages) == 1
+	r.Bytes = bytes
+	r.awaitsKey = len(stages) == 1
 	return r, nil
 }
 
@@ -281,7 +285,8 @@ func (s *spreader) branches(ctx context.Context, query node, columns []*workpb.C
 			}
 			stage.give(columns)
 		}
-		stages, bytes = append(stages, more...), bytes+size
+		stages = append(stages, more...)
+		bytes += size
 	}
 	return stages, bytes, nil
 }
@@ -296,7 +301,8 @@ func (stage *Stage) giveByName(columns []*workpb.Column) {
 		}
 		items[i] = fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), quote(c.GetName()))
 	}
-	stage.Query, stage.Result = fmt.Sprintf("SELECT %s FROM (%s)", strings.Join(items, ", "), stage.Query), columns
+	stage.Query = fmt.Sprintf("SELECT %s FROM (%s)", strings.Join(items, ", "), stage.Query)
+	stage.Result = columns
 }
 
 // fewRows is the largest LIMIT for which a query's result counts as a small table.
@@ -320,7 +326,9 @@ func (s *spreader) copyAll(ctx context.Context, query node) error {
 	if err != nil {
 		return err
 	}
-	refs, uses, read := tablesBelow(query), plan.Uses(), map[string][]int{}
+	refs := tablesBelow(query)
+	uses := plan.Uses()
+	read := map[string][]int{}
 	for i, ref := range refs {
 		read[tableName(ref)] = append(read[tableName(ref)], uses.Read(i)...)
 	}

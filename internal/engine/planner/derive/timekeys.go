@@ -155,7 +155,9 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 		// makes them keys, but they don't change the groups.
 		if !contains(key, isTimeKey) && class(key) != "CONSTANT" {
 			name := fmt.Sprint("__key", i)
-			t.keys, terms, items = append(t.keys, name), append(terms, copyOf(key)), append(items, aliased(copyOf(key), name))
+			t.keys = append(t.keys, name)
+			terms = append(terms, copyOf(key))
+			items = append(items, aliased(copyOf(key), name))
 		}
 	}
 	t.records = g.selecting(nil)
@@ -206,7 +208,8 @@ func (g *grouping) newTimeGroups(ctx context.Context, key node) (*timeGroups, []
 	if err != nil {
 		return nil, nil, err
 	}
-	t, at := &timeGroups{name: name, time: time, keys: []string{startName}}, texts[len(lengths)]
+	t := &timeGroups{name: name, time: time, keys: []string{startName}}
+	at := texts[len(lengths)]
 	t.size, t.hop = g.micros(ctx, texts[0]), g.micros(ctx, texts[len(lengths)-1])
 	switch {
 	case t.size <= 0 || t.hop <= 0:
@@ -249,8 +252,12 @@ func (g *grouping) regroup(terms []any, results []*workpb.Column) {
 		set = append(set, i)
 	}
 	n := g.spot.target
-	n["select_list"], n["from_table"], n["where_clause"] = items, tableRef(wholeInput, ""), nil
-	n["group_expressions"], n["group_sets"], n["aggregate_handling"] = terms, []any{set}, "STANDARD_HANDLING"
+	n["select_list"] = items
+	n["from_table"] = tableRef(wholeInput, "")
+	n["where_clause"] = nil
+	n["group_expressions"] = terms
+	n["group_sets"] = []any{set}
+	n["aggregate_handling"] = "STANDARD_HANDLING"
 }
 
 // overRecords rewrites the SELECT's expressions so that they read the columns of the records query. It returns the
@@ -260,7 +267,8 @@ func (g *grouping) overRecords(timeKey node) (items []node) {
 	read := func(parts ...string) string {
 		name := strings.Join(parts, ".")
 		if !seen[fold(name)] {
-			seen[fold(name)], items = true, append(items, aliased(column(parts...), name))
+			seen[fold(name)] = true
+			items = append(items, aliased(column(parts...), name))
 		}
 		return name
 	}
@@ -304,7 +312,9 @@ func (t *timeGroups) assign(rows string, keys []string) string {
 		return fmt.Sprintf("SELECT * REPLACE (%s - to_microseconds(%d * unnest(range(CASE WHEN %[1]s IS NULL THEN 1 ELSE %[3]d END))) AS %[1]s) FROM (%[4]s)",
 			keys[0], t.hop, t.size/t.hop, rows)
 	}
-	start, end, others := keys[0], keys[1], keys[2:]
+	start := keys[0]
+	end := keys[1]
+	others := keys[2:]
 	inOrder := "ORDER BY " + start + " NULLS FIRST"
 	if len(others) > 0 {
 		inOrder = "PARTITION BY " + strings.Join(others, ", ") + " " + inOrder

@@ -64,7 +64,8 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 	if t.name == sessionKey {
 		w.Columns = nil
 	}
-	out.ResultColumns, out.Groups = result, &Groups{Keys: len(keys), Window: w}
+	out.ResultColumns = result
+	out.Groups = &Groups{Keys: len(keys), Window: w}
 	return out, d.assignPartials(ctx, t, out, keys)
 }
 
@@ -80,9 +81,11 @@ func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error
 	if err != nil {
 		return nil, err
 	}
-	w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}, secondOf
+	w := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}
+	of := secondOf
 	if t.name == hopKey {
-		w.Kind, of = workpb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
+		w.Kind = workpb.WindowKind_WINDOW_KIND_HOPPING
+		of = func(micros string) string {
 			return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
 		}
 	}
@@ -124,11 +127,13 @@ func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Deriva
 	if err != nil {
 		return err
 	}
-	name, value := out.Groups.Window.Start, "epoch_us("+keys[0]+")"
+	name := out.Groups.Window.Start
+	value := "epoch_us(" + keys[0] + ")"
 	if t.name == hopKey {
 		out.Partial = t.assign(out.Partial, keys)
 	} else {
-		value, records = secondOf(keys[1]+" - 1"), t.assign(records, t.keys)
+		value = secondOf(keys[1] + " - 1")
+		records = t.assign(records, t.keys)
 		combine := cmp.Or(out.Combine, "SELECT * EXCLUDE ("+name+") FROM batch")
 		out.Combine, err = d.nest(ctx, combine, t.assign("FROM batch", keys))
 		if err != nil {

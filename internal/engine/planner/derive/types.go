@@ -85,7 +85,8 @@ func distinctNames(columns []*workpb.Column) (distinct []*workpb.Column) {
 
 // cast wraps a query whose result columns are `got`, so that they have the names and types of `want`.
 func cast(query string, got, want []*workpb.Column) string {
-	inner, items := make([]string, len(got)), make([]string, len(got))
+	inner := make([]string, len(got))
+	items := make([]string, len(got))
 	for i, c := range want {
 		inner[i] = quote(rowName(i, len(got)))
 		items[i] = inner[i] + " AS " + quote(c.GetName())

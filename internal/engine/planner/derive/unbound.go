@@ -26,7 +26,8 @@ func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 	var table node
 	var items []any
 	for _, layer := range layers {
-		table, items = child(layer, "from_table"), append(items, list(layer, "select_list")...)
+		table = child(layer, "from_table")
+		items = append(items, list(layer, "select_list")...)
 		plain := selectNode(list(layer, "select_list"), table)
 		plain["where_clause"] = layer["where_clause"]
 		if encode(layer) != encode(plain) {
@@ -70,7 +71,8 @@ func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, er
 		FROM duckdb_functions() WHERE function_type IN ('aggregate', 'macro')`)
 	for i := 0; i < len(called); i++ {
 		for _, f := range functions {
-			name, definition := f[0], f[1]
+			name := f[0]
+			definition := f[1]
 			if name != called[i] {
 				continue
 			} else if definition == "" {

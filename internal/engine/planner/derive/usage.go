@@ -33,11 +33,14 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	}
 	root := queries[0].(node)
 	first, _ := firstRecords(root)
-	u, tables, stars := &Usage{Passes: true, TakesFirst: first != nil}, []string{"input", "unnamed_subquery"}, 0
+	u := &Usage{Passes: true, TakesFirst: first != nil}
+	tables := []string{"input", "unnamed_subquery"}
+	stars := 0
 	for _, layer := range selectsOf(root) {
 		own := passingStars(layer)
 		u.ReadsAmbiguous = u.ReadsAmbiguous || readsAlias(layer)
-		tables, stars = append(tables, lower(child(layer, "from_table"), "alias")), stars+len(own)
+		tables = append(tables, lower(child(layer, "from_table"), "alias"))
+		stars += len(own)
 		u.Passes = u.Passes && len(own) > 0
 		if len(own) == 1 {
 			u.Dropped = append(u.Dropped, folded(elements[string](own[0], "exclude_list"))...)
@@ -90,7 +93,8 @@ func (u *Usage) addNames(n node) (path []string) {
 	// The parser adds the schema "main" to the calls that it generates itself, so it isn't part of a column
 	// reference.
 	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {
-		u.Names, path = append(u.Names, "main"), path[1:]
+		u.Names = append(u.Names, "main")
+		path = path[1:]
 	}
 	// Also collect the node's alias, and the JSON field "column", which holds the old name in a RENAME.
 	u.Names = slices.Concat(u.Names, path, folded([]string{text(n, "alias"), text(n, "column")}))

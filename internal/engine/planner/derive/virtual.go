@@ -38,7 +38,8 @@ func (d *deriver) mentionedVirtual(v any) []*workpb.Column {
 }
 
 func (d *deriver) setVirtual(virtual []*workpb.Column) {
-	d.virtual, d.columns = virtual, slices.Concat(d.in.Columns, virtual)
+	d.virtual = virtual
+	d.columns = slices.Concat(d.in.Columns, virtual)
 }
 
 func without(columns []*workpb.Column, c *workpb.Column) []*workpb.Column {
@@ -161,7 +162,8 @@ func enclose(from node, virtual []*workpb.Column) {
 	outer := subqueryRef(selectNode(items, inner), "")
 	if isTable(from) {
 		outer["alias"], outer["column_name_alias"] = alias(from), from["column_name_alias"]
-		inner["alias"], inner["column_name_alias"] = "", []any{}
+		inner["alias"] = ""
+		inner["column_name_alias"] = []any{}
 	}
 	overwrite(from, outer)
 }

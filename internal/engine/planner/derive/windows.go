@@ -89,7 +89,8 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 		if err != nil {
 			return nil, ctx.Err()
 		}
-		keys, ofKeys = g.keys, g.selecting(g.keys)
+		keys = g.keys
+		ofKeys = g.selecting(g.keys)
 	}
 	var refused error
 	for _, c := range d.candidates(ctx, d.terms(root)) {
@@ -103,7 +104,8 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 			refused = refuseAcrossWindows(err)
 		}
 		if err == nil && keyed.Groupings > 0 {
-			c.Start, c.Keyed = start, keyed
+			c.Start = start
+			c.Keyed = keyed
 			return &Groups{Keys: len(keys), Window: c.Window}, ctx.Err()
 		}
 	}
@@ -145,7 +147,8 @@ func (d *deriver) candidates(ctx context.Context, terms []node) (found []*candid
 		}
 		at := slices.IndexFunc(found, func(c *candidate) bool { return c.Of == w.Of && c.SameTime(w) })
 		if at < 0 {
-			at, found = len(found), append(found, &candidate{Window: w})
+			at = len(found)
+			found = append(found, &candidate{Window: w})
 		}
 		found[at].labels = append(found[at].labels, label{e, start})
 	}
@@ -182,7 +185,9 @@ func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) s
 	w, start := before.labelled(ctx, e)
 	if w != nil {
 		w.In = start("(" + texts[0] + ")")
-		w.Time, w.Computed, w.First.Needed = w.In, false, true
+		w.Time = w.In
+		w.Computed = false
+		w.First.Needed = true
 	}
 	return w, start
 }

@@ -21,7 +21,8 @@ func CutCopy(sql string) (string, *Copy, error) {
 	}
 	statement := statements[len(statements)-1]
 	what := span{statement.from + 1, s.find(statement, "to")}
-	path, options := what.to+1, what.to+2
+	path := what.to + 1
+	options := what.to + 2
 	if s.is(options, "with") {
 		options++
 	}
@@ -78,7 +79,8 @@ func (s *source) copyOption(in span) (v Value, ok bool) {
 	case value == in.to:
 		return v, true
 	case s.is(value, "(", "["):
-		v.Text, v.Items = "", []Value{}
+		v.Text = ""
+		v.Items = []Value{}
 		for _, item := range s.split(s.inside(value), ",") {
 			if item.to > item.from+1 {
 				return v, false

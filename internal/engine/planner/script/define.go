@@ -88,7 +88,8 @@ func (d *definitions) add(ctx context.Context, s *source, statement span) error 
 		if err != nil {
 			return err
 		}
-		overloads, rest.from = append(overloads, m), end+1
+		overloads = append(overloads, m)
+		rest.from = end + 1
 	}
 	switch exists := d.macros[k] != nil; {
 	case exists && keeps:
@@ -124,17 +125,21 @@ func (d *definitions) overload(ctx context.Context, s *source, k *key, in span) 
 	if !s.is(as, "as") || k.kind != view && as == in.from || as+1 >= in.to {
 		return nil, 0, s.refuse(as, "Parser Error: write CREATE MACRO name(a, b := 1) AS expression, CREATE MACRO name(a) AS TABLE query, or CREATE VIEW name AS query")
 	}
-	body, head := span{as + 1, in.to}, ""
+	body := span{as + 1, in.to}
+	head := ""
 	switch {
 	case k.kind == view:
 		m.columns = s.oneLine(span{in.from, as}, nil)
 	case s.is(body.from, "table"):
-		k.kind, body.from = tableMacro, body.from+1
+		k.kind = tableMacro
+		body.from++
 		if s.is(body.from, "(") && s.is(s.next(body.from), ",") {
 			body.to = s.next(body.from)
 		}
 	default:
-		m.scalar, body.to, head = true, s.find(body, ","), "SELECT "
+		m.scalar = true
+		body.to = s.find(body, ",")
+		head = "SELECT "
 	}
 	if k.kind != view {
 		m.parameters = s.parameters(s.inside(in.from))

@@ -49,7 +49,8 @@ func (d *definitions) expand(ctx context.Context, sql string) (*Query, error) {
 // expandOnce returns the edits that expand the outermost macros and views. It also returns the select items
 // without an alias that contain these edits, so that the caller can preserve their column names.
 func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error) {
-	size, last := len(t.text), span{}
+	size := len(t.text)
+	last := span{}
 	for _, p := range t.all {
 		if at := t.at(p.node); at < 0 || last.from <= at && at < last.to {
 			continue
@@ -64,7 +65,9 @@ func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error
 		if size > jobspec.MaxQueryBytes {
 			return nil, nil, errTooLarge
 		}
-		edits, items, last = append(edits, e), append(items, p.item), e.span
+		edits = append(edits, e)
+		items = append(items, p.item)
+		last = e.span
 	}
 	return edits, items, nil
 }
@@ -92,7 +95,8 @@ func isOwnSchema(parts []string) bool {
 
 // withoutSchema returns the edit that turns main.t.a into t.a.
 func (t *tree) withoutSchema(column *place) edit {
-	parts, first := list[string](column.node, "column_names"), t.at(column.node)
+	parts := list[string](column.node, "column_names")
+	first := t.at(column.node)
 	for n := min(len(parts)-2, 2); n > 0; n-- {
 		isTable := func(p *place) bool {
 			return p.is("BASE_TABLE") && sqlname.Equal(cmp.Or(text(p.node, "alias"), text(p.node, "table_name")), parts[n])
@@ -110,7 +114,8 @@ func (d *definitions) expandTable(t *tree, r *Ref) (edit, error) {
 		return edit{}, nil
 	}
 	parts := nameParts(r.place.node)
-	schema, name := parts[:len(parts)-1], parts[len(parts)-1]
+	schema := parts[:len(parts)-1]
+	name := parts[len(parts)-1]
 	switch {
 	case len(schema) == 0 || r.Path:
 	case !isOwnSchema(schema):
@@ -138,7 +143,8 @@ func (d *definitions) expandTable(t *tree, r *Ref) (edit, error) {
 
 // expandTableFunction replaces a table macro with its query, and query_table('t') with the table.
 func (d *definitions) expandTableFunction(t *tree, p *place) (edit, error) {
-	call, first := child(p.node, "function"), t.at(p.node)
+	call := child(p.node, "function")
+	first := t.at(p.node)
 	opener := t.afterName(first)
 	r := &Ref{Name: sqlname.Fold(text(call, "function_name")), tokens: span{first, t.next(opener)}, place: p}
 	if overloads := d.macros[key{tableMacro, r.Name}]; overloads != nil {
@@ -155,7 +161,8 @@ func (d *definitions) expandTableFunction(t *tree, p *place) (edit, error) {
 
 // expandFunction replaces the call of a scalar macro with its expression.
 func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
-	name, first := sqlname.Fold(text(p.node, "function_name")), t.at(p.node)
+	name := sqlname.Fold(text(p.node, "function_name"))
+	first := t.at(p.node)
 	overloads := d.macros[key{scalarMacro, name}]
 	if overloads == nil || sqlname.Equal(text(p.node, "catalog"), "system") {
 		return edit{}, nil
@@ -169,7 +176,8 @@ func (d *definitions) expandFunction(t *tree, p *place) (edit, error) {
 	if isAggregate || text(p.node, "class") == "WINDOW" {
 		return edit{}, t.refuse(first, "the macro %s can't have DISTINCT, FILTER, ORDER BY or OVER: write them in its definition", name)
 	}
-	e, given := edit{span: span{first, t.next(opener)}}, t.split(t.inside(opener), ",")
+	e := edit{span: span{first, t.next(opener)}}
+	given := t.split(t.inside(opener), ",")
 	if t.is(first-1, ".") {
 		e.from = t.expressionStart(list[node](p.node, "children")[0], first-1)
 	}
@@ -230,7 +238,8 @@ func (t *tree) arguments(call *place, given []span) (all []argument) {
 	for _, one := range given {
 		var a argument
 		if sign := t.token(one.from+1).word + t.token(one.from+2).word; sign == ":=" || sign == "=>" {
-			a.name, one.from = t.token(one.from).text, one.from+3
+			a.name = t.token(one.from).text
+			one.from += 3
 		}
 		for _, p := range below {
 			if at := t.at(p.node); one.from <= at && at < one.to && t.isColumn(p) {
@@ -246,7 +255,8 @@ func (t *tree) arguments(call *place, given []span) (all []argument) {
 // isColumn reports whether a node starts with the name of a column. In a macro's body, that name may also be a
 // parameter.
 func (t *tree) isColumn(p *place) bool {
-	at, before := t.at(p.node), nameBefore(p.node)
+	at := t.at(p.node)
+	before := nameBefore(p.node)
 	if p.is("COLUMN_REF") {
 		before = list[string](p.node, "column_names")
 	}
@@ -283,7 +293,8 @@ func (d *definitions) call(t *tree, name int, overloads []*macro, arguments []ar
 // resolved as in DuckDB. For a scalar macro, they refer to the caller's columns, even if a lambda or a subquery in
 // the body declares the same names. For a table macro, they can also refer to the body's columns.
 func (d *definitions) substitute(m *macro, arguments []argument) (string, error) {
-	changed, size := d.renameLambdas(m, arguments), 0
+	changed := d.renameLambdas(m, arguments)
+	size := 0
 	// passed maps the opening bracket of each subquery in the body to the arguments that the subquery reads.
 	passed := map[int][]string{}
 	for _, p := range m.all {
@@ -302,17 +313,21 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 		// as query_table(t), which needs the argument's text.
 		if subquery := m.outermostQuery(at); m.scalar && subquery >= 0 && len(arguments[i].columns) > 0 && !m.namesTable(p) {
 			name := d.newName()
-			passed[subquery], changed[at] = append(passed[subquery], changed[at]+" AS "+name), name
+			passed[subquery] = append(passed[subquery], changed[at]+" AS "+name)
+			changed[at] = name
 		}
 	}
 	for opener, columns := range passed {
-		from, closer := " FROM (SELECT "+strings.Join(columns, ", ")+")", m.token(opener).last
+		from := " FROM (SELECT " + strings.Join(columns, ", ") + ")"
+		closer := m.token(opener).last
 		// For ARRAY(subquery), put the arguments' FROM clause around the whole ARRAY expression. Joining them with
 		// the subquery itself would lose the order of its rows.
 		if m.is(opener-1, "array") {
-			changed[opener-1], changed[closer] = "(SELECT ARRAY", ")"+from+")"
+			changed[opener-1] = "(SELECT ARRAY"
+			changed[closer] = ")" + from + ")"
 		} else {
-			changed[opener], changed[closer] = "(SELECT __body.*"+from+", (", ") AS __body)"
+			changed[opener] = "(SELECT __body.*" + from + ", ("
+			changed[closer] = ") AS __body)"
 		}
 	}
 	return m.oneLine(m.body, changed), nil
@@ -360,7 +375,8 @@ func (t *tree) lambdaParameters(p *place) (names []string) {
 	}
 	function := text(p.parent.node, "function_name")
 	takesLambda := strings.HasPrefix(function, "list_") || strings.HasPrefix(function, "array_") || slices.Contains([]string{"apply", "filter", "reduce"}, function)
-	arguments, second := list[node](p.parent.node, "children"), 1
+	arguments := list[node](p.parent.node, "children")
+	second := 1
 	if followsColumn(p.parent.node) {
 		second = 0
 	}
@@ -387,7 +403,8 @@ func (d *definitions) renameLambdas(m *macro, arguments []argument) map[int]stri
 			if !slices.ContainsFunc(arguments, func(a argument) bool { return hasName(a.columns, name) }) {
 				continue
 			}
-			fresh, in := d.newName(), m.lambdaTokens(p)
+			fresh := d.newName()
+			in := m.lambdaTokens(p)
 			for i := in.from; i < in.to; i++ {
 				isOtherName := m.is(i-1, ".") || m.is(i+1, "(") || m.is(i+1, ":") && (m.is(i+2, "=") || m.is(m.token(i).opener, "{") && m.is(i-1, "{", ","))
 				if m.token(i).isName() && sqlname.Equal(m.token(i).text, name) && !isOtherName {

@@ -21,19 +21,23 @@ func CutExplain(sql string) (string, Explain) {
 		return sql, NoExplain
 	}
 	last := statements[len(statements)-1]
-	query, kind := last.from+1, ExplainPlan
+	query := last.from + 1
+	kind := ExplainPlan
 	switch {
 	case s.is(query, "analyze", "analyse"):
-		query, kind = query+1, ExplainAnalyze
+		query++
+		kind = ExplainAnalyze
 	case !s.is(query, "("):
 	case s.is(query+1, "analyze", "analyse") && s.next(query) == query+3:
-		query, kind = query+3, ExplainAnalyze
+		query += 3
+		kind = ExplainAnalyze
 	case s.is(query+1, "analyze", "analyse", "format"):
 		return sql, NoExplain
 	}
 	if query >= last.to {
 		return sql, NoExplain
 	}
-	from, to := s.token(last.from).from, s.token(query).from
+	from := s.token(last.from).from
+	to := s.token(query).from
 	return s.text[:from] + lineBreaks(s.text[from:to]) + s.text[to:], kind
 }

@@ -30,7 +30,8 @@ func Read(ctx context.Context, db derive.Querier, sql string) (*Query, error) {
 		return nil, s.refuse(at, `Parser Error: backticks are not supported: write a name as "my column", and a path as FROM 'orders/*.parquet'`)
 	}
 	statements := s.statements()
-	defined, text := &definitions{db: db, macros: map[key][]*macro{}}, ""
+	defined := &definitions{db: db, macros: map[key][]*macro{}}
+	text := ""
 	for i, statement := range statements {
 		var err error
 		switch advice, refused := unsupported[s.token(statement.from).word]; {

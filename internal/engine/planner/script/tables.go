@@ -110,7 +110,8 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 	var items []node
 	for _, r := range q.Refs {
 		if sql := with(r); sql != "" {
-			edits, items = append(edits, q.tree.replace(r, sql)), append(items, r.place.item)
+			edits = append(edits, q.tree.replace(r, sql))
+			items = append(items, r.place.item)
 			if r.At {
 				edits = append(edits, edit{span: q.tree.atClause(r)})
 			}
@@ -230,7 +231,8 @@ func (q *Query) Arguments(r *Ref) (values []Value, err error) {
 	for _, e := range list[node](child(r.place.node, "function"), "children") {
 		name := text(e, "alias")
 		if left := list[string](child(e, "left"), "column_names"); text(e, "type") == "COMPARE_EQUAL" && len(left) == 1 {
-			name, e = left[0], child(e, "right")
+			name = left[0]
+			e = child(e, "right")
 		}
 		v, ok := constant(e)
 		if !ok {

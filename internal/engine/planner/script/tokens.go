@@ -55,7 +55,9 @@ func (s span) isEmpty() bool { return s.from >= s.to }
 // newSource splits SQL into tokens, skipping spaces and comments. It replaces Unicode spaces with plain spaces.
 // Otherwise DuckDB would replace them itself, which would shift all later positions.
 func newSource(text string) *source {
-	s, plain, opener := &source{}, []byte(text), -1
+	s := &source{}
+	plain := []byte(text)
+	opener := -1
 	for at := 0; at < len(text); {
 		t, size := firstToken(text[at:])
 		if t.word == "" && t.quote == 0 {
@@ -65,16 +67,21 @@ func newSource(text string) *source {
 			at += size
 			continue
 		}
-		t.from, t.to, t.last, t.opener = at, at+size, len(s.tokens), opener
+		t.from = at
+		t.to = at + size
+		t.last = len(s.tokens)
+		t.opener = opener
 		switch t.word {
 		case "(", "[", "{":
 			opener = len(s.tokens)
 		case ")", "]", "}":
 			if opener >= 0 {
-				s.tokens[opener].last, opener = len(s.tokens), s.tokens[opener].opener
+				s.tokens[opener].last = len(s.tokens)
+				opener = s.tokens[opener].opener
 			}
 		}
-		s.tokens, at = append(s.tokens, t), at+size
+		s.tokens = append(s.tokens, t)
+		at += size
 	}
 	s.text = string(plain)
 	return s
@@ -140,9 +147,11 @@ func comment(text string) (token, int) {
 	for i := 0; i+1 < len(text); i++ {
 		switch text[i : i+2] {
 		case "/*":
-			depth, i = depth+1, i+1
+			depth++
+			i++
 		case "*/":
-			depth, i = depth-1, i+1
+			depth--
+			i++
 			if depth == 0 {
 				return token{}, i + 1
 			}
@@ -158,7 +167,8 @@ func quoted(text string, backslashes bool) (token, int) {
 		switch more := i+1 < len(text); {
 		case more && backslashes && text[i] == '\\':
 			c, size := unescape(text[i:])
-			value, i = append(value, c), i+size-1
+			value = append(value, c)
+			i = i + size - 1
 			continue
 		case more && text[i] == quote && text[i+1] == quote:
 			i++
@@ -280,7 +290,8 @@ func (s *source) edited(edits []edit) string {
 	var out strings.Builder
 	done := 0
 	for _, e := range slices.Compact(edits) {
-		from, old := s.token(e.from).from, s.written(e.span)
+		from := s.token(e.from).from
+		old := s.written(e.span)
 		if from < done {
 			continue
 		}

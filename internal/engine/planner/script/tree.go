@@ -69,7 +69,8 @@ func (t *tree) with(after map[int]string) string {
 	t.offsets = make([]int, len(t.tokens))
 	for i, token := range t.tokens {
 		t.offsets[i] = len(sql) + token.from - done
-		sql, done = append(append(sql, t.text[done:token.to]...), after[i]...), token.to
+		sql = append(append(sql, t.text[done:token.to]...), after[i]...)
+		done = token.to
 	}
 	return string(sql) + t.text[done:]
 }
@@ -95,7 +96,8 @@ func (s *source) pivotValues() map[int]string {
 			case in == column.to:
 				after[column.to-1] = " IN (" + derive.PivotValues + "()) "
 			case s.opensQuery(in + 1): // wrap the subquery in a single call of PivotValues
-				after[in], after[s.token(in+1).last] = " ("+derive.PivotValues+"(", ")) "
+				after[in] = " (" + derive.PivotValues + "("
+				after[s.token(in+1).last] = ")) "
 			}
 		}
 	}
@@ -197,7 +199,8 @@ func (t *tree) keepNames(ctx context.Context, db derive.Querier, items []node) (
 		}
 		seen[t.at(item)] = true
 		if start := t.itemStart(item); start >= 0 {
-			named, edits = append(named, item), append(edits, edit{span: span{start, start}})
+			named = append(named, item)
+			edits = append(edits, edit{span: span{start, start}})
 		}
 	}
 	names, err := derive.ColumnNames(ctx, db, named)

@@ -96,7 +96,9 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	if err == nil {
 		// The next step's records still come from the same file, so pass on the file's name.
 		if len(in.Parts) == 1 && len(rest.Parts) == 1 {
-			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
+			rest.Parts[0].Name = in.Parts[0].Name
+			rest.Parts[0].Given = in.Parts[0].Given
+			rest.Parts[0].Offset = -1
 		}
 		rest.MadeOf = in.MadeOf
 		if len(in.Parts) == 1 { // an empty input has no part
@@ -104,7 +106,8 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		}
 		later := *a
 		// Only the first step reports progress, so that the input isn't counted twice.
-		later.Read, later.Track = func(int64, int64) {}, nil
+		later.Read = func(int64, int64) {}
+		later.Track = nil
 		// Discard the time spent waiting for the first write, because the next step starts only now.
 		pipe.readerWaits.Store(0)
 		err = run(ctx, &later, links[1:], rest, out, times[1:])
@@ -223,7 +226,8 @@ func (p *pipe) input(format pb.Format, maxRecord int64) (processor.Input, error)
 	case !wrote && p.err != nil:
 		return in, errNextFailed
 	case p.current.batch != nil:
-		in.Format, in.Parts = pb.Format_FORMAT_ARROW, []processor.Part{{Records: p.records}}
+		in.Format = pb.Format_FORMAT_ARROW
+		in.Parts = []processor.Part{{Records: p.records}}
 	case wrote:
 		in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(p), nil }}}
 	}

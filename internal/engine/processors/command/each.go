@@ -66,7 +66,8 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 	}
 	defer empty.Close()
 	r := &runs{filler: filler{program: e.program, attempt: a}, logged: e.logged, in: in, output: newRunOutput(e.program, a, out)}
-	r.launch, r.take = launch{stdin: empty, mark: newMark()}, r.runItem
+	r.launch = launch{stdin: empty, mark: newMark()}
+	r.take = r.runItem
 	defer r.close()
 	if e.step.GetGetsFiles() {
 		return r.runMade(ctx)
@@ -153,7 +154,8 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 		return processor.ErrStopped
 	}
 	record := it.record()
-	shown, at := a.Calls.Item(format.ReportOf(record)), r.mark(record)
+	shown := a.Calls.Item(format.ReportOf(record))
+	at := r.mark(record)
 	stop := a.Calls.WhenLate(func() { a.Calls.ReturnRecords(at) })
 	err := r.runWithRetries(ctx, it, shown)
 	stop()
@@ -245,8 +247,11 @@ func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(i
 // blame records in a run's failure which item has failed, and returns that item as a bad record.
 func blame(it item, failure *processor.Failure) *processor.BadRecord {
 	bad := it.record()
-	bad.Reason, bad.Trace, bad.Output = failure.Error(), failure.Detail.GetDetail(), failure.Detail.GetOutput()
-	bad.FailedRun, failure.Detail.FailedRun = true, true
+	bad.Reason = failure.Error()
+	bad.Trace = failure.Detail.GetDetail()
+	bad.Output = failure.Detail.GetOutput()
+	bad.FailedRun = true
+	failure.Detail.FailedRun = true
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	return bad
 }
@@ -263,12 +268,15 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		return err
 	}
 	r.values, r.output.tags = values, r.tagsOf(values)
-	calls, a, checkInput := r.attempt.Calls, *r.attempt, r.watchInput()
+	calls := r.attempt.Calls
+	a := *r.attempt
+	checkInput := r.watchInput()
 	for retries := calls.Rules().FirstRetry; ; retries++ {
 		if err := permit(ctx, &a); err != nil {
 			return err
 		}
-		began, reason := time.Now(), ""
+		began := time.Now()
+		reason := ""
 		err := r.fill(r.launch, values, func(l launch) error { return cmp.Or(r.runOnce(ctx, &a, values, l), checkInput()) })
 		if err != nil {
 			reason = err.Error()
@@ -341,7 +349,8 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 // await collects the output of a process until it has ended.
 func (r *runs) await(ctx context.Context, proc *process, values placeholder.Values) (timedOut bool, err error) {
 	defer proc.finish()
-	copied, exited := make(chan error, 1), make(chan struct{})
+	copied := make(chan error, 1)
+	exited := make(chan struct{})
 	go func() {
 		err := proc.copyOut(r.output)
 		if err != nil {
@@ -367,7 +376,8 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 		case <-slow:
 			calls.Slow(describe())
 		case <-timeout:
-			timedOut, timeout = true, nil
+			timedOut = true
+			timeout = nil
 			proc.kill()
 		case <-done:
 			done = nil

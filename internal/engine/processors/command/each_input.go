@@ -146,7 +146,8 @@ func (r *runs) runRows(ctx context.Context) error {
 }
 
 func (r *runs) runBatch(ctx context.Context, rows format.Rows) error {
-	textOf, err := format.ValueTexts(rows.RecordBatch), r.setNames(format.Distinct(rows.Schema()))
+	textOf := format.ValueTexts(rows.RecordBatch)
+	err := r.setNames(format.Distinct(rows.Schema()))
 	for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
 		values := make([]string, len(r.names))
 		for i := range values {
@@ -236,7 +237,8 @@ func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]s
 	if err != nil {
 		return nil, err
 	}
-	has, wanted := len(fields), cmp.Or(len(header), len(r.names))
+	has := len(fields)
+	wanted := cmp.Or(len(header), len(r.names))
 	if has < wanted && !d.NullPadding || has > wanted && !d.Lenient {
 		return nil, reader.FieldCount{Has: has, Wanted: wanted}
 	}

@@ -54,12 +54,16 @@ func (o *runOutput) Write(p []byte) (int, error) {
 }
 
 // reset drops the output of the previous run.
-func (o *runOutput) reset() { o.start, o.fileBytes = o.start[:0], 0 }
+func (o *runOutput) reset() {
+	o.start = o.start[:0]
+	o.fileBytes = 0
+}
 
 // pass passes the current run's output on. Only the first run of a batch keeps its CSV header. The argument
 // isData is as in printed.Framed.
 func (o *runOutput) pass(isData func([]string) bool) error {
-	start, step := o.start, o.program.step
+	start := o.start
+	step := o.program.step
 	if len(start) == 0 {
 		return nil
 	}

@@ -48,10 +48,12 @@ func (l *Lister) visit(r *runs, it item) error {
 	}
 	r.index++
 	values, err := it.values()
-	v, key := processor.Value{Number: r.index, Whole: values.Whole, Columns: values.Columns}, values.Whole
+	v := processor.Value{Number: r.index, Whole: values.Whole, Columns: values.Columns}
+	key := values.Whole
 	switch _, isUnreadable := errors.AsType[failedRun](err); {
 	case isUnreadable:
-		v.Fault, key = err.Error(), nil
+		v.Fault = err.Error()
+		key = nil
 	case err != nil:
 		return err
 	case l.used != nil:
@@ -63,7 +65,9 @@ func (l *Lister) visit(r *runs, it item) error {
 	return l.Visit(key, func() processor.Value {
 		// Get the record's position only on demand, because locating a row in its file is slow.
 		record := it.record()
-		v.File, v.Offset, v.Record = record.File, record.Offset, record.Record
+		v.File = record.File
+		v.Offset = record.Offset
+		v.Record = record.Record
 		return v
 	})
 }

@@ -203,8 +203,10 @@ func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor
 	switch use {
 	case workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		single := f.attempt.Single
-		single.Folder, single.Made = made.folder, made.name
-		single.Names, single.Values = f.names, v
+		single.Folder = made.folder
+		single.Made = made.name
+		single.Names = f.names
+		single.Values = v
 		if len(in.Parts) == 1 && v.Paths {
 			single.Item = cmp.Or(single.Item, in.Parts[0].Given)
 		}
@@ -223,13 +225,15 @@ func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor
 
 // runWithStdin implements Run for a program that reads standard input and also uses the placeholder {out} or {%}.
 func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
-	f, values := &filler{program: p, attempt: a}, placeholder.Values{Paths: true}
+	f := &filler{program: p, attempt: a}
+	values := placeholder.Values{Paths: true}
 	f.command, err = placeholder.Parse(p.argv, jobspec.HasShell(p.step.GetOptions()), nil)
 	if err != nil {
 		return processor.Fatal("%s %v", p.name, err)
 	}
 	if len(in.Parts) == 1 {
-		values.Whole, values.Dir = []string{in.Parts[0].Given}, placeholder.DirOf(in.Parts[0].Name, in.DirFolder)
+		values.Whole = []string{in.Parts[0].Given}
+		values.Dir = placeholder.DirOf(in.Parts[0].Name, in.DirFolder)
 	}
 	defer func() { f.made.remove() }()
 	err = f.fill(launch{}, values, func(l launch) error { return p.runBatch(ctx, a, in, out, l) })

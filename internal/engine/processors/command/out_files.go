@@ -22,7 +22,9 @@ import (
 // passFile passes one file of {out} to the next step. Depending on the plan, it passes either the file's content
 // or a record that describes the file.
 func (f *filler) passFile(ctx context.Context, folder *lent.Folder, name string, in processor.Input, to *runOutput) error {
-	src, shown, use := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}, name, f.step.GetOut()
+	src := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}
+	shown := name
+	use := f.step.GetOut()
 	switch {
 	case use == workpb.OutUse_OUT_USE_PATHS:
 		shown = folder.Path(name)
@@ -86,13 +88,15 @@ func (r *runs) runMade(ctx context.Context) error {
 		return nil
 	}
 	r.made.remove()
-	r.made, r.gathered = r.gathered, nil
+	r.made = r.gathered
+	r.gathered = nil
 	return r.passOut(ctx, previous.Values, r.in, r.output)
 }
 
 func (r *runs) runMadeFile(ctx context.Context, name string, previous processor.Single) error {
 	path := r.input.Path(name)
-	r.in.Parts, r.madeName = []processor.Part{{Name: path, Given: previous.Item}}, name
+	r.in.Parts = []processor.Part{{Name: path, Given: previous.Item}}
+	r.madeName = name
 	// Give the program a decompressed copy of the file as its standard input, because the file may be compressed.
 	if r.step.GetReadsStdin() {
 		temp, err := r.attempt.TempDir()

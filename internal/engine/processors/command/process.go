@@ -221,7 +221,8 @@ func (p *process) signalGroup(signal syscall.Signal) bool {
 // failure returns a failure that includes the last part of the program's standard error and standard output.
 func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
 	f := processor.Fail(class, format, args...)
-	f.Detail.Detail, f.Detail.Output = p.report.end(), p.report.stdout.end()
+	f.Detail.Detail = p.report.end()
+	f.Detail.Output = p.report.stdout.end()
 	return f
 }
 

@@ -98,5 +98,7 @@ func releaseGuard() {
 	guard.pipe.Close()
 	_, _ = guard.process.Wait()
 	guard.status.Close()
-	guard.pipe, guard.process, guard.status = nil, nil, nil
+	guard.pipe = nil
+	guard.process = nil
+	guard.status = nil
 }

@@ -28,7 +28,8 @@ func attributes(cell *box.Cell) *syscall.SysProcAttr {
 	}
 	sys := &syscall.SysProcAttr{Setpgid: !cell.Sandboxed(), Setsid: cell.Sandboxed()}
 	if group := cell.Group(); group != nil {
-		sys.UseCgroupFD, sys.CgroupFD = true, int(group.Fd())
+		sys.UseCgroupFD = true
+		sys.CgroupFD = int(group.Fd())
 	}
 	return sys
 }
@@ -178,7 +179,8 @@ func wasInExec(stat string) bool {
 	}
 	flags, err := strconv.ParseUint(string(fields[statFlags-statState]), 10, 64)
 	dead := bytes.ContainsAny(fields[0], "ZXx")
-	from, to := fields[statEnvStart-statState], fields[statEnvEnd-statState]
+	from := fields[statEnvStart-statState]
+	to := fields[statEnvEnd-statState]
 	none := string(to) != "0" && bytes.Equal(from, to)
 	return err == nil && !dead && flags&kernelThread == 0 && !none
 }

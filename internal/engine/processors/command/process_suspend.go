@@ -25,7 +25,8 @@ func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
 	if err != nil {
 		return err
 	}
-	p.pid, p.began = handle.Pid, time.Now()
+	p.pid = handle.Pid
+	p.began = time.Now()
 	started.Store(p, nil)
 	// Release the handle. The method reap calls wait4 on the PID instead, which also reports when the process is
 	// suspended.

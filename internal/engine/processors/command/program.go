@@ -44,7 +44,8 @@ type program struct {
 
 func newProgram(step *workpb.CommandStep, in *box.Box) *program {
 	p := namedProgram(step)
-	p.box, p.secrets = in, mask.Inherited(in.Environ())
+	p.box = in
+	p.secrets = mask.Inherited(in.Environ())
 	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
 	p.base = sync.OnceValue(func() []string { return inherited(in, step.GetOptions().GetEnv()) })
 	return p
@@ -196,7 +197,8 @@ func (p *program) stopped(ctx context.Context, proc *process) error {
 
 // succeeded reports whether a process has exited with a status that the step accepts.
 func (p *program) succeeded(proc *process) bool {
-	code, ok := proc.status.ExitStatus(), p.step.GetOptions().GetOkExit()
+	code := proc.status.ExitStatus()
+	ok := p.step.GetOptions().GetOkExit()
 	if code < 0 || proc.wantsTerminal || proc.unfinished != "" {
 		return false
 	}
@@ -215,7 +217,8 @@ func (p *program) judge(ctx context.Context, proc *process) error {
 // success is accepted even while the worker is shutting down, unless the program got the shutdown signal too. In
 // that case it may have trapped the signal and exited with 0, leaving its output incomplete.
 func (p *process) checkShutdown(ctx context.Context, failure *processor.Failure) error {
-	shutdown, ran := p.report.current().Shutdown, time.Since(p.began)
+	shutdown := p.report.current().Shutdown
+	ran := time.Since(p.began)
 	switch {
 	case guardWasSignalled():
 		return shutdown.Check(ctx, &pb.Failure{Signal: "SIGTERM"}, ran)
@@ -252,16 +255,19 @@ func (p *program) exitFailure(proc *process) error {
 	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
-	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
+	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	hint := ""
 	if problem, known := shellStatuses[code]; known && jobspec.HasShell(p.step.GetOptions()) {
-		class, hint = pb.OutcomeClass_OUTCOME_CLASS_UNABLE, problem
+		class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+		hint = problem
 	}
 	if proc.lacksProcesses {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
 	}
 	cause := note.ProgramExited.New("program", p.name, "status", strconv.Itoa(code))
 	f := proc.failure(class, "%s%s%s", cause.GetText(), hint, lastLine(proc.report.end()))
-	f.Detail.ExitStatus, f.Detail.Notes = int32(code), []*pb.Note{cause}
+	f.Detail.ExitStatus = int32(code)
+	f.Detail.Notes = []*pb.Note{cause}
 	return f
 }
 

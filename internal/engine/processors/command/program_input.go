@@ -31,7 +31,8 @@ type input struct {
 // openInput prepares a batch for a program.
 func (p *program) openInput(ctx context.Context, a *processor.Attempt, in processor.Input) (*input, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	i, want := &input{cancel: cancel}, p.step.GetOptions().GetInputFormat()
+	i := &input{cancel: cancel}
+	want := p.step.GetOptions().GetInputFormat()
 	if want == pb.Format_FORMAT_UNSPECIFIED {
 		want = in.Format
 		if formats.Of(want).Binary() {

@@ -52,7 +52,8 @@ func (r *report) current() *processor.Attempt {
 func (r *report) begin(a *processor.Attempt) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.attempt, r.tail = a, nil
+	r.attempt = a
+	r.tail = nil
 	r.stderr.reset()
 }
 
@@ -143,7 +144,8 @@ func (r *report) takeLine(keep int) {
 	if rest, ok := strings.CutPrefix(line, reportPrefix); ok && r.parse(strings.TrimSpace(rest)) {
 		return
 	}
-	r.unsent, r.tail = append(r.unsent, line...), append(r.tail, line...)
+	r.unsent = append(r.unsent, line...)
+	r.tail = append(r.tail, line...)
 	if len(r.tail) > 2*maxDetail {
 		r.tail = append(r.tail[:0], r.tail[len(r.tail)-maxDetail:]...)
 	}

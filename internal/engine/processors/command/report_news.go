@@ -75,7 +75,8 @@ func (p *process) stopNews() {
 // show replaces the process's entry in the progress display. If a warm process has moved to another attempt, it
 // first removes the entry from the previous attempt. The caller must hold news.mu.
 func (p *process) show(latest *pb.RunningProgram) {
-	a, before := p.report.current(), p.news.shownIn
+	a := p.report.current()
+	before := p.news.shownIn
 	if before != nil && before != a {
 		before.Show(p.pid, nil)
 	}
@@ -114,7 +115,9 @@ const smallestBuffer = 1 << 10
 func (r *recent) add(data []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.total, r.addedAt, r.midLine = r.total+int64(len(data)), time.Now(), len(data) >= smallestBuffer
+	r.total += int64(len(data))
+	r.addedAt = time.Now()
+	r.midLine = len(data) >= smallestBuffer
 	keep := protocol.MaxOutputBytes + r.secrets.Longest()
 	r.bytes = append(r.bytes, data[max(0, len(data)-keep):]...)
 	r.bytes = slices.Delete(r.bytes, 0, max(0, len(r.bytes)-keep))
@@ -123,7 +126,8 @@ func (r *recent) add(data []byte) {
 func (r *recent) reset() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.bytes, r.total = nil, 0
+	r.bytes = nil
+	r.total = 0
 }
 
 // escapes matches the sequences that set a terminal's colours and move its cursor.

@@ -21,7 +21,8 @@ type Pool struct{ *warm }
 // NewPool makes a pool whose processes run in the box. name is the program's name in messages.
 func NewPool(step *workpb.CommandStep, name string, in *box.Box) Pool {
 	p := newProgram(step, in)
-	p.name, p.hasCursor = name, true
+	p.name = name
+	p.hasCursor = true
 	return Pool{&warm{program: p}}
 }
 
@@ -97,7 +98,8 @@ func (c *cursor) open(a *processor.Attempt, command *box.Command) error {
 		return err
 	}
 	defer os.Remove(theirs.Name())
-	c.fd, command.More = 3+len(command.More), append(command.More, theirs)
+	c.fd = 3 + len(command.More)
+	command.More = append(command.More, theirs)
 	if err = binary.Write(theirs, binary.NativeEndian, [2]uint32{}); err == nil {
 		c.file, err = os.Open(theirs.Name())
 	}

@@ -78,7 +78,8 @@ func (c *caller[R]) returnRecords() {
 
 func (c *caller[R]) call(record R) error {
 	if c.stopLate == nil {
-		c.stopLate, c.isRetry = c.Calls.WhenLate(c.returnRecords), c.Calls.Rules().FirstRetry > 0
+		c.stopLate = c.Calls.WhenLate(c.returnRecords)
+		c.isRetry = c.Calls.Rules().FirstRetry > 0
 	}
 	c.sincePulse++
 	c.careful = c.sincePulse <= carefulCalls
@@ -101,7 +102,8 @@ func (c *caller[R]) mark() processor.Mark {
 func (c *caller[R]) try(record R) (err error) {
 	must(c.permit(c.ctx))
 	var began time.Time
-	c.each, c.took = true, 0
+	c.each = true
+	c.took = 0
 	if c.careful {
 		began = time.Now()
 		c.watch(true)
@@ -123,7 +125,8 @@ func (c *caller[R]) try(record R) (err error) {
 			if _, left := v.(stop); left {
 				panic(v)
 			}
-			err, c.each = c.fault("panicked", v, debug.Stack()), false
+			err = c.fault("panicked", v, debug.Stack())
+			c.each = false
 		}
 	}()
 	if err = c.f(record); err != nil && !errors.As(err, new(*BadRecord)) {

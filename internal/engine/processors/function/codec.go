@@ -56,7 +56,8 @@ func valuesOf[V any]() (v values[V], err error) {
 		columns = []column{{name: valueName, kind: textKind(t)}}
 		v.result = toColumns[V](columns)
 	}
-	v.columns, v.fields = describe(columns), fieldsOf(columns)
+	v.columns = describe(columns)
+	v.fields = fieldsOf(columns)
 	return v, nil
 }
 

@@ -46,17 +46,20 @@ func columnsOf(t reflect.Type) ([]column, error) {
 		if !ok {
 			continue
 		}
-		c, outer := column{name: name, optional: optional || f.Type.Kind() == reflect.Pointer, kind: kindOf(f.Type)}, t
+		c := column{name: name, optional: optional || f.Type.Kind() == reflect.Pointer, kind: kindOf(f.Type)}
+		outer := t
 		for _, i := range f.Index {
 			if outer.Kind() != reflect.Struct {
 				return nil, fmt.Errorf("%v embeds a pointer: embed the struct itself", t)
 			}
-			c.offset, outer = c.offset+outer.Field(i).Offset, outer.Field(i).Type
+			c.offset = c.offset + outer.Field(i).Offset
+			outer = outer.Field(i).Type
 		}
 		if seen[sqlname.Fold(name)] {
 			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
 		}
-		columns, seen[sqlname.Fold(name)] = append(columns, c), true
+		columns = append(columns, c)
+		seen[sqlname.Fold(name)] = true
 	}
 	if len(columns) == 0 {
 		return nil, fmt.Errorf("%v has no exported field", t)

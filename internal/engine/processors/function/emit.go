@@ -108,7 +108,8 @@ func (l *lineResults) finish() (err error) {
 	if len(l.text) > 0 {
 		_, err = l.env.out.Write(l.text)
 	}
-	l.text, l.call = l.text[:0], sent
+	l.text = l.text[:0]
+	l.call = sent
 	return cmp.Or(err, context.Cause(l.ctx))
 }
 
@@ -185,6 +186,9 @@ func (r *rowResults) finish() (err error) {
 		defer batch.Release()
 		err = r.env.out.WriteRecords(batch)
 	}
-	r.rows, r.call, r.full, r.written = 0, sent, false, true
+	r.rows = 0
+	r.call = sent
+	r.full = false
+	r.written = true
 	return cmp.Or(err, context.Cause(r.ctx))
 }

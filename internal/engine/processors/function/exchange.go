@@ -16,7 +16,8 @@ const frameRows = 2048
 // scatter calls the function for each record, and writes the combined values to a range exchange. It appends a
 // copy of the key as the last column. The exchange sorts by that column and then removes it.
 func (k *keyed[R, K, V]) scatter(ctx context.Context, e *env) error {
-	key, rangeKey := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}, arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
+	key := arrow.Field{Name: "key", Type: arrow.BinaryTypes.Binary}
+	rangeKey := arrow.Field{Name: "__sort_key", Type: arrow.BinaryTypes.Binary}
 	schema := arrow.NewSchema(slices.Concat([]arrow.Field{key}, k.codec.Fields, []arrow.Field{rangeKey}), nil)
 	return k.mapTo(ctx, e, func(batch arrow.RecordBatch) error {
 		rows := batch.NumRows()

@@ -69,6 +69,9 @@ func (e *env) Skip(bad *processor.BadRecord) error {
 // guarded returns a copy of the attempt whose functions go through the gate.
 func (e *env) guarded() *processor.Attempt {
 	a := *e.Attempt
-	a.Read, a.Status, a.Count, a.Skip = e.Read, e.Status, e.Count, e.Skip
+	a.Read = e.Read
+	a.Status = e.Status
+	a.Count = e.Count
+	a.Skip = e.Skip
 	return &a
 }

@@ -97,7 +97,8 @@ func (r *keyedResults[K, V]) hold(key K, value V) {
 		text := (*string)(unsafe.Pointer(&key))
 		*text = strings.Clone(*text)
 	}
-	r.keys, r.values = append(r.keys, key), append(r.values, value)
+	r.keys = append(r.keys, key)
+	r.values = append(r.values, value)
 	if len(r.keys) == heldValues {
 		must(r.keep())
 	}
@@ -107,12 +108,14 @@ func (r *keyedResults[K, V]) keep() error {
 	for i, key := range r.keys {
 		r.add(key, r.values[i])
 	}
-	r.keys, r.values = r.keys[:0], r.values[:0]
+	r.keys = r.keys[:0]
+	r.values = r.values[:0]
 	return r.gather.Err()
 }
 
 func (r *keyedResults[K, V]) drop() bool {
-	r.keys, r.values = r.keys[:0], r.values[:0]
+	r.keys = r.keys[:0]
+	r.values = r.values[:0]
 	return r.gather.Added() == r.before
 }
 

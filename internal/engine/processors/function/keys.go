@@ -19,14 +19,16 @@ const (
 
 // keyColumn returns the type of the result's key column, and a function that builds that column from sorted keys.
 func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
-	t, flip := arrow.PrimitiveTypes.Uint64, uint64(0)
+	t := arrow.PrimitiveTypes.Uint64
+	flip := uint64(0)
 	switch zero := reflect.ValueOf(*new(K)); {
 	case zero.Kind() == reflect.String:
 		return arrow.BinaryTypes.String, func(count int, offsets []int32, data []byte) arrow.Array {
 			return sorted.BinaryColumn(arrow.BinaryTypes.String, count, offsets, data)
 		}
 	case zero.CanInt():
-		t, flip = arrow.PrimitiveTypes.Int64, signBit
+		t = arrow.PrimitiveTypes.Int64
+		flip = signBit
 	}
 	return t, func(count int, _ []int32, data []byte) arrow.Array {
 		keys := make([]uint64, count)

@@ -61,7 +61,8 @@ func changed(from, to reflect.Type) reflect.Type {
 }
 
 func timedStruct(t reflect.Type) reflect.Type {
-	fields, differs := reflect.VisibleFields(t), false
+	fields := reflect.VisibleFields(t)
+	differs := false
 	own := fields[:0:0]
 	for _, f := range fields {
 		if len(f.Index) > 1 {

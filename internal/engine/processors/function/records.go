@@ -107,7 +107,8 @@ func (p *progress) report() error {
 		p.env.sincePulse = 0
 	}
 	p.env.Read(p.records, p.bytes)
-	p.records, p.bytes = 0, 0
+	p.records = 0
+	p.bytes = 0
 	return context.Cause(p.ctx)
 }
 
@@ -125,7 +126,8 @@ func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(r
 		}
 		each, err := bind(rows.RecordBatch)
 		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
-			e.rows, e.row = rows, row
+			e.rows = rows
+			e.row = row
 			err = p.done(each(row))
 		}
 		if err == nil {
@@ -192,7 +194,8 @@ func (l *lines) readPart(part processor.Part) error {
 			l.free = l.free[min(len(block.Text), len(l.free)):]
 		}
 		if l.size < chunkBytes && len(block.Text) > l.size/2 {
-			l.size, l.free = chunkBytes, nil
+			l.size = chunkBytes
+			l.free = nil
 		}
 		l.env.file = part.Name
 		if err := l.readBlock(block); err != nil {

@@ -63,7 +63,8 @@ func structWeigher(t reflect.Type) func(reflect.Value) int {
 	var order []int
 	for i := range t.NumField() {
 		if w := weigherFor(t.Field(i).Type); w != nil {
-			weighers[i], order = w, append(order, i)
+			weighers[i] = w
+			order = append(order, i)
 		}
 	}
 	if len(order) == 0 {

@@ -113,7 +113,10 @@ var sparePickled = sync.Pool{New: func() any { return new(pickled) }}
 func newPickled(prelude pickle, rows format.Rows, firstRow int) *pickled {
 	p := sparePickled.Get().(*pickled)
 	p.data = append(append(append(p.data[:0], newPickle()...), prelude...), ']', '(')
-	p.starts, p.lines, p.rows, p.firstRow = append(p.starts[:0], len(p.data)), p.lines[:0], rows, firstRow
+	p.starts = append(p.starts[:0], len(p.data))
+	p.lines = p.lines[:0]
+	p.rows = rows
+	p.firstRow = firstRow
 	if !p.isLines() {
 		rows.Retain()
 	}
@@ -135,7 +138,8 @@ func (p *pickled) fields() *arrow.Schema {
 const groupRecords = 128
 
 func (p *pickled) write(to io.Writer, request uint32, from, end int) error {
-	head, tail := p.data[:p.starts[0]], []byte("e.")
+	head := p.data[:p.starts[0]]
+	tail := []byte("e.")
 	parts := [][]byte{append(newPickle(), ']', '(')}
 	for ; from < end; from += groupRecords {
 		group := p.data[p.starts[from]:p.starts[min(from+groupRecords, end)]]
@@ -184,7 +188,8 @@ func (p *pickled) unread(_, _ int) []*processor.Unread {
 
 func (p *pickled) argument(ctx context.Context, i int) []byte {
 	if files := p.unread(i, i+1); files != nil {
-		c, whole := &columns{}, smallFile(ctx, files[0])
+		c := &columns{}
+		whole := smallFile(ctx, files[0])
 		if whole == nil {
 			return nil
 		}
@@ -289,7 +294,8 @@ func (s *spans) slice(from, end int) (batches []arrow.RecordBatch) {
 		if first, last := max(from, 0), min(end, part.count); first < last {
 			batches = append(batches, part.NewSlice(int64(part.from+first), int64(part.from+last)))
 		}
-		from, end = from-part.count, end-part.count
+		from -= part.count
+		end -= part.count
 	}
 	return batches
 }

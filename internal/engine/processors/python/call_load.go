@@ -61,7 +61,8 @@ func (t *talk) join() error {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.process, p.users[t] = p, true
+	t.process = p
+	p.users[t] = true
 	if shares {
 		t.common = p
 	}
@@ -74,7 +75,8 @@ func (t *talk) joinCommon() bool {
 	if t.common == nil || t.common.retired.Load() {
 		return false
 	}
-	t.process, t.common.users[t] = t.common, true
+	t.process = t.common
+	t.common.users[t] = true
 	return true
 }
 
@@ -88,7 +90,8 @@ func (t *talk) borrow() (*process, error) {
 		return p, nil
 	}
 	p := newProcess(t.pool, warm)
-	warm.State, p.loaded = p, p.expect(t.attempt)
+	warm.State = p
+	p.loaded = p.expect(t.attempt)
 	err = p.send(t.ctx, p.loaded, func(to io.Writer) error {
 		if err := t.sendTables(to); err != nil {
 			return err

@@ -48,11 +48,13 @@ func onlyInputs(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	var columns []arrow.Array
 	for i, f := range batch.Schema().Fields() {
 		if len(names) == 0 || slices.Contains(names, f.Name) {
-			fields, columns = append(fields, f), append(columns, batch.Column(i))
+			fields = append(fields, f)
+			columns = append(columns, batch.Column(i))
 		}
 		if f.Name == source.Content && slices.Contains(names, ContentAlias) && isFile(batch.Schema()) {
 			f.Name = ContentAlias
-			fields, columns = append(fields, f), append(columns, batch.Column(i))
+			fields = append(fields, f)
+			columns = append(columns, batch.Column(i))
 		}
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, new(batch.Schema().Metadata())), columns, batch.NumRows())
@@ -173,11 +175,14 @@ func (m *merger) write(records arrow.RecordBatch, field arrow.Field, values arro
 
 // withColumn adds or replaces a column.
 func withColumn(records arrow.RecordBatch, field arrow.Field, values arrow.Array) arrow.RecordBatch {
-	fields, columns := records.Schema().Fields(), slices.Clone(records.Columns())
+	fields := records.Schema().Fields()
+	columns := slices.Clone(records.Columns())
 	if at := format.FieldIndex(records.Schema(), field.Name); at >= 0 {
-		fields[at], columns[at] = field, values
+		fields[at] = field
+		columns[at] = values
 	} else {
-		fields, columns = append(fields, field), append(columns, values)
+		fields = append(fields, field)
+		columns = append(columns, values)
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, records.NumRows())
 }

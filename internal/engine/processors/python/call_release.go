@@ -43,7 +43,8 @@ func (l *lateRequest) look(t *talk, b *block, end int) {
 		last = b.next + t.process.cursor(n)
 		// Check Calling after reading the cursor, because the cursor is reset once the calls are over.
 		if calling := t.process.Calling(); !calling || !l.windowOver {
-			l.due, l.windowOver = time.After(2*window), calling
+			l.due = time.After(2 * window)
+			l.windowOver = calling
 			return
 		}
 	}

@@ -78,7 +78,8 @@ func (t *talk) failedRecord(f *fault, b *block, i int) *processor.BadRecord {
 func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 	detail := &pb.Failure{Message: t.message(f, ""), Detail: f.printed + f.traceback, ExitStatus: -1}
 	if bad != nil {
-		detail.Message, detail.BadRecords = t.message(f, format.Where(bad.File, bad.Offset)), []*pb.BadRecord{format.ReportOf(bad)}
+		detail.Message = t.message(f, format.Where(bad.File, bad.Offset))
+		detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 		detail.Call = bad.Call
 	}
 	if t.sandboxed && f.kind == faultUnable && strings.Contains(f.reason, "No module named") {
@@ -86,7 +87,8 @@ func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 			"and with --allow-read FOLDER for an editable install"
 	}
 	if f.exit != nil {
-		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()
+		detail.ExitStatus = f.exit.GetExitStatus()
+		detail.Signal = f.exit.GetSignal()
 		detail.Notes = f.exit.GetNotes()
 	}
 	if f.kind == faultTimeout || f.kind == faultStuck {
@@ -105,11 +107,13 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	if err := t.awaitTurn(); err != nil {
 		return nil, err
 	}
-	a, began := t.process.expect(t.attempt), time.Now()
+	a := t.process.expect(t.attempt)
+	began := time.Now()
 	endOffer := t.offerContent(a, b.unread(b.next, end))
 	f, err := t.exchange(a, b, end)
 	if readErr := endOffer(); readErr != nil {
-		f, err = nil, readErr
+		f = nil
+		err = readErr
 	}
 	took := time.Since(began)
 	if f != nil {
@@ -119,7 +123,9 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		t.abandon(a)
 		return f, err
 	}
-	t.held, a.results.given, a.results.masked = &a.results, b.fields(), b.masked(end)
+	t.held = &a.results
+	a.results.given = b.fields()
+	a.results.masked = b.masked(end)
 	t.setPace(end-b.next, a.calls)
 	finished := min(a.calls, end-b.next)
 	if t.options.GetBatches() && a.fault == nil {
@@ -229,7 +235,8 @@ func (t *talk) awaitTurn() error {
 
 // exchange sends a request and waits for its answer. If no answer arrives, it returns a fault or an error.
 func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
-	p, calls := t.process, t.attempt.Calls
+	p := t.process
+	calls := t.attempt.Calls
 	send := p.send
 	if t.sharesProcess {
 		send = p.post
@@ -268,7 +275,8 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 				return nil, err
 			}
 		}
-		f.lost, f.shared = p.cursor(end-b.next), t.sharesProcess && !t.alone && p.overlaps(a)
+		f.lost = p.cursor(end - b.next)
+		f.shared = t.sharesProcess && !t.alone && p.overlaps(a)
 		return t.explain(f), nil
 	}
 }

@@ -88,7 +88,8 @@ func (c *cutter) cut() error {
 // flush emits a block with the records.
 func (c *cutter) flush(r records) error {
 	b := c.next
-	b.records, c.next = r, block{}
+	b.records = r
+	c.next = block{}
 	return c.emit(&b)
 }
 
@@ -149,13 +150,15 @@ func (c *cutter) cutLines(part processor.Part) error {
 		// Allow some extra room, because the last line may extend beyond the part.
 		size = min(size, part.Bytes+512)
 	}
-	buffer, file := make([]byte, size), format.Rows{File: part.Name}
+	buffer := make([]byte, size)
+	file := format.Rows{File: part.Name}
 	p := newPickled(nil, file, 0)
 	for lines, err := range format.Blocks(c.ctx, part, dialect, func() []byte { return buffer }) {
 		for err == nil && len(lines.Text) > 0 {
 			if text, offset := lines.Next(dialect); utf8.Valid(text) {
 				p.data = p.data.text(asString(text))
-				p.starts, p.lines = append(p.starts, len(p.data)), append(p.lines, line{offset, int64(len(text))})
+				p.starts = append(p.starts, len(p.data))
+				p.lines = append(p.lines, line{offset, int64(len(text))})
 			} else {
 				c.next.unfit = []unfit{{format.NewBadRecord(part.Name, offset, text, "the line isn't UTF-8"), p.len()}}
 			}
@@ -189,7 +192,8 @@ func (c *cutter) cutRows(rows format.Rows) error {
 			if columns.fault == "" {
 				p.starts = append(p.starts, len(p.data))
 			} else {
-				c.next.unfit, columns.fault = []unfit{{rows.Bad(i, columns.fault), p.len()}}, ""
+				c.next.unfit = []unfit{{rows.Bad(i, columns.fault), p.len()}}
+				columns.fault = ""
 			}
 		}
 		if err := c.flush(p); err != nil {
@@ -211,7 +215,9 @@ func (c *cutter) cutBatches() error {
 			part := span{rows, from, min(int(rows.NumRows())-from, size-s.count)}
 			c.placeBadLines(part, s.count)
 			rows.Retain()
-			s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count
+			s.all = append(s.all, part)
+			s.count += part.count
+			from += part.count
 			if s.count == size {
 				err = c.flushSpans(s)
 				s = &spans{function: c.function, attempt: c.attempt, in: c.in, schema: rows.Schema()}

@@ -123,7 +123,8 @@ func (t *talk) mark(b *block) processor.Mark {
 func (t *talk) finish(b *block, n int) error {
 	t.attempt.Calls.Repeated(int64(max(0, min(b.repeats-b.next, n))))
 	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
-	b.next, t.finished = b.next+n, t.finished+int64(n)
+	b.next += n
+	t.finished += int64(n)
 	for ; len(b.unfit) > 0 && b.unfit[0].before <= b.next; b.unfit = b.unfit[1:] {
 		if t.attempt.Calls.Returned(t.finished) {
 			return processor.ErrStopped
@@ -237,7 +238,8 @@ func (t *talk) settle(b *block, f *fault) error {
 // fault.
 func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 	calls := t.attempt.Calls
-	made, retries := calls.Rules().FirstRetry, calls.Rules().Retries
+	made := calls.Rules().FirstRetry
+	retries := calls.Rules().Retries
 	again := made < retries || f.shared && t.mayRepeat()
 	if made > 0 && !again {
 		calls.Retried(0, false)

@@ -33,7 +33,8 @@ type Conversion struct {
 // texts of any new notes.
 func (c Conversion) Run(from io.Reader, to io.Writer) error {
 	w := &callerWriter{Conversion: c, to: bufio.NewWriterSize(to, blockBytes), noted: map[string]bool{}}
-	size, count := int64(cmp.Or(c.Size, math.MaxInt)), int64(0)
+	size := int64(cmp.Or(c.Size, math.MaxInt))
+	count := int64(0)
 	var waiting []arrow.RecordBatch
 	for batch, err := range format.ArrowRecords(from) {
 		if err == nil {
@@ -45,10 +46,14 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 		}
 		for at := int64(0); err == nil && at < batch.NumRows(); {
 			n := min(batch.NumRows()-at, size-count)
-			waiting, count, at = append(waiting, batch.NewSlice(at, at+n)), count+n, at+n
+			waiting = append(waiting, batch.NewSlice(at, at+n))
+			count += n
+			at += n
 			// In the format "records", send rows right away instead of waiting for a slow job to fill a batch.
 			if count == size || c.Format == "records" {
-				waiting, count, err = nil, 0, w.write(waiting)
+				err = w.write(waiting)
+				waiting = nil
+				count = 0
 			}
 		}
 		if err != nil {
@@ -103,10 +108,12 @@ type callerWriter struct {
 }
 
 func (w *callerWriter) write(batches []arrow.RecordBatch) error {
-	m, notes := &message{stacks: w.Size > 0}, pickle{']'}
+	m := &message{stacks: w.Size > 0}
+	notes := pickle{']'}
 	m.report = func(n *pb.Note) {
 		if !w.noted[n.GetText()] {
-			notes, w.noted[n.GetText()] = append(notes.text(n.GetText()), 'a'), true
+			notes = append(notes.text(n.GetText()), 'a')
+			w.noted[n.GetText()] = true
 		}
 	}
 	value := pickle{']'}

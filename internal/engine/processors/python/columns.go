@@ -37,7 +37,8 @@ func (c *columns) memoize(value pickle) int {
 		c.memos = map[string]int{}
 	}
 	if _, known := c.memos[string(value)]; !known {
-		c.prelude, c.memos[string(value)] = append(c.prelude, value...).memoize(), len(c.memos)
+		c.prelude = append(c.prelude, value...).memoize()
+		c.memos[string(value)] = len(c.memos)
 	}
 	return c.memos[string(value)]
 }
@@ -46,7 +47,8 @@ func (c *columns) global(module, name string) int { return c.memoize(pickle{}.gl
 
 // noter returns a function that reports, at most once, that the current column's values were changed.
 func (c *columns) noter(change string) func() {
-	name, report := c.name, c.report
+	name := c.name
+	report := c.report
 	return func() {
 		if report != nil {
 			report(note.ChangedForPython.New("column", name, "change", change))
@@ -57,7 +59,8 @@ func (c *columns) noter(change string) func() {
 
 // eachKey calls f with the dict key for each field. A repeated name gets a number appended.
 func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
-	outer, first := c.name, make(map[string]int, len(fields))
+	outer := c.name
+	first := make(map[string]int, len(fields))
 	for i, field := range slices.Backward(fields) {
 		first[field.Name] = i + 1
 	}
@@ -79,7 +82,8 @@ func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
 }
 
 func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appender {
-	keys, items := make([]int, len(fields)), make([]appender, len(fields))
+	keys := make([]int, len(fields))
+	items := make([]appender, len(fields))
 	absent := make([]arrow.Array, len(fields))
 	c.eachKey(fields, func(i int, key string) {
 		absent[i] = absences(fields[i], values(i))
@@ -327,7 +331,8 @@ func isHashable(f arrow.Field) bool {
 // mapping returns the appender for a map column.
 func (c *columns) mapping(v *array.Map) appender {
 	t := v.DataType().(*arrow.MapType)
-	key, item := c.item(t.KeyField(), v.Keys()), c.item(t.ItemField(), v.Items())
+	key := c.item(t.KeyField(), v.Keys())
+	item := c.item(t.ItemField(), v.Items())
 	if !isHashable(t.KeyField()) {
 		c.noter("has maps with keys that a dict can't have, which become lists of pairs")()
 		return collection(v, ']', 'e', func(p pickle, i int) pickle { return append(item(key(p, i), i), 0x86) })

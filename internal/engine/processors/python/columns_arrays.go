@@ -92,13 +92,15 @@ func denseOf(rows ...extent) (dense, bool) {
 			size = int(fixed.Len())
 		}
 		for k, e := range rows {
-			lists, first := e.Array.(array.ListLike), 0
+			lists := e.Array.(array.ListLike)
+			first := 0
 			for i := e.end - 1; i >= e.from; i-- {
 				from, end := lists.ValueOffsets(i)
 				if lists.IsNull(i) || size >= 0 && size != int(end-from) {
 					return d, false
 				}
-				first, size = int(from), int(end-from)
+				first = int(from)
+				size = int(end - from)
 			}
 			rows[k] = extent{lists.ListValues(), first, first + size*(e.end-e.from)}
 		}
@@ -161,7 +163,8 @@ func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
 // tensor returns the appender for lists that become numpy arrays. If a list doesn't have a regular shape, the
 // appender `irregular` handles it instead.
 func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) appender {
-	function, shape := c.global(helpers, "array"), c.tensorShape(f)
+	function := c.global(helpers, "array")
+	shape := c.tensorShape(f)
 	return func(p pickle, row int) pickle {
 		d, ok := denseOf(extent{values, row, row + 1})
 		if !ok {

@@ -73,12 +73,14 @@ func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 func (m *message) eachColumn(batches []arrow.RecordBatch, f func(arrow.Field, []arrow.Array)) {
 	fields := batches[0].Schema().Fields()
 	m.eachKey(fields, func(k int, key string) {
-		field, chunks := fields[k], make([]arrow.Array, len(batches))
+		field := fields[k]
+		chunks := make([]arrow.Array, len(batches))
 		for i, batch := range batches {
 			chunks[i] = batch.Column(k)
 		}
 		if narrow := m.narrowed(field, chunks); narrow != nil {
-			field, chunks = arrow.Field{Type: narrow[0].DataType(), Nullable: true}, narrow
+			field = arrow.Field{Type: narrow[0].DataType(), Nullable: true}
+			chunks = narrow
 		}
 		field.Name = key
 		f(field, chunks)
@@ -213,9 +215,12 @@ func (m *message) texts(p pickle, chunks []arrow.Array) pickle {
 	for _, chunk := range chunks {
 		rows += chunk.Len()
 	}
-	bounds, data, valid := make([]int64, 1, rows+1), make([][]byte, len(chunks)), make([]byte, rows/8+1)
+	bounds := make([]int64, 1, rows+1)
+	data := make([][]byte, len(chunks))
+	valid := make([]byte, rows/8+1)
 	for k, chunk := range chunks {
-		v, start := chunk.(textArray), bounds[len(bounds)-1]
+		v := chunk.(textArray)
+		start := bounds[len(bounds)-1]
 		if plain, ok := chunk.(*array.String); ok && v.Len() > 0 {
 			data[k] = make([]byte, 0, len(plain.ValueBytes()))
 		}
@@ -234,13 +239,16 @@ func (m *message) texts(p pickle, chunks []arrow.Array) pickle {
 // categories pickles a dictionary column: first the helper function `categories`, then the codes and the category
 // names. It merges the chunks' dictionaries, which may differ.
 func (m *message) categories(p pickle, chunks []arrow.Array) pickle {
-	codes, names, known := array.NewInt32Builder(memory.DefaultAllocator), pickle{']', '('}, map[string]int32{}
+	codes := array.NewInt32Builder(memory.DefaultAllocator)
+	names := pickle{']', '('}
+	known := map[string]int32{}
 	for _, chunk := range chunks {
 		v := chunk.(*array.Dictionary)
 		own := v.Dictionary().(textArray)
 		for i := range own.Len() {
 			if own.IsValid(i) && known[own.Value(i)] == 0 {
-				names, known[own.Value(i)] = names.text(own.Value(i)), int32(len(known)+1)
+				names = names.text(own.Value(i))
+				known[own.Value(i)] = int32(len(known) + 1)
 			}
 		}
 		for i := range v.Len() {

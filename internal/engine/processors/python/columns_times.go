@@ -21,7 +21,8 @@ func (c *columns) times(values arrow.Array) appender {
 		at := c.finite(values)
 		return c.call("datetime", "date", 1, func(p pickle, i int) pickle { return p.bytes(c.day(make([]byte, 0, 4), at(i))) })
 	case *arrow.Time32Type, *arrow.Time64Type:
-		at, cut := format.Times(values), c.noter(cutNanoseconds)
+		at := format.Times(values)
+		cut := c.noter(cutNanoseconds)
 		return c.call("datetime", "time", 1, func(p pickle, i int) pickle {
 			if at(i).Day() != 1 {
 				c.fault = "it has the time 24:00:00, which Python can't represent"
@@ -50,7 +51,8 @@ func (c *columns) times(values arrow.Array) appender {
 
 // finite is like format.Times, but replaces DuckDB's infinities with Python's minimum and maximum times.
 func (c *columns) finite(values arrow.Array) func(row int) time.Time {
-	at, replaced := format.Times(values), c.noter("has infinite times, which become the years 1 and 9999")
+	at := format.Times(values)
+	replaced := c.noter("has infinite times, which become the years 1 and 9999")
 	return func(row int) time.Time {
 		var sign int64
 		switch v := values.(type) {
@@ -117,7 +119,8 @@ func (c *columns) inZone(zone int, at func(int) time.Time, state appender) appen
 // lengths returns a function that reads the length of a duration or an interval. It returns nil for columns of
 // other types.
 func (c *columns) lengths(values arrow.Array) func(row int) (seconds, micros int64) {
-	cut, counted := c.noter(cutNanoseconds), c.noter("has intervals of months, which become 30 days each")
+	cut := c.noter(cutNanoseconds)
+	counted := c.noter("has intervals of months, which become 30 days each")
 	merged := c.noter("has intervals that keep days and hours apart, which become one length")
 	sum := func(months, days int32, seconds, nanos int64) (int64, int64) {
 		if months != 0 {

@@ -48,7 +48,9 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 		default:
 			d.err = use(&d.stack[0])
 		}
-		d.stack, d.marks, d.halfPair = d.stack[:0], d.marks[:0], false
+		d.stack = d.stack[:0]
+		d.marks = d.marks[:0]
+		d.halfPair = false
 	}
 	return d.err
 }
@@ -229,7 +231,8 @@ func (d *decoder) fill(first int, k kind) {
 		d.fail("a type is no value, or a pickle fills no collection")
 		return
 	}
-	into, items := &d.stack[first-1], d.stack[first:]
+	into := &d.stack[first-1]
+	items := d.stack[first:]
 	for i := range items {
 		if k == kindDict && i%2 == 0 && items[i].depth > maxKeyDepth {
 			d.fail("a key is nested more than %d levels deep", maxKeyDepth)
@@ -276,7 +279,8 @@ func (d *decoder) tuple(first int) {
 // tagged decodes the value that a tagged tuple encodes (see tagPrefix). The parts are the tuple's items after the
 // tag.
 func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
-	text, last := parts[0].text, parts[len(parts)-1]
+	text := parts[0].text
+	last := parts[len(parts)-1]
 	switch tag {
 	case "array":
 		return d.arrayOf(parts)

@@ -103,7 +103,10 @@ var noneValue, absentValue = &value{}, &value{kind: kindAbsent}
 
 const daySeconds = 24 * 60 * 60
 
-func (v *value) setTime(t time.Time) { v.n, v.nanos = t.Unix(), int32(t.Nanosecond()) }
+func (v *value) setTime(t time.Time) {
+	v.n = t.Unix()
+	v.nanos = int32(t.Nanosecond())
+}
 
 // zone returns the zone of a datetime or of an array, as Arrow names it; "" if there is none.
 func (v *value) zone() string {
@@ -121,7 +124,8 @@ func (v *value) asText() []byte {
 	if v.text != nil || v.kind&kindTimes == 0 {
 		return v.text
 	}
-	t, clock := time.Unix(v.n, int64(v.nanos)).UTC(), time.TimeOnly
+	t := time.Unix(v.n, int64(v.nanos)).UTC()
+	clock := time.TimeOnly
 	if v.nanos%1000 != 0 {
 		clock += ".000000000"
 	} else if v.nanos != 0 {
@@ -169,9 +173,11 @@ func (v *value) appendText(b []byte, nonFinite bool) []byte {
 	case v.kind&kindText != 0:
 		return format.AppendJSONString(b, asString(v.asText()))
 	}
-	brackets, separators := "[]", ",,"
+	brackets := "[]"
+	separators := ",,"
 	if v.kind == kindDict {
-		brackets, separators = "{}", ",:"
+		brackets = "{}"
+		separators = ",:"
 	}
 	b = append(b, brackets[0])
 	for i := range v.items {

@@ -16,7 +16,8 @@ const probeWithin = time.Minute
 // module only if that is allowed and the syntax alone doesn't show the answer. If the module fails to load, the
 // function counts as not async, because the module may still load on the workers that run its batches.
 func IsAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, in *box.Box, mayImport bool) (bool, error) {
-	program, start := Command(step), "main(Probe)"
+	program := Command(step)
+	start := "main(Probe)"
 	if mayImport {
 		start = "Probe.may_import = True\n" + start
 	}

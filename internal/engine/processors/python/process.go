@@ -175,7 +175,8 @@ func (p *process) readFrame() bool {
 	if _, err := io.ReadFull(p.Stdout(), header[:]); err != nil {
 		return false
 	}
-	letter, size := header[0], binary.LittleEndian.Uint64(header[5:])
+	letter := header[0]
+	size := binary.LittleEndian.Uint64(header[5:])
 	if letter != 'R' && letter != 'F' && (letter != 'D' || size < doneBytes) {
 		return false
 	}
@@ -196,7 +197,8 @@ func (p *process) readFrame() bool {
 	case letter == 'R':
 		a.results.add(content)
 	default:
-		a.calls, a.results.valid = int(binary.LittleEndian.Uint32(content)), int64(binary.LittleEndian.Uint64(content[4:]))
+		a.calls = int(binary.LittleEndian.Uint32(content))
+		a.results.valid = int64(binary.LittleEndian.Uint64(content[4:]))
 		if parts := strings.SplitN(strings.ToValidUTF8(string(content[doneBytes:]), "?"), "\x00", 3); len(parts) == 3 {
 			a.fault = newFault(faultKind(parts[0]), p.Secrets().Whole(parts[1]), p.Secrets().Whole(parts[2]))
 		}

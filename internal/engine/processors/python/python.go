@@ -85,7 +85,8 @@ func definitions(step *workpb.PythonStep) string {
 
 // Command returns the program that a step runs, so that it can be checked against --allow-command.
 func Command(step *workpb.PythonStep) *workpb.CommandStep {
-	interpreter, start := jobspec.PythonInterpreter(step.GetOptions()), "main(Serial)"
+	interpreter := jobspec.PythonInterpreter(step.GetOptions())
+	start := "main(Serial)"
 	if jobspec.SharesProcess(step) {
 		start = "main(Shared)"
 	}
@@ -103,23 +104,30 @@ func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.B
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
 	// Raise glibc's malloc thresholds. By default, glibc would return the memory of each large array to the
 	// kernel, and the next call would pay for the page faults again.
-	program.Options.Env["MALLOC_MMAP_THRESHOLD_"], program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "33554432", "67108864"
+	program.Options.Env["MALLOC_MMAP_THRESHOLD_"] = "33554432"
+	program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "67108864"
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = activated(program.Argv[0])
 	}
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
-	f.afterProgram, f.unused, f.sandboxed = step.GetAfterProgram(), step.GetUnused(), in.Sandboxed()
+	f.afterProgram = step.GetAfterProgram()
+	f.unused = step.GetUnused()
+	f.sandboxed = in.Sandboxed()
 	if f.options.GetFilter() {
 		f.columns = []*workpb.Column{verdict}
 	}
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
-	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
+	f.pool = command.NewPool(program, f.called, in)
+	f.grace = timeoutGrace
+	f.blockBytes = blockBytes
 	f.pace.Store(1)
 	f.sharesProcess = jobspec.SharesProcess(step)
 	if f.sharesProcess {
-		f.blockBytes, f.joining, f.aloneSlots = sharedBlockBytes, make(chan struct{}, 1), make(chan struct{}, mostAlone)
+		f.blockBytes = sharedBlockBytes
+		f.joining = make(chan struct{}, 1)
+		f.aloneSlots = make(chan struct{}, mostAlone)
 	}
 	return f
 }

@@ -43,7 +43,8 @@ func (n *noter) once(a *processor.Attempt, k *note.Kind, pairs ...string) {
 	}
 	n.told = append(n.told, key)
 	if len(n.told) > maxNotes {
-		k, pairs = note.MoreColumns, nil
+		k = note.MoreColumns
+		pairs = nil
 	}
 	a.Note(k.New(pairs...))
 }
@@ -183,7 +184,9 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 	index := map[string]int{}
 	for row := range rows {
 		for i, items := 0, rows[row].items; i < len(items); i += 2 {
-			at, name, known := i/2, asString(items[i].text), true
+			at := i / 2
+			name := asString(items[i].text)
+			known := true
 			if items[i].kind != kindStr {
 				name = string(items[i].plainText())
 				t.notes.changed(t.attempt, name, "has a key that is no str, and is named by its text")
@@ -195,11 +198,13 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 			case known:
 			case t.declared != nil && format.FieldIndex(t.declared.schema, name) < 0:
 				t.noteUndeclared(strings.Clone(name))
-				at, index[name] = -1, -1
+				at = -1
+				index[name] = -1
 			case t.declared == nil && len(columns) == maxColumns:
 				return nil, errManyColumns()
 			default:
-				at, index[name] = len(columns), len(columns)
+				at = len(columns)
+				index[name] = len(columns)
 				columns = append(columns, resultColumn{Field: arrow.Field{Name: strings.Clone(name)}, values: slices.Repeat([]*value{absentValue}, len(rows))})
 			}
 			if at >= 0 && columns[at].values[row] != absentValue {
@@ -248,7 +253,8 @@ func (t *talk) noteNumpyLosses(result []resultColumn) {
 		if len(c.values) != 1 || c.values[0].kind != kindRows {
 			continue
 		}
-		v, isNew := c.values[0], !t.given.HasField(c.Name)
+		v := c.values[0]
+		isNew := !t.given.HasField(c.Name)
 		mayNeedMask := isNew && len(t.masked) > 0 || slices.Contains(t.masked, c.Name)
 		mayNeedZone := isNew && t.declared == nil && slices.ContainsFunc(t.given.Fields(), hasZone)
 		switch {
@@ -293,7 +299,8 @@ func tableColumns(table *value) (columns []resultColumn, _ error) {
 			}
 			c = one[0]
 		case kindArray:
-			c.values, v.kind = []*value{v}, kindRows
+			c.values = []*value{v}
+			v.kind = kindRows
 		default:
 			c.values = itemsOf([]*value{v}, 0, 1)
 		}
@@ -334,9 +341,11 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 // checkEmptyRows refuses a table that claims to have far more values than its data has bits. A column of type Null
 // can do that.
 func checkEmptyRows(table arrow.RecordBatch) error {
-	most, allowed := int(table.NumRows()), maxEmptyRows
+	most := int(table.NumRows())
+	allowed := maxEmptyRows
 	for _, column := range table.Columns() {
-		most, allowed = max(most, countValues(column.Data())), allowed+8*int(column.Data().SizeInBytes())
+		most = max(most, countValues(column.Data()))
+		allowed = allowed + 8*int(column.Data().SizeInBytes())
 	}
 	if most > allowed {
 		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxEmptyRows)
@@ -357,7 +366,8 @@ func (t *talk) table(result []resultColumn, rows int, complete bool) (_ arrow.Re
 	if t.declared != nil {
 		return t.declaredTable(result, rows, complete)
 	}
-	fields, columns := make([]arrow.Field, len(result)), make([]arrow.Array, len(result))
+	fields := make([]arrow.Field, len(result))
+	columns := make([]arrow.Array, len(result))
 	for i, c := range result {
 		fields[i], columns[i], err = t.column(c)
 		if err != nil {
@@ -384,7 +394,8 @@ func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
 	field, data := e.keep(c.values, given)
 	if data == nil {
 		field = e.infer(c.values, given)
-		field.Name, field.Nullable = c.Name, true
+		field.Name = c.Name
+		field.Nullable = true
 		data = fitEqual.build(c.values, field)
 	}
 	if data == nil {
@@ -414,7 +425,8 @@ func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Fi
 
 func withoutCategories(f arrow.Field) arrow.Field {
 	if isCategory(f) {
-		f.Type, f.Metadata = f.Type.(*arrow.DictionaryType).ValueType, arrow.Metadata{}
+		f.Type = f.Type.(*arrow.DictionaryType).ValueType
+		f.Metadata = arrow.Metadata{}
 	}
 	return f
 }

@@ -70,9 +70,11 @@ func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 		return value{}, false
 	}
 	t := slices.IndexFunc(dtypes, func(d dtypeInfo) bool { return d.code == string(parts[0].text) })
-	a, count := ndarray{data: parts[2].text, mask: parts[3].text}, 1
+	a := ndarray{data: parts[2].text, mask: parts[3].text}
+	count := 1
 	for _, size := range parts[1].items {
-		a.sizes, count = append(a.sizes, int(size.n)), count*int(size.n)
+		a.sizes = append(a.sizes, int(size.n))
+		count *= int(size.n)
 		if count > len(a.data) {
 			d.empty += count
 		}
@@ -127,7 +129,8 @@ func (v *value) number(i int) value {
 		return value{}
 	}
 	var word [8]byte
-	t, width := &dtypes[v.dtype], v.dtype.width()
+	t := &dtypes[v.dtype]
+	width := v.dtype.width()
 	copy(word[:], v.array.data[i*width:][:width])
 	bits := binary.LittleEndian.Uint64(word[:])
 	n := value{kind: v.numberKind(), dtype: v.dtype, n: int64(bits), items: v.items}

@@ -65,7 +65,8 @@ type validity struct {
 func (v *validity) addNulls(n int) {
 	v.missing = append(v.missing, make([]byte, (v.rows+n+7)/8-len(v.missing))...)
 	bitutil.SetBitsTo(v.missing, int64(v.rows), int64(n), true)
-	v.rows, v.nulls = v.rows+n, v.nulls+n
+	v.rows += n
+	v.nulls += n
 }
 
 // data builds the Arrow array from the recorded NULLs and the given children and buffers. It returns nil if any
@@ -188,11 +189,13 @@ func (how fit) child(values []*value, f arrow.Field, hidden int) arrow.ArrayData
 
 func (how fit) structs(values []*value, f arrow.Field, t *arrow.StructType) arrow.ArrayData {
 	var valid validity
-	names, children := make([]string, t.NumFields()), make([]arrow.ArrayData, t.NumFields())
+	names := make([]string, t.NumFields())
+	children := make([]arrow.ArrayData, t.NumFields())
 	for i := range names {
 		names[i] = t.Field(i).Name
 	}
-	own, isMixed := kindOf(f), formerType(f) == markMixed
+	own := kindOf(f)
+	isMixed := formerType(f) == markMixed
 	for _, v := range values {
 		switch {
 		case v.kind == kindNone, !isMixed && how.isNull(v):
@@ -232,7 +235,8 @@ func (how fit) byField(values []*value, names []string) (columns [][]*value, ok 
 			}
 		case v.kind == kindDict && (how == fitEqual || len(v.items) == 2*len(names)):
 			for i := 0; i < len(v.items); i += 2 {
-				at, key := i/2, asString(v.items[i].text)
+				at := i / 2
+				key := asString(v.items[i].text)
 				if at >= len(names) || names[at] != key {
 					at = slices.Index(names, key)
 				}
@@ -289,8 +293,11 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 	}
 	var valid validity
 	var items []*value
-	own, tensor, fixed := kindOf(f), tensorSizes(f), int(format.FixedSize(f.Type))
-	ends, inner := []int64{0}, how
+	own := kindOf(f)
+	tensor := tensorSizes(f)
+	fixed := int(format.FixedSize(f.Type))
+	ends := []int64{0}
+	inner := how
 	for _, v := range values {
 		size := fixed
 		switch {
@@ -311,10 +318,12 @@ func (how fit) lists(values []*value, f arrow.Field) arrow.ArrayData {
 			} else if tensor != nil {
 				sizes = []int{fixed}
 			}
-			size, valid.rows = sizes[0], valid.rows+v.rows()
+			size = sizes[0]
+			valid.rows += v.rows()
 			items = append(items, v.asRows(append([]int{v.rows() * size}, sizes[1:]...)...))
 		default:
-			size, valid.rows = len(v.items), valid.rows+1
+			size = len(v.items)
+			valid.rows++
 			if v.standIn == standsForArray {
 				inner = max(how, fitBatch)
 			}

@@ -69,14 +69,16 @@ type declared struct {
 }
 
 func newDeclared(columns []*workpb.Column, zone string) (*declared, error) {
-	d, fields := &declared{}, make([]arrow.Field, len(columns))
+	d := &declared{}
+	fields := make([]arrow.Field, len(columns))
 	for i := range columns {
 		request, in := readAs(columns[i:i+1], zone)
 		parser, err := request.Decoder(in)
 		if err != nil {
 			return nil, err
 		}
-		d.parsers, fields[i] = append(d.parsers, parser), parser.Schema().Field(0)
+		d.parsers = append(d.parsers, parser)
+		fields[i] = parser.Schema().Field(0)
 	}
 	d.schema = arrow.NewSchema(fields, nil)
 	return d, nil
@@ -84,7 +86,8 @@ func newDeclared(columns []*workpb.Column, zone string) (*declared, error) {
 
 // declaredColumn converts the values of a declared column. The error names the first value that doesn't fit.
 func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
-	field, parser := t.declared.schema.Field(at), t.declared.parsers[at]
+	field := t.declared.schema.Field(at)
+	parser := t.declared.parsers[at]
 	if data := fitEqual.build(values, field); data != nil {
 		return array.MakeFromData(data), nil
 	}

@@ -138,7 +138,8 @@ func (e exact) inner(name string, values []*value, given arrow.Field) arrow.Fiel
 	if data == nil {
 		f = e.infer(values, given)
 	}
-	f.Name, f.Nullable = name, true
+	f.Name = name
+	f.Nullable = true
 	return f
 }
 
@@ -183,7 +184,8 @@ func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
 	case k == kindRows:
 		s.observeArray(values[0], values[0].array.sizes[1:])
 	case k&(kindStr|kindBinary|kindBool|kindFloat) != 0, k == kindInt && !slices.ContainsFunc(values, isHuge):
-		s.kinds, s.dtypes = k, 1<<firstOf(values).dtype
+		s.kinds = k
+		s.dtypes = 1 << firstOf(values).dtype
 	default:
 		for _, v := range values {
 			s.observe(v, place{})

@@ -24,7 +24,8 @@ func (t *talk) passOn() error {
 		return nil
 	}
 	defer held.close()
-	t.given, t.masked = held.given, held.masked
+	t.given = held.given
+	t.masked = held.masked
 	err := held.each(t.writeResults)
 	if err == nil && t.merger != nil && len(t.merger.waiting) > 0 {
 		return errUnmatched
@@ -90,7 +91,8 @@ func (s *spool) add(piece []byte) {
 
 // each calls f with each buffered piece of the results. It omits the bytes that don't come from successful calls.
 func (s *spool) each(f func(piece []byte) error) error {
-	left, err := s.valid, s.err
+	left := s.valid
+	err := s.err
 	take := func(piece []byte) {
 		if err == nil && left > 0 {
 			err = f(piece[:min(int64(len(piece)), left)])

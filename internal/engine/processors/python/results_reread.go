@@ -20,7 +20,9 @@ type getter func(row int) value
 // valuesOf converts results that are already in Arrow format back to values, so that build can give them another
 // type.
 func valuesOf(f arrow.Field, column arrow.Array) []*value {
-	get, values, pointers := newGetter(f, column), make([]value, column.Len()), make([]*value, column.Len())
+	get := newGetter(f, column)
+	values := make([]value, column.Len())
+	pointers := make([]*value, column.Len())
 	for i := range values {
 		values[i], pointers[i] = get(i), &values[i]
 	}
@@ -32,7 +34,8 @@ func newGetter(f arrow.Field, column arrow.Array) getter {
 	if isSettled(f) {
 		from = new(format.MapField(f, plainLayout))
 	}
-	get, isEmpty := nestedGetter(f, column), column.DataType().ID() == arrow.NULL
+	get := nestedGetter(f, column)
+	isEmpty := column.DataType().ID() == arrow.NULL
 	return func(row int) (v value) {
 		if !isEmpty && column.IsValid(row) {
 			v = get(row)
@@ -87,7 +90,9 @@ func itemsGetter(k kind, lists array.ListLike, parts ...getter) getter {
 }
 
 func structGetter(f arrow.Field, c *array.Struct) getter {
-	fields, k, isMixed := f.Type.(*arrow.StructType).Fields(), kindOf(f), formerType(f) == markMixed
+	fields := f.Type.(*arrow.StructType).Fields()
+	k := kindOf(f)
+	isMixed := formerType(f) == markMixed
 	getters := make([]getter, len(fields))
 	for i, field := range fields {
 		getters[i] = newGetter(field, c.Field(i))
@@ -181,7 +186,8 @@ func scalarGetter(f arrow.Field, column arrow.Array) getter {
 		v := value{kind: k, text: text(nil, row)}
 		if k == kindInt {
 			if n, err := strconv.ParseInt(asString(v.text), 10, 64); err == nil {
-				v.n, v.text = n, nil
+				v.n = n
+				v.text = nil
 			}
 		}
 		return v

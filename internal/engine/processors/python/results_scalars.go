@@ -31,7 +31,10 @@ func (how fit) texts(values []*value, f arrow.Field) arrow.ArrayData {
 	for _, v := range values {
 		size += len(v.text)
 	}
-	data, ends, encode, ok := make([]byte, 0, size), make([]int64, len(values)+1), how.textEncoder(f), true
+	data := make([]byte, 0, size)
+	ends := make([]int64, len(values)+1)
+	encode := how.textEncoder(f)
+	ok := true
 	for i, v := range values {
 		if how.isNull(v) {
 			valid.addNulls(1)
@@ -58,7 +61,8 @@ var markedTexts = map[string]func() *regexp.Regexp{
 }
 
 func (how fit) textEncoder(f arrow.Field) encoder {
-	kinds, mark := kindStr, reader.MarkOf(f)
+	kinds := kindStr
+	mark := reader.MarkOf(f)
 	switch isText := f.Type.(arrow.BinaryDataType).IsUtf8(); {
 	case mark == "JSON":
 		return how.encodeJSON
@@ -69,7 +73,8 @@ func (how fit) textEncoder(f arrow.Field) encoder {
 	case !isText:
 		kinds = kindBytes
 	case how == fitEqual:
-		kinds, mark = kindText, ""
+		kinds = kindText
+		mark = ""
 	case mark == "UUID":
 		kinds = kindUUID
 	}
@@ -111,15 +116,19 @@ func (v *value) isJSON() bool {
 // numbers is like build, for values of a fixed width.
 func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	var valid validity
-	width, rows := (f.Type.(arrow.FixedWidthDataType).BitWidth()+7)/8, 0
-	own, encode, isFloat := dtypeFor(f.Type), how.numberEncoder(f, width), arrow.IsFloating(f.Type.ID())
+	width := (f.Type.(arrow.FixedWidthDataType).BitWidth() + 7) / 8
+	rows := 0
+	own := dtypeFor(f.Type)
+	encode := how.numberEncoder(f, width)
+	isFloat := arrow.IsFloating(f.Type.ID())
 	if encode == nil {
 		return nil
 	}
 	for _, v := range values {
 		rows += v.rows()
 	}
-	data, ok := []byte(nil), true
+	data := []byte(nil)
+	ok := true
 	// Preallocate only for several values. A single value may be a large array, which append can copy without
 	// zeroing the memory first.
 	if len(values) > 1 {
@@ -148,7 +157,8 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 			number = value{kind: v.numberKind(), dtype: own, items: v.items}
 			// The encoded bytes are discarded. This call only checks that the time zone fits.
 			_, ok = encode(data, &number)
-			data, valid.rows = append(data, v.array.data...), valid.rows+v.length()
+			data = append(data, v.array.data...)
+			valid.rows += v.length()
 		default:
 			for i := 0; i < v.length() && ok; i++ {
 				number = v.number(i)
@@ -214,21 +224,27 @@ func (how fit) numberEncoder(f arrow.Field, width int) encoder {
 }
 
 func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
-	f, ok := v.float(), v.kind == kindFloat
+	f := v.float()
+	ok := v.kind == kindFloat
 	switch {
 	case ok || how != fitEqual:
 	case v.isInt64():
-		f, ok = float64(v.n), -1<<53 <= v.n && v.n <= 1<<53
+		f = float64(v.n)
+		ok = -1<<53 <= v.n && v.n <= 1<<53
 	case v.kind == kindDecimal:
 		parsed, err := strconv.ParseFloat(asString(v.text), 64)
-		f, ok = parsed, err == nil
+		f = parsed
+		ok = err == nil
 	}
-	bits, stored := math.Float64bits(f), f
+	bits := math.Float64bits(f)
+	stored := f
 	switch width {
 	case 2:
-		bits, stored = uint64(format.HalfBits(f)), format.HalfValue(format.HalfBits(f))
+		bits = uint64(format.HalfBits(f))
+		stored = format.HalfValue(format.HalfBits(f))
 	case 4:
-		bits, stored = uint64(math.Float32bits(float32(f))), float64(float32(f))
+		bits = uint64(math.Float32bits(float32(f)))
+		stored = float64(float32(f))
 	}
 	mayRound := how == fitEqual && !math.IsInf(stored, 0)
 	isClose := stored == f || math.IsNaN(f) || mayRound
@@ -236,7 +252,8 @@ func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
 }
 
 func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
-	t, kinds := f.Type.(arrow.DecimalType), kindDecimal
+	t := f.Type.(arrow.DecimalType)
+	kinds := kindDecimal
 	if how == fitEqual {
 		kinds |= kindInt
 	} else if t.GetScale() == 0 && formerType(f) == "" {

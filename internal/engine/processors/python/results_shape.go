@@ -36,7 +36,9 @@ type agreed[T comparable] struct {
 }
 
 func (a *agreed[T]) add(value T) {
-	a.value, a.known, a.differs = value, true, a.differs || a.known && a.value != value
+	a.differs = a.differs || a.known && a.value != value
+	a.value = value
+	a.known = true
 }
 
 // shape summarizes the values of a column, or the values at one nested position in a column, such as a list's
@@ -86,9 +88,11 @@ func (s *shape) observe(v *value, at place) {
 	}
 	s.from.add(v.from)
 	if v.kind == kindList && v.standIn == standsForArray {
-		s.kinds, s.size.differs = s.kinds|kindArray, true
+		s.kinds |= kindArray
+		s.size.differs = true
 	} else {
-		s.kinds, s.dtypes = s.kinds|v.kind, s.dtypes|1<<v.dtype
+		s.kinds |= v.kind
+		s.dtypes = s.dtypes | 1<<v.dtype
 	}
 	switch {
 	case v.isInt64():
@@ -97,12 +101,14 @@ func (s *shape) observe(v *value, at place) {
 		s.long = s.long || v.n > 1<<53 || v.n < -1<<53
 	case v.kind == kindInt || v.kind == kindDecimal:
 		whole, scale := v.digits()
-		s.whole, s.scale = max(s.whole, whole), max(s.scale, scale)
+		s.whole = max(s.whole, whole)
+		s.scale = max(s.scale, scale)
 		s.huge = s.huge || v.kind == kindInt
 		s.long = s.long || whole+scale > doubleDigits || max(scale, -scale) > maxDigits
 	case v.kind&kindTimes != 0:
 		_, near := v.ticks(arrow.Nanosecond)
-		s.nanos, s.far = s.nanos || v.nanos%1000 != 0, s.far || !near
+		s.nanos = s.nanos || v.nanos%1000 != 0
+		s.far = s.far || !near
 		s.zone.add(v.zone())
 	case v.kind == kindArray:
 		s.observeArray(v, v.array.sizes)
@@ -122,7 +128,8 @@ func (s *shape) observeArray(v *value, sizes []int) {
 		s = ensure(&s.item)
 		s.from.add(nil)
 	}
-	s.kinds, s.dtypes = s.kinds|v.numberKind(), s.dtypes|1<<v.dtype
+	s.kinds |= v.numberKind()
+	s.dtypes = s.dtypes | 1<<v.dtype
 	s.zone.add(v.zone())
 	if v.from == nil || v.dtype.width() < 8 || v.numberKind() == kindFloat {
 		// Don't look at the individual numbers. They affect the type only if they are 64-bit integers or times,
@@ -138,7 +145,9 @@ func (s *shape) observeArray(v *value, sizes []int) {
 
 func (s *shape) observeItems(v *value, at place) {
 	s.size.add(len(v.items))
-	key, item, pooled := ensure(&s.key), ensure(&s.item), at
+	key := ensure(&s.key)
+	item := ensure(&s.item)
+	pooled := at
 	isNamed := v.kind&(kindDict|kindTuple) != 0
 	if isNamed {
 		pooled.pooled++
@@ -150,13 +159,15 @@ func (s *shape) observeItems(v *value, at place) {
 			if v.items[i].kind == kindNone || v.items[i].isNaN() {
 				s.kinds |= kindJSON // a map can't have None or NaN as a key, so fall back to JSON
 			}
-			name, s.unnamed = asString(v.items[i].text), s.unnamed || v.items[i].kind != kindStr
+			name = asString(v.items[i].text)
+			s.unnamed = s.unnamed || v.items[i].kind != kindStr
 			i++
 		} else if isNamed {
 			name = strconv.Itoa(i)
 		}
 		if pooled.pooled > maxPooled || at.level > maxNesting {
-			item.kinds, item.from.differs = item.kinds|kindJSON|v.items[i].kind, true
+			item.kinds = item.kinds | kindJSON | v.items[i].kind
+			item.from.differs = true
 		} else {
 			item.observe(&v.items[i], pooled)
 		}
@@ -181,8 +192,10 @@ func (s *shape) named(name string) *shape {
 		if s.fields == nil {
 			s.fields = map[string]*shape{}
 		}
-		f, name = &shape{}, strings.Clone(name)
-		s.names, s.fields[name] = append(s.names, name), f
+		f = &shape{}
+		name = strings.Clone(name)
+		s.names = append(s.names, name)
+		s.fields[name] = f
 	}
 	return f
 }
@@ -204,7 +217,8 @@ var scalarTypes = map[kind]string{
 func (s *shape) choose(name string) (c choice) {
 	switch {
 	case s.nan && s.kinds&^kindInt == 0 && !s.long:
-		c.Type, s.kinds = arrow.PrimitiveTypes.Float64, s.kinds|kindFloat
+		c.Type = arrow.PrimitiveTypes.Float64
+		s.kinds |= kindFloat
 	case s.from.value != nil && !s.from.differs:
 		c.Field = *s.from.value
 	case s.kinds == kindDict:
@@ -214,7 +228,8 @@ func (s *shape) choose(name string) (c choice) {
 	default:
 		c = s.chooseForScalars()
 	}
-	c.Name, c.Nullable = name, true
+	c.Name = name
+	c.Nullable = true
 	if s.kinds&(s.kinds-1) != 0 {
 		c.change = fmt.Sprintf("has values of several types (%v), which become %s", s.kinds, format.FieldType(c.Field))
 	} else if s.nan && !arrow.IsFloating(c.Type.ID()) {
@@ -232,7 +247,8 @@ func (s *shape) chooseForScalars() (c choice) {
 	case name == "JSON", name == "VARCHAR" && s.kinds&kindTimes != 0:
 		c.Field = jsonField
 		if name == "VARCHAR" {
-			c.Metadata, c.change = arrow.Metadata{}, "has times that no one type holds, which become text"
+			c.Metadata = arrow.Metadata{}
+			c.change = "has times that no one type holds, which become text"
 		}
 	case s.dtypes > 1 && s.dtypes == 1<<t:
 		c.Type = dtypes[t].arrow
@@ -244,7 +260,8 @@ func (s *shape) chooseForScalars() (c choice) {
 	if stamp, ok := c.Type.(*arrow.TimestampType); ok && s.kinds == kindAware {
 		zoned := &arrow.TimestampType{Unit: stamp.Unit, TimeZone: strings.Clone(s.zone.value)}
 		if _, err := zoned.GetZone(); err != nil || s.zone.differs {
-			zoned, c.change = &arrow.TimestampType{Unit: stamp.Unit, TimeZone: "UTC"}, "has times in several zones, which become UTC"
+			zoned = &arrow.TimestampType{Unit: stamp.Unit, TimeZone: "UTC"}
+			c.change = "has times in several zones, which become UTC"
 		}
 		c.Type = zoned
 	}
@@ -310,7 +327,8 @@ func (s *shape) chooseForDicts() choice {
 	if s.hasFields() && !lacksKeys {
 		return s.chooseStruct()
 	}
-	key, item := s.key.choose("key"), s.item.choose("value")
+	key := s.key.choose("key")
+	item := s.item.choose("value")
 	if s.hasFields() && item.change != "" {
 		return choice{s.chooseStruct().Field, "has dicts with different keys, which get NULL for the keys that they lack"}
 	}
@@ -332,7 +350,8 @@ func (s *shape) chooseStruct() (c choice) {
 	fields := make([]arrow.Field, len(s.names))
 	for i, name := range s.names {
 		field := s.fields[name].choose(name)
-		fields[i], c.change = field.Field, cmp.Or(c.change, field.change)
+		fields[i] = field.Field
+		c.change = cmp.Or(c.change, field.change)
 	}
 	c.Type = arrow.StructOf(fields...)
 	return c

@@ -130,7 +130,8 @@ func (s *spans) unite() error {
 	}
 	var tables []arrow.RecordBatch
 	for i, part := range s.all {
-		s.all[i].RecordBatch, s.all[i].from = part.NewSlice(int64(part.from), int64(part.from+part.count)), 0
+		s.all[i].RecordBatch = part.NewSlice(int64(part.from), int64(part.from+part.count))
+		s.all[i].from = 0
 		part.Release()
 		if part.First >= 0 {
 			s.all[i].First += int64(part.from)
@@ -180,7 +181,8 @@ type unitedColumn struct {
 // newUnion finds a common schema for tables, and emits notes if that schema changes any values. Tables without
 // rows are considered only if all tables are empty.
 func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
-	u, empty := &union{index: map[string][]int{}}, &union{index: map[string][]int{}}
+	u := &union{index: map[string][]int{}}
+	empty := &union{index: map[string][]int{}}
 	err := eachTable(tables, func(table arrow.RecordBatch) error {
 		if table.NumRows() == 0 {
 			return empty.add(table)
@@ -242,15 +244,18 @@ func (u *union) add(table arrow.RecordBatch) error {
 	for i := range table.Columns() {
 		at := u.match(table, i)
 		field, column, rows := present(table, i)
-		c, proven := u.columns[at], hasValue(column)
+		c := u.columns[at]
+		proven := hasValue(column)
 		nullable := c.Nullable || field.Nullable
 		if isVague := c.Type.ID() == arrow.NULL || !isSettled(c.Field); !c.proven && (proven || isVague) {
-			c.Field, c.proven = field, proven
+			c.Field = field
+			c.proven = proven
 		}
 		if proven && (!sameField(c.Field, field) || !isSettled(field)) {
 			ensure(&c.shape)
 		}
-		c.Nullable, c.rows = nullable, c.rows+int64(rows)
+		c.Nullable = nullable
+		c.rows += int64(rows)
 	}
 	if len(u.columns) > max(maxColumns, int(table.NumCols())) {
 		return errManyColumns()
@@ -262,14 +267,17 @@ func (u *union) add(table arrow.RecordBatch) error {
 // stored as a struct of variants (see markMixed) if some dicts lacked the key. If that is the only reason, present
 // returns a plain column instead, with NULL in those rows.
 func present(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
-	field, column := table.Schema().Field(i), table.Column(i)
+	field := table.Schema().Field(i)
+	column := table.Column(i)
 	absent := absences(field, column)
 	if absent == nil {
 		return field, column, column.Len()
 	}
 	if variants := field.Type.(*arrow.StructType).Fields(); len(variants) == 2 {
 		k := max(0, slices.IndexFunc(variants, func(f arrow.Field) bool { return f.Name != kindNames[kindAbsent] }))
-		field.Type, field.Metadata, column = variants[k].Type, variants[k].Metadata, column.(*array.Struct).Field(k)
+		field.Type = variants[k].Type
+		field.Metadata = variants[k].Metadata
+		column = column.(*array.Struct).Field(k)
 	}
 	return field, column, absent.NullN()
 }
@@ -354,7 +362,8 @@ func (h *heldTables) spill(table arrow.RecordBatch) (_ processor.Records, err er
 			return nil, err
 		}
 	}
-	buffer, start := bufio.NewWriter(h.file), h.end
+	buffer := bufio.NewWriter(h.file)
+	start := h.end
 	stream := ipc.NewWriter(buffer, ipc.WithSchema(table.Schema()))
 	if err := errors.Join(stream.Write(table), stream.Close(), buffer.Flush()); err != nil {
 		return nil, err

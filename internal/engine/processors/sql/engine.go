@@ -98,7 +98,8 @@ func (e *Engine) Close() (err error) {
 	for _, p := range e.planners {
 		go p.DB.Close()
 	}
-	e.idle, e.planners = nil, nil
+	e.idle = nil
+	e.planners = nil
 	return err
 }
 
@@ -107,7 +108,8 @@ func (e *Engine) takePlanner() (p *Planner) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	if last := len(e.planners) - 1; last >= 0 {
-		p, e.planners = e.planners[last], e.planners[:last]
+		p = e.planners[last]
+		e.planners = e.planners[:last]
 	}
 	return p
 }
@@ -238,6 +240,7 @@ func (e *Engine) closeIdle() error {
 		closing.Go(func() { errs[at] = i.close() })
 	}
 	closing.Wait()
-	e.idle, e.most = nil, e.inUse
+	e.idle = nil
+	e.most = e.inUse
 	return errors.Join(errs...)
 }

@@ -40,7 +40,8 @@ func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workp
 	for _, t := range tablesOf(step) {
 		tables = append(tables, t.GetColumns())
 	}
-	result, forms := slices.Clone(step.GetResult()), plan.Forms(tables)
+	result := slices.Clone(step.GetResult())
+	forms := plan.Forms(tables)
 	for i := range min(len(result), len(forms)) {
 		result[i] = proto.CloneOf(result[i])
 		result[i].Form = forms[i]
@@ -55,7 +56,8 @@ func (p *Planner) bind(ctx context.Context, step *workpb.SqlStep, meanwhile func
 	for n, t := range tablesOf(step) {
 		var values, names []string
 		for _, c := range t.GetColumns() {
-			values, names = append(values, "CAST(NULL AS "+c.GetType()+")"), append(names, duckdb.QuoteName(c.GetName()))
+			values = append(values, "CAST(NULL AS "+c.GetType()+")")
+			names = append(names, duckdb.QuoteName(c.GetName()))
 		}
 		setup = append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
 			duckdb.QuoteName(t.GetName()), bound.StandIn(n, values), strings.Join(names, ", ")))
@@ -87,7 +89,8 @@ func (r *run) planner() (*Planner, error) {
 func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	columns := columnsOf(schema)
 	for i, c := range columns {
-		c.Type, c.Form = format.FieldType(schema.Field(i)), format.FormOf(schema.Field(i), true)
+		c.Type = format.FieldType(schema.Field(i))
+		c.Form = format.FormOf(schema.Field(i), true)
 	}
 	return columns
 }
@@ -116,9 +119,11 @@ func (r *run) describe(ctx context.Context, i *instance) (query string, result [
 		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
 	}
 	if r.passesPlaceholder(step.Result) {
-		step.Query, step.Result = "SELECT * EXCLUDE json FROM ("+step.Query+"\n)", step.Result[1:]
+		step.Query = "SELECT * EXCLUDE json FROM (" + step.Query + "\n)"
+		step.Result = step.Result[1:]
 	}
-	query, result = exported(step.Query, step.Result), step.Result
+	query = exported(step.Query, step.Result)
+	result = step.Result
 	if ReadsForms(step) {
 		result, err = r.withForms(ctx, step)
 	}

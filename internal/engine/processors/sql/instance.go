@@ -188,7 +188,8 @@ func (i *instance) create(ctx context.Context, object, definition string) error 
 	if i.batchIs != object && i.batchIs != "" {
 		statement = fmt.Sprintf("DROP %s IF EXISTS batch; %s", i.batchIs, statement)
 	}
-	i.batchIs, i.view = object, ""
+	i.batchIs = object
+	i.view = ""
 	i.db.Forget()
 	return i.db.Exec(ctx, statement)
 }
@@ -222,7 +223,8 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 func (e *Engine) start(ctx context.Context, i *instance) (err error) {
 	if e.opts.SingleUser && len(i.options.AllowedFolders) == 0 {
 		if p := e.takePlanner(); p != nil {
-			i.db, i.options.TempDir = p.DB, p.folder
+			i.db = p.DB
+			i.options.TempDir = p.folder
 			if err = i.db.EndPlanning(ctx, i.options.Settings); err != nil {
 				i.close()
 			}

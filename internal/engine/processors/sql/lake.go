@@ -73,7 +73,8 @@ func notDeleted(parts []processor.Part, file string) string {
 	var firsts, lasts, shifts []string
 	used := int64(0)
 	for _, p := range parts {
-		first, last := int64(0), int64(-1)
+		first := int64(0)
+		last := int64(-1)
 		if p.Lake != nil {
 			rows := p.Lake.Deleted.Iterator()
 			for rows.AdvanceIfNeeded(uint64(p.FromRow)); rows.HasNext() && rows.PeekNext() < uint64(p.ToRow); {
@@ -86,8 +87,10 @@ func notDeleted(parts []processor.Part, file string) string {
 				bits[at/8] |= 0x80 >> (at % 8)
 			}
 		}
-		firsts, lasts = append(firsts, strconv.FormatInt(first, 10)), append(lasts, strconv.FormatInt(last, 10))
-		shifts, used = append(shifts, strconv.FormatInt(used-first, 10)), used+last+1-first
+		firsts = append(firsts, strconv.FormatInt(first, 10))
+		lasts = append(lasts, strconv.FormatInt(last, 10))
+		shifts = append(shifts, strconv.FormatInt(used-first, 10))
+		used = used + last + 1 - first
 	}
 	if used == 0 {
 		return ""

@@ -51,15 +51,18 @@ func (s *search) narrow(ctx context.Context) {
 	parts := s.in.Parts
 	defer func() { s.in.Parts = parts }()
 	for ctx.Err() == nil {
-		first, second := parts[:len(parts)/2], parts[len(parts)/2:]
+		first := parts[:len(parts)/2]
+		second := parts[len(parts)/2:]
 		if p := parts[0]; len(parts) == 1 {
 			if p.ToRow-p.FromRow < 2 || format.Find(s.in.Columns, rowNumber) != nil {
 				return
 			}
 			middle := (p.FromRow + p.ToRow) / 2
-			first, second = []processor.Part{p.Slice(p.FromRow, middle)}, []processor.Part{p.Slice(middle, p.ToRow)}
+			first = []processor.Part{p.Slice(p.FromRow, middle)}
+			second = []processor.Part{p.Slice(middle, p.ToRow)}
 		}
-		s.in.Parts, parts = first, second
+		s.in.Parts = first
+		parts = second
 		if s.parquet(ctx) != nil {
 			parts = first
 		}
@@ -84,7 +87,8 @@ func (s *search) scan(ctx context.Context, i *instance) error {
 
 // bisect finds the first row of a failed batch that fails on its own.
 func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatch) error {
-	from, to := int64(0), batch.NumRows()
+	from := int64(0)
+	to := batch.NumRows()
 	for to-from > 1 {
 		middle := (from + to) / 2
 		switch failure, err := s.try(ctx, i, batch, from, middle); {
@@ -100,7 +104,8 @@ func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatc
 	if file, offset := batch.(processor.Placed).Place(int(from)); failure != nil && offset >= 0 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n")
 		bad := &processor.BadRecord{File: file, Offset: offset, Record: format.RowText(batch, int(from)), Reason: reason}
-		s.found, failure.Detail.BadRecords = failure, []*pb.BadRecord{format.ReportOf(bad)}
+		s.found = failure
+		failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	}
 	return err
 }
@@ -134,7 +139,8 @@ func (s *search) batches(ctx context.Context) processor.Records {
 		return s.parts(ctx)
 	}
 	request := *s.request
-	request.Skip, request.Count = func(*processor.BadRecord) error { return nil }, nil
+	request.Skip = func(*processor.BadRecord) error { return nil }
+	request.Count = nil
 	return format.Read(ctx, s.in, request)
 }
 

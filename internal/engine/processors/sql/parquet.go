@@ -102,9 +102,12 @@ func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (str
 		if strings.Contains(path, `\`) && strings.ContainsAny(path, "*?[") {
 			return "", processor.Fatal("SQL can't read %s, whose path has both a backslash and one of * ? [: rename it", part.Name)
 		}
-		paths, bits = append(paths, path), bits+bitsOf(part)
+		paths = append(paths, path)
+		bits += bitsOf(part)
 		if i+1 == len(in.Parts) || !readsTogether(part, in.Parts[i+1], bits) {
-			selects, paths, bits = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil, 0
+			selects = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows))
+			paths = nil
+			bits = 0
 		}
 	}
 	return unionOf(selects, columns), nil
@@ -133,7 +136,8 @@ const maxSurveyed = 64
 func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema, conditions []string
 	// file is an expression for the number of a row's file.
-	options, file := "hive_partitioning = false, can_have_nan = true", "CAST(file_index AS BIGINT) + 1"
+	options := "hive_partitioning = false, can_have_nan = true"
+	file := "CAST(file_index AS BIGINT) + 1"
 	// The files have their own column file_index, which hides DuckDB's column of that name. Identify the file by
 	// its path instead.
 	if format.Find(in.Columns, "file_index") != nil {
@@ -194,7 +198,8 @@ func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor
 // 64-bit integer. For each file, floats lists the columns that need no check. The file argument is an expression
 // for the number of a row's file.
 func unrounded(name string, floats [][]string, file string) string {
-	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
+	column := duckdb.QuoteName(name)
+	isFloat := make([]string, len(floats))
 	for i, names := range floats {
 		isFloat[i] = strconv.FormatBool(slices.Contains(names, sqlname.Fold(name)))
 	}

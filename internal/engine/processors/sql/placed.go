@@ -72,7 +72,8 @@ func (q *placeQueue) take(rows int64) (taken []span) {
 	for left := int(rows); left > 0 && len(q.spans) > 0; {
 		s := q.spans[0]
 		s.to = min(s.to, s.from+left)
-		taken, left = append(taken, s), left-(s.to-s.from)
+		taken = append(taken, s)
+		left = left - (s.to - s.from)
 		q.spans[0].from = s.to
 		if s.to == q.spans[0].to {
 			q.spans[0], q.spans = span{}, q.spans[1:]

@@ -71,7 +71,8 @@ const NoType = `"NULL"`
 // Unite matches the columns of several tables by name, and finds types for all their values, as UNION
 // ALL BY NAME does.
 func (p *Planner) Unite(ctx context.Context, tables [][]*workpb.Column) ([]*workpb.Column, error) {
-	selects, valued := make([]string, len(tables)), map[string]bool{}
+	selects := make([]string, len(tables))
+	valued := map[string]bool{}
 	for i, columns := range tables {
 		selects[i] = duckdb.SelectNulls(columns)
 		for _, c := range columns {
@@ -110,7 +111,8 @@ func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, b
 		if err := os.WriteFile(path, shape.Empty, 0o600); err != nil {
 			return nil, err
 		}
-		paths, originals = append(paths, path), append(originals, path, shape.Path)
+		paths = append(paths, path)
+		originals = append(originals, path, shape.Path)
 	}
 	columns, err := p.Describe(duckdb.WithoutLimit(ctx), fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
 	if err != nil {

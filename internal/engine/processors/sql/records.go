@@ -84,12 +84,14 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 		batch.Retain()
 		return batch
 	}
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
 	for _, c := range added {
 		value, ok := format.PlaceValue(part, c.GetName())
 		values := array.NewStringBuilder(memory.DefaultAllocator)
 		values.AppendValues(slices.Repeat([]string{value}, int(batch.NumRows())), slices.Repeat([]bool{ok}, int(batch.NumRows())))
-		fields, columns = append(fields, arrow.Field{Name: c.GetName(), Type: values.Type(), Nullable: true}), append(columns, values.NewArray())
+		fields = append(fields, arrow.Field{Name: c.GetName(), Type: values.Type(), Nullable: true})
+		columns = append(columns, values.NewArray())
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
@@ -97,7 +99,8 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 // records runs the query over Arrow records. It casts their columns to the step's types, because some DuckDB types
 // have no Arrow equivalent.
 func (r *run) records(ctx context.Context) error {
-	records, isEmpty := r.parts(ctx), false
+	records := r.parts(ctx)
+	isEmpty := false
 	if len(r.columns) == 0 || slices.ContainsFunc(r.columns, isTensor) {
 		records = rowsFirst(records, func() { isEmpty = true })
 	}
@@ -187,7 +190,8 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 		if err := i.define(ctx, from); err != nil {
 			return err
 		}
-		i.view, i.schema = from, stream.Schema()
+		i.view = from
+		i.schema = stream.Schema()
 	}
 	// Count the query's scans of `batch`, except in two cases that always need a copy: the Before statements may
 	// read the batch too, and a recursive query reads it repeatedly.
@@ -204,12 +208,15 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 
 // exported wraps a query so that each result column has a type that converts to Arrow without loss.
 func exported(query string, result []*workpb.Column) string {
-	inner, items, casts := make([]string, len(result)), make([]string, len(result)), false
+	inner := make([]string, len(result))
+	items := make([]string, len(result))
+	casts := false
 	for i, c := range result {
 		inner[i] = fmt.Sprint("c", i)
 		value := inner[i]
 		if typ := format.ExportedType(c.GetType()); typ != c.GetType() {
-			value, casts = fmt.Sprintf("CAST(%s AS %s)", value, typ), true
+			value = fmt.Sprintf("CAST(%s AS %s)", value, typ)
+			casts = true
 		}
 		items[i] = value + " AS " + duckdb.QuoteName(c.GetName())
 	}

@@ -43,7 +43,8 @@ func (r *run) rowByRow(ctx context.Context) error {
 	}
 	for batch, err := range records {
 		if err == nil && batch.NumCols()+batch.NumRows() > 0 {
-			out.input, out.types = batch, map[string]string{}
+			out.input = batch
+			out.types = map[string]string{}
 			err = r.overBatch(ctx, batch, out)
 		}
 		if err != nil {
@@ -76,7 +77,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	var guessed []string
 	for try, tries := 0, 1; try < tries; {
 		before := guessed
-		tries, guessed = 1, nil
+		tries = 1
+		guessed = nil
 		// The number `try` encodes a combination of nullTypes. Written in base len(nullTypes), it has one digit
 		// for each column whose type is guessed.
 		complete := r.withNulls(settled, func(name string) arrow.DataType {
@@ -99,7 +101,8 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 			return func(yield func(arrow.RecordBatch, error) bool) { yield(complete, nil) }
 		}}
 		one := &run{q: r.q, a: &quiet, in: processor.Input{Format: r.in.Format, Parts: []processor.Part{part}}, out: out}
-		err, schema := one.records(ctx), complete.Schema()
+		err := one.records(ctx)
+		schema := complete.Schema()
 		complete.Release()
 		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.wrote {
 			r.report(settled, out, one.wrote)
@@ -146,7 +149,8 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 			hidden = append(hidden, name)
 		}
 	}
-	id, has := crc32.ChecksumIEEE([]byte(r.q.sql)), strings.Join(format.Distinct(out.input.Schema()), ", ")
+	id := crc32.ChecksumIEEE([]byte(r.q.sql))
+	has := strings.Join(format.Distinct(out.input.Schema()), ", ")
 	r.a.Note(note.Sighting(fmt.Sprint(id), fmt.Sprintf("%.300s", has), read, out.types, hidden...))
 }
 
@@ -190,14 +194,17 @@ func missingColumn(err error) string {
 // also picks a type for each column that has only NULLs. That is the column's type in the latest record batch
 // where it had values, or else the type that guess returns.
 func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
-	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
+	rows := int(batch.NumRows())
 	var missing []string
 	for _, name := range r.q.missing.Range {
 		missing = append(missing, name.(string))
 	}
 	for _, name := range slices.Sorted(slices.Values(missing)) {
 		if format.FieldIndex(batch.Schema(), name) < 0 && rows > 0 {
-			fields, columns = append(fields, arrow.Field{Name: name}), append(columns, array.NewNull(rows))
+			fields = append(fields, arrow.Field{Name: name})
+			columns = append(columns, array.NewNull(rows))
 			if r.a.Note != nil {
 				r.a.Note(note.MissingForQuery.New("column", name))
 			}
@@ -218,7 +225,8 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.D
 			} else {
 				like.Type = guess(name)
 			}
-			like.Name, like.Nullable = fields[i].Name, true
+			like.Name = fields[i].Name
+			like.Nullable = true
 			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)
 		default:
 			fields[i].Type = arrow.ListOf(arrow.Null)
@@ -236,7 +244,9 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	for row := range batch.NumRows() {
 		numbers.Append(row)
 	}
-	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), numbers.NewArray()
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
+	rows := numbers.NewArray()
 	for i, name := range format.Distinct(batch.Schema()) {
 		if !slices.Contains(names, sqlname.Fold(name)) {
 			// Ignore the error, because creating a struct with a single member can't fail.
@@ -244,7 +254,8 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
 	}
-	fields, columns = append(fields, arrow.Field{Name: spareName, Type: rows.DataType()}), append(columns, rows)
+	fields = append(fields, arrow.Field{Name: spareName, Type: rows.DataType()})
+	columns = append(columns, rows)
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
@@ -263,10 +274,12 @@ func (r *restorer) WriteRecords(batch arrow.RecordBatch) (err error) {
 		return nil
 	}
 	r.wrote = true
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
 	for i, f := range slices.Backward(fields) {
 		if strings.HasPrefix(f.Name, spareName) {
-			fields, columns = slices.Delete(fields, i, i+1), slices.Delete(columns, i, i+1)
+			fields = slices.Delete(fields, i, i+1)
+			columns = slices.Delete(columns, i, i+1)
 			continue
 		}
 		standIn, ok := f.Type.(*arrow.StructType)

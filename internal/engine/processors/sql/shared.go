@@ -143,7 +143,8 @@ func (c *sharedCopy) load(ctx context.Context, original func(context.Context) pr
 	if ctx.Err() != nil { // after a cancellation the records may be incomplete, so don't keep them
 		return context.Cause(ctx)
 	}
-	c.loaded, c.unfit = err == nil, err == errNoRoom
+	c.loaded = err == nil
+	c.unfit = err == errNoRoom
 	return err
 }
 
@@ -184,7 +185,8 @@ func (c *sharedCopy) hold(batch arrow.RecordBatch) bool {
 	}
 	// Keep only the columns, because a record batch from a decoder also retains the text that it was parsed from.
 	batch = array.NewRecordBatch(batch.Schema(), batch.Columns(), batch.NumRows())
-	c.batches, c.memoryBytes = append(c.batches, batch), c.memoryBytes+bytes
+	c.batches = append(c.batches, batch)
+	c.memoryBytes += bytes
 	return true
 }
 
@@ -233,5 +235,9 @@ func (c *sharedCopy) free() {
 	}
 	c.engine.sharedMemory.used.Add(-c.memoryBytes)
 	c.engine.sharedDisk.used.Add(-c.fileBytes)
-	c.batches, c.file, c.rows, c.memoryBytes, c.fileBytes = nil, nil, 0, 0, 0
+	c.batches = nil
+	c.file = nil
+	c.rows = 0
+	c.memoryBytes = 0
+	c.fileBytes = 0
 }

@@ -119,7 +119,8 @@ func (r *run) largeColumns(own []*workpb.Column, first arrow.RecordBatch) (group
 // openStash sets r.stash if the query only passes some large columns through to its result. The `own` argument
 // lists the columns of the table `batch`. The `first` argument is that table's first record batch, or nil.
 func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.RecordBatch) error {
-	groups, isSuitable := r.largeColumns(own, first), r.a.TempDir != nil && !r.q.step.GetRowByRow() && !r.q.step.GetRecursive()
+	groups := r.largeColumns(own, first)
+	isSuitable := r.a.TempDir != nil && !r.q.step.GetRowByRow() && !r.q.step.GetRecursive()
 	if len(groups) == 0 || r.stash != nil || !isSuitable {
 		return nil
 	}
@@ -128,11 +129,13 @@ func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.R
 		return err
 	}
 	defer p.Close()
-	s, passed := &stash{types: map[string]arrow.DataType{}, places: map[[sha256.Size]byte]extent{}, limit: r.q.engine.opts.MaxTempBytes}, 0
+	s := &stash{types: map[string]arrow.DataType{}, places: map[[sha256.Size]byte]extent{}, limit: r.q.engine.opts.MaxTempBytes}
+	passed := 0
 	for _, group := range groups {
 		trial := &stash{columns: slices.Concat(s.columns, group)}
 		if n := r.ticketsInAnswer(ctx, p, trial, own); n > passed {
-			s.columns, passed = trial.columns, n
+			s.columns = trial.columns
+			passed = n
 		}
 	}
 	if passed == 0 {
@@ -160,7 +163,8 @@ func (r *run) openStash(ctx context.Context, own []*workpb.Column, first arrow.R
 // ticketsInAnswer returns how many result columns would hold tickets if the columns of s were stashed. It returns
 // 0 if the query needs the actual values of these columns.
 func (r *run) ticketsInAnswer(ctx context.Context, p *Planner, s *stash, own []*workpb.Column) (n int) {
-	step, text := &workpb.SqlStep{Query: r.q.sql, Columns: s.shown(own)}, sqlname.Fold(r.q.sql)
+	step := &workpb.SqlStep{Query: r.q.sql, Columns: s.shown(own)}
+	text := sqlname.Fold(r.q.sql)
 	for _, t := range r.q.step.GetTables() {
 		step.Tables = append(step.Tables, &workpb.Table{Name: t.GetName(), Columns: s.shown(t.GetColumns())})
 	}
@@ -242,7 +246,8 @@ func (r *run) withTickets(ctx context.Context, records processor.Records, column
 // replace returns a copy of a record batch in which tickets replace the stashed values. The caller releases the
 // copy.
 func (s *stash) replace(ctx context.Context, batch arrow.RecordBatch, own []*workpb.Column) (arrow.RecordBatch, error) {
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	fields := batch.Schema().Fields()
+	columns := slices.Clone(batch.Columns())
 	for i, name := range format.Distinct(batch.Schema()) {
 		c := format.Find(own, name)
 		if !s.has(c) {
@@ -261,7 +266,8 @@ func (s *stash) replace(ctx context.Context, batch arrow.RecordBatch, own []*wor
 				tickets.FieldBuilder(0).(*array.BinaryBuilder).Append(digest[:])
 			}
 		}
-		fields[i], columns[i] = arrow.Field{Name: fields[i].Name, Type: tickets.Type(), Nullable: true}, tickets.NewArray()
+		fields[i] = arrow.Field{Name: fields[i].Name, Type: tickets.Type(), Nullable: true}
+		columns[i] = tickets.NewArray()
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
@@ -278,7 +284,8 @@ func (s *stash) put(ctx context.Context, column arrow.Array, row int64, to arrow
 	if err != nil {
 		return digest, err
 	}
-	schema, encoded := arrow.NewSchema([]arrow.Field{{Type: to}}, nil), &bytes.Buffer{}
+	schema := arrow.NewSchema([]arrow.Field{{Type: to}}, nil)
+	encoded := &bytes.Buffer{}
 	stream := ipc.NewWriter(encoded, ipc.WithSchema(schema))
 	if err := errors.Join(stream.Write(array.NewRecordBatch(schema, []arrow.Array{format.Retyped(value.Data(), to)}, 1)), stream.Close()); err != nil {
 		return digest, err
@@ -325,7 +332,8 @@ func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) e
 	if s == nil {
 		return write(batch)
 	}
-	fields, values := batch.Schema().Fields(), map[int][]arrow.Array{}
+	fields := batch.Schema().Fields()
+	values := map[int][]arrow.Array{}
 	for i, f := range fields {
 		if t, ok := f.Type.(*arrow.StructType); ok && t.NumFields() == 1 && s.types[t.Field(0).Name] != nil {
 			fields[i].Type = s.types[t.Field(0).Name]
@@ -340,7 +348,8 @@ func (s *stash) restore(batch arrow.RecordBatch, write func(arrow.RecordBatch) e
 					return err
 				}
 				// Count each value as at least largeValueBytes, because even a NULL may become a full-size array.
-				values[i], size = append(values[i], value), size+max(value.Data().SizeInBytes(), largeValueBytes)
+				values[i] = append(values[i], value)
+				size += max(value.Data().SizeInBytes(), largeValueBytes)
 			}
 		}
 		if err := writeWith(batch.NewSlice(from, to), fields, values, write); err != nil || to == batch.NumRows() {

@@ -219,7 +219,8 @@ func (r *run) query(ctx context.Context, i *instance) (err error) {
 			return err
 		}
 	}
-	query, columns := r.q.sql, r.q.step.GetResult()
+	query := r.q.sql
+	columns := r.q.step.GetResult()
 	if len(columns) == 0 { // the planner didn't know the result columns, so determine them now
 		if query, columns, err = r.describe(ctx, i); err != nil {
 			return err

@@ -79,7 +79,8 @@ func (r *run) openOutputs(t *table) error {
 	if slices.ContainsFunc(read.Parts, func(p processor.Part) bool { return p.Records == nil }) {
 		return processor.Fatal("the table %s is text, and not records: declare the columns of the stage that writes it", t.GetName())
 	}
-	t.in, t.version = processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: read.Parts}, read.Broadcast
+	t.in = processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: read.Parts}
+	t.version = read.Broadcast
 	return nil
 }
 
@@ -94,7 +95,8 @@ func (r *run) openFiles(ctx context.Context, t *table) (err error) {
 		// Give even a missing table a version. Without one, the instance would drop the table that it has already
 		// loaded.
 		t.version = cmp.Or(t.version, "missing")
-		t.missing, err = err, nil
+		t.missing = err
+		err = nil
 	}
 	return err
 }
@@ -107,7 +109,8 @@ func (t *table) close() error {
 
 func (t *table) detach() (err error) {
 	if t.streams != nil {
-		err, t.streams = t.streams.Close(), nil
+		err = t.streams.Close()
+		t.streams = nil
 	}
 	return err
 }
@@ -144,7 +147,8 @@ func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use 
 	for _, t := range tables {
 		provide := r.load
 		if !t.loads {
-			provide, drops = r.defineView, append(drops, "DROP VIEW "+duckdb.QuoteName(t.GetName()))
+			provide = r.defineView
+			drops = append(drops, "DROP VIEW "+duckdb.QuoteName(t.GetName()))
 		} else if t.version == "" {
 			drops = append(drops, "DROP TABLE "+duckdb.QuoteName(t.GetName()))
 		}
@@ -172,7 +176,8 @@ func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 // load loads a table into the instance, unless the instance already has the current version. In a stream job, if
 // the new version can't be read, the instance keeps the old version.
 func (r *run) load(ctx context.Context, i *instance, t *table) error {
-	name, now := sqlname.Fold(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q, t.GetReloads()}
+	name := sqlname.Fold(t.GetName())
+	now := loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q, t.GetReloads()}
 	before, loaded := i.tables[name]
 	keep := before.reloads && now.reloads
 	switch {

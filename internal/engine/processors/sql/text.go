@@ -20,7 +20,8 @@ func (r *run) text(ctx context.Context) error {
 		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read, Note: r.a.Note,
 	}
 	if selected := r.selected(); selected != nil {
-		request.Columns, request.Reuse = selected, true
+		request.Columns = selected
+		request.Reuse = true
 		return request.Copy(ctx, r.in, unplaced{r.out})
 	}
 	r.request = &request
@@ -29,7 +30,8 @@ func (r *run) text(ctx context.Context) error {
 		return err
 	}
 	// Name the stream's columns c0, c1 and so on, so that they can be recognized in a query's plan.
-	fields, v := decoder.Schema().Fields(), newView(r.columns, decoder.Schema())
+	fields := decoder.Schema().Fields()
+	v := newView(r.columns, decoder.Schema())
 	for i := range fields {
 		fields[i].Name = "c" + strconv.Itoa(i)
 		v.names[i] = fields[i].Name

@@ -86,7 +86,8 @@ func checked(value string, c *workpb.Column) string {
 		// outside the range of the more precise type, and would fail the first test.
 		fits += fmt.Sprintf(" THEN %s WHEN TRY(CAST(CAST(%[1]s AS %[2]s) AS VARCHAR) = %[1]s)", value, c.GetType())
 	}
-	before, after := fmt.Sprintf("the column %q has \"", c.GetName()), fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
+	before := fmt.Sprintf("the column %q has \"", c.GetName())
+	after := fmt.Sprintf("\", which doesn't fit the type %.60s", c.GetType())
 	return fmt.Sprintf("CASE WHEN %s THEN %s ELSE error(%s || left(%[2]s, 60) || %[4]s) END", fits, value, duckdb.QuoteString(before), duckdb.QuoteString(after))
 }
 

@@ -70,7 +70,8 @@ func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
 		f = f.Type.(arrow.ListLikeType).ElemField()
 	}
 	unit, _ := f.Type.(arrow.TemporalWithUnit)
-	c.from, c.nanoseconds = columnType(f), unit != nil && unit.TimeUnit() == arrow.Nanosecond
+	c.from = columnType(f)
+	c.nanoseconds = unit != nil && unit.TimeUnit() == arrow.Nanosecond
 	name := to.Type
 	if c.lists {
 		name = strings.TrimSuffix(name, "[]")

@@ -48,7 +48,8 @@ func (t *Table) readMark(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, describe("read the sink's progress", err)
 	}
-	t.base, t.proven = []byte(base), head != ""
+	t.base = []byte(base)
+	t.proven = head != ""
 	return sink.JoinMark([]byte(head), t.base), nil
 }
 
@@ -129,6 +130,8 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	if err := tx.Commit(ctx); err != nil {
 		return describe("write to PostgreSQL", err)
 	}
-	t.base, t.proven, t.described = base, true, t.described || describes
+	t.base = base
+	t.proven = true
+	t.described = t.described || describes
 	return nil
 }

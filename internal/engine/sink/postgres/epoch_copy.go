@@ -96,7 +96,8 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 		if err := c.useTemporary(ctx, d); err != nil {
 			return err
 		}
-		c.into, c.leading = c.temporary, "_millrace_row, "
+		c.into = c.temporary
+		c.leading = "_millrace_row, "
 		c.afterSQL = c.merge(c.temporary, d, "_millrace_row DESC") + "; " + c.afterSQL
 	}
 	var number []byte

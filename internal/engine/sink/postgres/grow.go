@@ -28,7 +28,10 @@ type growth struct {
 }
 
 // OnSchemas implements sink.Grower.
-func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) { t.fields, t.tell = fields, tell }
+func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) {
+	t.fields = fields
+	t.tell = tell
+}
 
 // grow adds the result's new columns to an existing table, and widens columns that are too narrow for a newer
 // schema. If the table may not be altered, grow leaves the new schema fields out, and tells the user to add them.
@@ -151,7 +154,8 @@ func (c *copier) dropLacking() (release func()) {
 		var values []arrow.Array
 		for i, own := range columnsOf(batch.Schema()) {
 			if !slices.Contains(c.lacking, own) {
-				fields, values = append(fields, batch.Schema().Field(i)), append(values, batch.Column(i))
+				fields = append(fields, batch.Schema().Field(i))
+				values = append(values, batch.Column(i))
 			}
 		}
 		narrow = append(narrow, array.NewRecordBatch(arrow.NewSchema(fields, nil), values, batch.NumRows()))

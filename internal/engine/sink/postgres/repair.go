@@ -147,9 +147,11 @@ func (t *Table) mayUpdateOthers(ctx context.Context, s *session, key []column, w
 	}
 	// Before the job's first commit, all rows belong to others. Don't read xmin then, because a view doesn't have
 	// it.
-	isOthers, args := "true", []any{}
+	isOthers := "true"
+	args := []any{}
 	if len(own.transactions) > 0 {
-		isOthers, args = "NOT "+isOwn, []any{own.transactions}
+		isOthers = "NOT " + isOwn
+		args = []any{own.transactions}
 	}
 	return s.finds(ctx, fmt.Sprintf(`FROM %[1]s WHERE %[2]s AND (%[3]s) IN (SELECT %[3]s FROM %[4]s)
 		UNION ALL SELECT FROM %[1]s WHERE %[2]s AND NOT (%[3]s) IS NOT NULL AND EXISTS (SELECT FROM %[4]s WHERE NOT (%[3]s) IS NOT NULL)`,

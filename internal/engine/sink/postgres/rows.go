@@ -73,10 +73,12 @@ func (r *rows) count() int { return len(r.offsets) - 1 }
 
 // clear empties the buffer.
 func (r *rows) clear() {
-	r.text, r.offsets = r.text[:0], r.offsets[:1]
+	r.text = r.text[:0]
+	r.offsets = r.offsets[:1]
 	for _, c := range r.conversions {
 		if c != nil {
-			c.values, c.offsets = c.values[:0], c.offsets[:1]
+			c.values = c.values[:0]
+			c.offsets = c.offsets[:1]
 		}
 	}
 }

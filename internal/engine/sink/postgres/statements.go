@@ -98,7 +98,8 @@ func (s *session) merge(from string, d destination, order string) string {
 			set = append(set, quote(c.Name)+" = excluded."+quote(c.Name))
 		}
 	}
-	deletes, rows := "", fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", nameList(d.key), nameList(d.columns), from, order)
+	deletes := ""
+	rows := fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", nameList(d.key), nameList(d.columns), from, order)
 	if d.deletes() {
 		deletes = s.deleteMarked(from, d) + "; "
 		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", nameList(d.stored()), rows, deleteFlag.Name)

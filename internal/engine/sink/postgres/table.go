@@ -74,7 +74,8 @@ const outage = time.Minute
 
 // open connects to the database. It keeps trying for the given time.
 func (t *Table) open(ctx context.Context, patience time.Duration) (*session, error) {
-	s, deadline := &session{to: t.to, rules: t.rules, zone: t.zone}, time.Now().Add(patience)
+	s := &session{to: t.to, rules: t.rules, zone: t.zone}
+	deadline := time.Now().Add(patience)
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, 2*time.Second) {
 		err := s.connect(ctx)
 		if _, final := errors.AsType[*processor.Failure](err); err == nil || final || time.Now().After(deadline) {

@@ -116,7 +116,8 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 		if _, err := fmt.Sscanf(file.GetAside(), stagedName, &attempt, &rows); err != nil {
 			return "", processor.Fatal("worker %s reports the rows %.100q: tell the operator, because it may be compromised", file.GetWorker(), file.GetAside())
 		}
-		attempts, written = fmt.Appendf(attempts, ",%d", attempt), written+rows
+		attempts = fmt.Appendf(attempts, ",%d", attempt)
+		written += rows
 	}
 	from := fmt.Sprintf("%s JOIN unnest('{%s}'::bigint[]) WITH ORDINALITY AS winners (_millrace_attempt, _millrace_batch) USING (_millrace_attempt)",
 		s.beside(t.staging), attempts[min(1, len(attempts)):])

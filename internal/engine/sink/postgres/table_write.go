@@ -67,13 +67,15 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.table.readsTopic {
 		w.table.noteNullKey(w.waiting.destination, batch, w.note)
 	}
-	add, leading := w.waiting.adder(batch), fmt.Appendf(nil, "%d\t", w.attempt)
+	add := w.waiting.adder(batch)
+	leading := fmt.Appendf(nil, "%d\t", w.attempt)
 	attemptBytes := len(leading)
 	for row := range int(batch.NumRows()) {
 		leading = append(strconv.AppendInt(leading[:attemptBytes], w.rows, 10), '\t')
 		before := len(w.waiting.text) + len(leading)
 		add(leading, row)
-		w.rows, w.bytes = w.rows+1, w.bytes+int64(len(w.waiting.text)-before)
+		w.rows++
+		w.bytes = w.bytes + int64(len(w.waiting.text)-before)
 		if len(w.waiting.text) >= copyBytes {
 			if err := w.flush(); err != nil {
 				return err

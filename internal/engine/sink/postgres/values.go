@@ -89,7 +89,8 @@ func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncod
 func repeatsKey(text []byte) bool {
 	// keys holds the keys of all objects that are still open. For each open object, the slice starts holds the
 	// index of its first key.
-	keys, starts := make([][]byte, 0, 32), make([]int, 0, 8)
+	keys := make([][]byte, 0, 32)
+	starts := make([]int, 0, 8)
 	var lastString []byte
 	for i := 0; i < len(text); i++ {
 		switch b := text[i]; {
@@ -112,7 +113,8 @@ func repeatsKey(text []byte) bool {
 			if len(slices.CompactFunc(own, bytes.Equal)) < len(own) {
 				return true
 			}
-			keys, starts = keys[:start], starts[:len(starts)-1]
+			keys = keys[:start]
+			starts = starts[:len(starts)-1]
 		}
 	}
 	return false
@@ -171,7 +173,8 @@ func isList(f arrow.Field) bool {
 // arrayEncoder writes lists as array literals, such as {"a",NULL}. Nested lists become dimensions.
 func (r *rows) arrayEncoder(lists array.ListLike, c column) valueEncoder {
 	field := lists.DataType().(arrow.ListLikeType).ElemField()
-	encode, nested := r.encoderOf(field, lists.ListValues(), c), isList(field)
+	encode := r.encoderOf(field, lists.ListValues(), c)
+	nested := isList(field)
 	var element []byte
 	return func(to []byte, row int) (_ []byte, null bool) {
 		if lists.IsNull(row) {

@@ -65,7 +65,8 @@ func columnBounds(footer *metadata.FileMetaData, column int, typ string) (b lake
 			most = high
 		}
 	}
-	b.Min, b.Max = boundText(least, typ), boundText(most, typ)
+	b.Min = boundText(least, typ)
+	b.Max = boundText(most, typ)
 	if text, isText := least.(string); isText && b.Min == nil { // a prefix of the minimum is still a lower bound
 		b.Min = boundText(strings.ToValidUTF8(text[:min(len(text), maxBoundBytes)], ""), typ)
 	}
@@ -148,7 +149,8 @@ func integerText(n *big.Int, typ arrow.DataType) *string {
 	case *arrow.Date32Type:
 		at = arrow.Date32(n.Int64()).ToTime()
 	case *arrow.TimestampType:
-		at, layout = time.UnixMicro(n.Int64()), time.DateTime+".999999"
+		at = time.UnixMicro(n.Int64())
+		layout = time.DateTime + ".999999"
 		if t.TimeZone != "" {
 			layout += "-07"
 		}

@@ -54,9 +54,11 @@ func (t *Table) newField(name string, own arrow.Field) (f lake.Field, lacked str
 	names := format.Distinct(arrow.NewSchema(children, nil))
 	switch stored := storedTypes[f.Type]; {
 	case own.Type.ID() == arrow.LIST:
-		f.Type, names = "LIST", []string{"element"}
+		f.Type = "LIST"
+		names = []string{"element"}
 	case own.Type.ID() == arrow.MAP:
-		f.Type, names = "MAP", []string{"key", "value"}
+		f.Type = "MAP"
+		names = []string{"key", "value"}
 	case len(children) > 0 && slices.EqualFunc(children, names, func(c arrow.Field, name string) bool { return c.Name == name }):
 		f.Type = "STRUCT"
 	case strings.HasPrefix(f.Type, "DECIMAL"):
@@ -136,7 +138,9 @@ func arrowField(f lake.Field) arrow.Field {
 		children[0].Name = "element"
 		field.Type = arrow.ListOfField(children[0])
 	case f.Type == "MAP" && len(children) == 2:
-		children[0].Name, children[0].Nullable, children[1].Name = "key", false, "value"
+		children[0].Name = "key"
+		children[0].Nullable = false
+		children[1].Name = "value"
 		field.Type = arrow.MapOfFields(children[0], children[1])
 	default:
 		field = format.SchemaOf([]*workpb.Column{{Name: f.Name, Type: f.Type}}).Field(0)
@@ -144,7 +148,8 @@ func arrowField(f lake.Field) arrow.Field {
 	// Match the table's nullability, because some readers refuse a file in which a required member is optional.
 	field.Nullable = !f.Required
 	if f.ID != 0 {
-		keys, values := append(field.Metadata.Keys(), "PARQUET:field_id"), append(field.Metadata.Values(), strconv.Itoa(int(f.ID)))
+		keys := append(field.Metadata.Keys(), "PARQUET:field_id")
+		values := append(field.Metadata.Values(), strconv.Itoa(int(f.ID)))
 		field.Metadata = arrow.NewMetadata(keys, values)
 	}
 	return field

@@ -65,7 +65,8 @@ func (t *Table) intentOf(list *workpb.CommitList) (*commitIntent, error) {
 	}
 	intent := &commitIntent{claim: claim{Writer: t.writer(), After: after, Stamp: t.job.GetRetry() + 1}}
 	if m := t.draft().GetMarker(); m != nil {
-		intent.Stamp, intent.Marker = markerStamp(m), markerName(m)
+		intent.Stamp = markerStamp(m)
+		intent.Marker = markerName(m)
 	}
 	for _, file := range list.GetFiles() {
 		intent.Files = append(intent.Files, &workpb.OutputFile{Aside: file.GetAside(), Name: file.GetName()})
@@ -164,7 +165,9 @@ func (t *Table) commit(ctx context.Context, intent *commitIntent, files []*workp
 	if err != nil {
 		return err
 	}
-	change.Writer, change.After, change.Epoch = intent.Writer, &intent.After, intent.epoch()
+	change.Writer = intent.Writer
+	change.After = &intent.After
+	change.Epoch = intent.epoch()
 	if err := cmp.Or(t.checkEmpty(ctx, change.Base), t.chooseReplaced(ctx, change)); err != nil {
 		return err
 	}
@@ -217,7 +220,8 @@ func (t *Table) partitionBy() []string { return t.job.GetPlan().GetFileEncoding(
 // takes reports whether files with the columns of c can be added to c's base snapshot. The snapshot may have
 // additional optional columns.
 func (t *Table) takes(c *lake.Change) bool {
-	theirs, n := c.Base.Columns, len(c.Columns)
+	theirs := c.Base.Columns
+	n := len(c.Columns)
 	hasColumns := len(theirs) >= n && slices.EqualFunc(theirs[:n], c.Columns, sameField) &&
 		!slices.ContainsFunc(theirs[n:], func(f lake.Field) bool { return f.Required })
 	return hasColumns && slices.EqualFunc(c.Base.PartitionBy, c.PartitionBy, sqlname.Equal) && t.dataPath(c.Base.Folder) == t.dataPath(c.Folder)

@@ -39,7 +39,8 @@ func (t *Table) describeFiles(ctx context.Context, columns []lake.Field, files [
 	if err != nil {
 		return nil, err
 	}
-	data, described := t.data(), make([]*lake.File, len(files))
+	data := t.data()
+	described := make([]*lake.File, len(files))
 	calls, ctx := errgroup.WithContext(ctx)
 	calls.SetLimit(bucket.Requests)
 	for i, file := range files {

@@ -57,7 +57,8 @@ func (f *fitter) match(own *arrow.Schema) (err error) {
 			return err
 		}
 	}
-	from, fields := slices.Repeat([]int{-1}, len(f.columns)), own.Fields()
+	from := slices.Repeat([]int{-1}, len(f.columns))
+	fields := own.Fields()
 	for at, name := range format.Distinct(own) {
 		fields[at].Name = name
 		if i := indexOf(f.columns, name); i >= 0 {
@@ -80,7 +81,9 @@ func (f *fitter) match(own *arrow.Schema) (err error) {
 			f.note(note.ChangedOnWrite.New("column", c.Name, "change", "is in the table, but not in the result, so it is NULL in the new rows"))
 		}
 	}
-	f.own, f.fitted, f.from = own, arrow.NewSchema(fitted, nil), from
+	f.own = own
+	f.fitted = arrow.NewSchema(fitted, nil)
+	f.from = from
 	return checkPartitions(f.columns, f.table.partitionBy())
 }
 
@@ -92,7 +95,8 @@ func newMember(own []arrow.Field, theirs []lake.Field) string {
 		if at < 0 {
 			return cmp.Or(field.Name, `""`)
 		}
-		children, known := format.ChildrenOf(format.Plain(field)), theirs[at].Children
+		children := format.ChildrenOf(format.Plain(field))
+		known := theirs[at].Children
 		if isStruct := field.Type.ID() == arrow.STRUCT; isStruct != (theirs[at].Type == "STRUCT") || !isStruct && len(children) != len(known) {
 			continue // the types don't match, which the conversion reports later
 		} else if !isStruct {

@@ -15,7 +15,8 @@ import (
 
 // chooseReplaced finds the existing files that the commit replaces, and records them in c.
 func (t *Table) chooseReplaced(ctx context.Context, c *lake.Change) (err error) {
-	mode, repair := sink.ModeOf(t.job), t.job.GetRepair()
+	mode := sink.ModeOf(t.job)
+	repair := t.job.GetRepair()
 	ofPartitions := mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	switch {
 	case mode == pb.IfExists_IF_EXISTS_OVERWRITE:
@@ -103,7 +104,8 @@ func (t *Table) checkEarlierCommits(ctx context.Context) error {
 // wrote. Each file's name includes the name of its commit.
 func (t *Table) commitNames() (owners []string, files int64) {
 	for _, c := range t.job.GetCommits() {
-		owners, files = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry())), files+c.GetFiles()
+		owners = append(owners, sink.CommitName(t.job.GetJobId(), c.GetRetry()))
+		files += c.GetFiles()
 	}
 	return owners, files
 }

@@ -31,7 +31,8 @@ func (t *Table) Last(ctx context.Context) ([]byte, error) {
 
 // Commit implements sink.Sink.
 func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
-	f, fitted := t.newFitter(), &sink.Results{Text: r.Text, Note: r.Note}
+	f := t.newFitter()
+	fitted := &sink.Results{Text: r.Text, Note: r.Note}
 	defer fitted.Release()
 	f.note = r.Note
 	for _, batch := range r.Records {
@@ -78,6 +79,7 @@ func (l streamLog) AddEpoch(ctx context.Context, number int64, files []*workpb.O
 	if err != nil {
 		return err
 	}
-	change.Writer, change.Epoch = l.writer(), number
+	change.Writer = l.writer()
+	change.Epoch = number
 	return l.log.Commit(ctx, change)
 }

@@ -188,7 +188,8 @@ func (k *Kafka) batchBytes(topic string) int32 {
 func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 	fitting := messages[:0]
 	for _, m := range messages {
-		size, most := len(m.Key)+len(m.Value), k.limit-batchOverhead
+		size := len(m.Key) + len(m.Value)
+		most := k.limit - batchOverhead
 		if size <= most {
 			fitting = append(fitting, m)
 		} else if err := k.Reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, most)); err != nil {
@@ -287,7 +288,8 @@ func (k *Kafka) messages(ctx context.Context, r *sink.Results) (messages []*kgo.
 		row := 0
 		for line := range bytes.Lines(sink.JSONLines(batch, r.Note)) {
 			message := &kgo.Record{Topic: topic, Key: keyOf(row), Value: bytes.TrimRight(line, "\n")}
-			messages, row = append(messages, message), row+1
+			messages = append(messages, message)
+			row++
 		}
 	}
 	return messages, nil

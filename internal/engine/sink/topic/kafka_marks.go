@@ -64,7 +64,8 @@ func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 // markMessages returns the messages that store a mark. The chunks of the mark's base come first, and are left out
 // if the base is unchanged. The last message holds the mark's head.
 func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
-	last, changed := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}, !bytes.Equal(base, k.base)
+	last := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}
+	changed := !bytes.Equal(base, k.base)
 	for chunk := range slices.Chunk(base, sink.MaxHeadBytes) {
 		key := fmt.Sprintf("%s/%d", k.Job, len(last.Headers))
 		last.Headers = append(last.Headers, kgo.RecordHeader{Key: key})
@@ -96,7 +97,8 @@ func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error
 		if key := string(r.Key); key != k.Job {
 			chunks[key] = r.Value
 		} else {
-			head, base = r.Value, nil
+			head = r.Value
+			base = nil
 			for _, header := range r.Headers {
 				base = append(base, chunks[header.Key])
 			}

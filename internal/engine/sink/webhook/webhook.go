@@ -205,7 +205,8 @@ func (w *Webhook) sendAlert(ctx context.Context, a *alert, unsent []string, now 
 		if err := w.send(ctx, a, status); err != nil {
 			return err
 		}
-		a.Told, a.Times = now, a.Times+1
+		a.Told = now
+		a.Times++
 	}
 	return nil
 }

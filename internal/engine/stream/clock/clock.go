@@ -68,7 +68,8 @@ func (c *Clock) See(fragment string, high Micros) {
 		c.Highs[fragment] = high
 	}
 	if high != Never && high >= c.Newest {
-		c.Newest, c.moved = high, true
+		c.Newest = high
+		c.moved = true
 	}
 }
 
@@ -96,7 +97,8 @@ func (c *Clock) IdleAfter(fragment string) time.Duration {
 //
 // Time after the last answer never counts as idle time, because a source that doesn't answer may have new records.
 func (c *Clock) Update(quiet map[string]time.Time, heard time.Time) {
-	c.heard, c.anyIdle = At(heard), false
+	c.heard = At(heard)
+	c.anyIdle = false
 	if quiet == nil {
 		c.Lag = 0
 	} else if c.moved {
@@ -142,7 +144,8 @@ func (c *Clock) Watermark() (mark Micros, idle bool) {
 func (c *Clock) Holds() (fragment string, high Micros) {
 	for name, at := range c.Highs {
 		if fragment == "" || at < high || at == high && name < fragment {
-			fragment, high = name, at
+			fragment = name
+			high = at
 		}
 	}
 	return fragment, high

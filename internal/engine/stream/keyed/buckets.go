@@ -27,7 +27,10 @@ type window struct {
 // Size is an amount of state.
 type Size struct{ Rows, Bytes int64 }
 
-func (s *Size) add(rows, bytes int64) { s.Rows, s.Bytes = s.Rows+rows, s.Bytes+bytes }
+func (s *Size) add(rows, bytes int64) {
+	s.Rows += rows
+	s.Bytes += bytes
+}
 
 // bucketOf maps a hash to one of 65,536 buckets. With five million keys, each bucket holds about 1 KB.
 func bucketOf(hash uint64) uint32 { return uint32(uint16(hash)) }

@@ -96,7 +96,8 @@ func encodeValid(column arrow.Array, key bool) encoder {
 			}
 		}
 	}
-	data, width := column.Data(), column.DataType().(arrow.FixedWidthDataType).BitWidth()/8
+	data := column.Data()
+	width := column.DataType().(arrow.FixedWidthDataType).BitWidth() / 8
 	return func(to []byte, row int) []byte {
 		value := data.Buffers()[1].Bytes()[(data.Offset()+row)*width:][:width]
 		return appendBytes(to, bytes.TrimRight(value, "\x00"))
@@ -161,14 +162,16 @@ func (d *decoder) decode(from []byte) []byte {
 	n, from := cutLength(from)
 	valid := n >= 0
 	if !valid {
-		n, d.nulls = 0, d.nulls+1
+		n = 0
+		d.nulls++
 	}
 	d.valid = appendBit(d.valid, d.rows, valid)
 	switch d.id {
 	case arrow.BOOL:
 		d.data = appendBit(d.data, d.rows, n == 1)
 	case arrow.STRING, arrow.BINARY:
-		d.data, from = append(d.data, from[:n]...), from[n:]
+		d.data = append(d.data, from[:n]...)
+		from = from[n:]
 		d.offsets = append(d.offsets, int32(len(d.data)))
 	case arrow.LIST, arrow.MAP:
 		for range n {
@@ -184,7 +187,8 @@ func (d *decoder) decode(from []byte) []byte {
 			}
 		}
 	default:
-		d.data, from = append(append(d.data, from[:n]...), make([]byte, d.width-n)...), from[n:]
+		d.data = append(append(d.data, from[:n]...), make([]byte, d.width-n)...)
+		from = from[n:]
 	}
 	d.rows++
 	return from
@@ -200,7 +204,9 @@ func appendBit(bits []byte, at int, set bool) []byte {
 
 // finish returns the array, and resets the decoder. The array needs no Release; the garbage collector frees it.
 func (d *decoder) finish() arrow.ArrayData {
-	valid, offsets, data := memory.NewBufferBytes(d.valid), memory.NewBufferBytes(arrow.GetBytes(d.offsets)), memory.NewBufferBytes(d.data)
+	valid := memory.NewBufferBytes(d.valid)
+	offsets := memory.NewBufferBytes(arrow.GetBytes(d.offsets))
+	data := memory.NewBufferBytes(d.data)
 	buffers := []*memory.Buffer{valid, data}
 	switch d.id {
 	case arrow.STRING, arrow.BINARY:
@@ -215,6 +221,10 @@ func (d *decoder) finish() arrow.ArrayData {
 		children = append(children, child.finish())
 	}
 	made := array.NewData(d.typ, d.rows, buffers, children, d.nulls, 0)
-	d.rows, d.nulls, d.valid, d.data, d.offsets = 0, 0, nil, make([]byte, 0, cap(d.data)), make([]int32, 1, len(d.offsets))
+	d.rows = 0
+	d.nulls = 0
+	d.valid = nil
+	d.data = make([]byte, 0, cap(d.data))
+	d.offsets = make([]int32, 1, len(d.offsets))
 	return made
 }

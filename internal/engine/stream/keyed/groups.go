@@ -39,12 +39,16 @@ func (g *Groups) Add(batch arrow.RecordBatch, pending bool) {
 	if pending {
 		to = g.pending
 	}
-	columns, last := batch.Columns(), g.schema.NumFields()
-	encodeKey, encodeRest := encodeColumns(columns[:g.keys], true), encodeColumns(columns[g.keys:last], false)
+	columns := batch.Columns()
+	last := g.schema.NumFields()
+	encodeKey := encodeColumns(columns[:g.keys], true)
+	encodeRest := encodeColumns(columns[g.keys:last], false)
 	var key, rest, row []byte
 	for i, start := range columns[last].(*array.Int64).Int64Values() {
-		key, rest = encodeKey(key[:0], i), encodeRest(rest[:0], i)
-		hash, w := maphash.Bytes(seed, key), to.open(start)
+		key = encodeKey(key[:0], i)
+		rest = encodeRest(rest[:0], i)
+		hash := maphash.Bytes(seed, key)
+		w := to.open(start)
 		row = appendBytes(appendBytes(append(row[:0], byte(hash>>16)), key), rest)
 		w.buckets[bucketOf(hash)] = append(w.buckets[bucketOf(hash)], row...)
 		w.size.add(1, int64(len(row)))
@@ -64,7 +68,8 @@ func (g *Groups) gather() {
 	if g.gathered {
 		return
 	}
-	g.gathered, g.repeats = true, false
+	g.gathered = true
+	g.repeats = false
 	var keys keySet
 	for start, pending := range g.pending {
 		written := g.written.open(start)
@@ -73,7 +78,8 @@ func (g *Groups) gather() {
 			found, others, rows := g.divide(written.buckets[at], &keys)
 			g.repeats = g.repeats || repeats || rows > 0
 			if rows > 0 {
-				written.buckets[at], pending.buckets[at] = others, append(found, bucket...)
+				written.buckets[at] = others
+				pending.buckets[at] = append(found, bucket...)
 				written.size.add(-rows, -int64(len(found)))
 				pending.size.add(rows, int64(len(found)))
 			}
@@ -93,7 +99,8 @@ func (g *Groups) divide(bucket []byte, keys *keySet) (found, others []byte, rows
 				others = slices.Grow(others, len(bucket))
 			}
 			found = append(found, left[:len(left)-len(after)]...)
-			others, uncopied = append(others, uncopied[:len(uncopied)-len(left)]...), after
+			others = append(others, uncopied[:len(uncopied)-len(left)]...)
+			uncopied = after
 		}
 		left = after
 	}
@@ -117,7 +124,8 @@ func (s *keySet) reset(bucket []byte) (repeats bool) {
 		if s.has(bucket[0], key) {
 			repeats = true
 		} else {
-			s.tagged[bucket[0]], s.keys = true, append(s.keys, key)
+			s.tagged[bucket[0]] = true
+			s.keys = append(s.keys, key)
 		}
 		bucket = after
 	}
@@ -158,7 +166,8 @@ func (g *Groups) Combine(combine func(processor.Records) processor.Records) erro
 		}
 		g.Add(batch, true)
 	}
-	g.gathered, g.repeats = true, false
+	g.gathered = true
+	g.repeats = false
 	return nil
 }
 
@@ -177,7 +186,8 @@ func (g *Groups) Commit() {
 // TouchAll makes all groups pending.
 func (g *Groups) TouchAll() {
 	g.Commit()
-	g.written, g.pending, g.gathered = g.pending, g.written, false
+	g.written, g.pending = g.pending, g.written
+	g.gathered = false
 }
 
 // Starts returns the start times of the windows that begin before the given time, in any order. A start time may
@@ -194,7 +204,8 @@ func (g *Groups) Drop(before int64) {
 
 // Size returns the size of all groups.
 func (g *Groups) Size() Size {
-	sum, pending := g.written.size(), g.pending.size()
+	sum := g.written.size()
+	pending := g.pending.size()
 	sum.add(pending.Rows, pending.Bytes)
 	return sum
 }
@@ -212,7 +223,8 @@ func (g *Groups) snapshot(of windows, last int64) processor.Records {
 		}
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		decoders, size := newDecoders(g.schema.Fields()), 0
+		decoders := newDecoders(g.schema.Fields())
+		size := 0
 		for _, bucket := range buckets {
 			for len(bucket) > 0 {
 				key, rest, after := cutRow(bucket)
@@ -222,7 +234,8 @@ func (g *Groups) snapshot(of windows, last int64) processor.Records {
 				for _, d := range decoders[g.keys:] {
 					rest = d.decode(rest)
 				}
-				size, bucket = size+len(bucket)-len(after), after
+				size = size + len(bucket) - len(after)
+				bucket = after
 				if size < batchBytes {
 					continue
 				}

@@ -38,7 +38,8 @@ func (s *Seen) has(start int64, digest []byte) bool {
 }
 
 func (s *Seen) add(start int64, digest []byte) bool {
-	w, at := s.windows.open(start), bucketOf(maphash.Bytes(seed, digest))
+	w := s.windows.open(start)
+	at := bucketOf(maphash.Bytes(seed, digest))
 	// The search may also match bytes that span two stored digests, but that is as unlikely as a hash collision.
 	if bytes.Contains(w.buckets[at], digest) {
 		return false

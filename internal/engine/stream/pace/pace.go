@@ -90,7 +90,8 @@ type Epoch struct {
 
 // Learn updates the model and the interval with the measurements of one epoch.
 func (p *Pace) Learn(e Epoch) {
-	n, w := float64(e.Records), e.Took.Seconds()
+	n := float64(e.Records)
+	w := e.Took.Seconds()
 	if now := float64(e.Bytes) / max(w, 1e-6); now > p.speed || e.Bytes >= min(p.Most(), firstBytes)/2 {
 		p.speed = now
 	}
@@ -123,7 +124,8 @@ func (p *Pace) Model() (epoch, record float64) {
 	if p.weight == 0 {
 		return 0, 0
 	}
-	mean, meanW := p.n/p.weight, p.w/p.weight
+	mean := p.n / p.weight
+	meanW := p.w / p.weight
 	if spread := p.nn/p.weight - mean*mean; spread > 1e-3*mean*mean {
 		record = max(p.nw/p.weight-mean*meanW, 0) / spread
 	}

@@ -62,11 +62,16 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 	}
 	s.recent = append(s.recent, timing{float64(bytes), took.Seconds()})
 	var mean timing
-	n, fastest := float64(len(s.recent)), math.Inf(1)
-	s.smallest, s.largest = math.Inf(1), 0
+	n := float64(len(s.recent))
+	fastest := math.Inf(1)
+	s.smallest = math.Inf(1)
+	s.largest = 0
 	for _, t := range s.recent {
-		mean.bytes, mean.seconds = mean.bytes+t.bytes/n, mean.seconds+t.seconds/n
-		s.smallest, s.largest, fastest = min(s.smallest, t.bytes), max(s.largest, t.bytes), min(fastest, t.seconds)
+		mean.bytes = mean.bytes + t.bytes/n
+		mean.seconds = mean.seconds + t.seconds/n
+		s.smallest = min(s.smallest, t.bytes)
+		s.largest = max(s.largest, t.bytes)
+		fastest = min(fastest, t.seconds)
 	}
 	if s.revealing() {
 		low, high := intercept(s.recent, mean)
@@ -94,12 +99,17 @@ func (s *Slices) revealing() bool { return len(s.recent) > 2 && s.largest >= var
 func intercept(timings []timing, mean timing) (low, high float64) {
 	var xx, xy, yy float64
 	for _, t := range timings {
-		x, y := t.bytes-mean.bytes, t.seconds-mean.seconds
-		xx, xy, yy = xx+x*x, xy+x*y, yy+y*y
+		x := t.bytes - mean.bytes
+		y := t.seconds - mean.seconds
+		xx = xx + x*x
+		xy = xy + x*y
+		yy = yy + y*y
 	}
-	n, slope := float64(len(timings)), xy/xx
+	n := float64(len(timings))
+	slope := xy / xx
 	variance := max(yy-slope*xy, 0) / (n - 2) * (1/n + mean.bytes*mean.bytes/xx)
-	at, doubt := mean.seconds-slope*mean.bytes, 2*math.Sqrt(variance)
+	at := mean.seconds - slope*mean.bytes
+	doubt := 2 * math.Sqrt(variance)
 	return at - doubt, at + doubt
 }
 

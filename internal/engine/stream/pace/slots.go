@@ -61,8 +61,12 @@ type Work struct {
 
 // Add adds more work.
 func (w *Work) Add(more Work) {
-	w.Elapsed, w.Slices, w.Bytes = w.Elapsed+more.Elapsed, w.Slices+more.Slices, w.Bytes+more.Bytes
-	w.Steps, w.Keeper, w.Sink = w.Steps+more.Steps, w.Keeper+more.Keeper, w.Sink+more.Sink
+	w.Elapsed += more.Elapsed
+	w.Slices += more.Slices
+	w.Bytes += more.Bytes
+	w.Steps += more.Steps
+	w.Keeper += more.Keeper
+	w.Sink += more.Sink
 }
 
 // Sample describes a stream since the previous sample.
@@ -128,7 +132,8 @@ func (c *Slots) Learn(s Sample) {
 	c.paused = max(c.paused-s.Elapsed, 0)
 	c.measured.Add(s.Work)
 	if math.Abs(float64(s.Slots-c.slots)) > churn*float64(c.slots) {
-		c.slots, c.measured = s.Slots, Work{}
+		c.slots = s.Slots
+		c.measured = Work{}
 	}
 	if !s.Behind {
 		c.limit = Source
@@ -143,7 +148,8 @@ func (c *Slots) Learn(s Sample) {
 	c.leap(needed, s)
 	c.shrink(needed, s)
 	if c.wellMeasured() {
-		c.slots, c.measured = s.Slots, Work{}
+		c.slots = s.Slots
+		c.measured = Work{}
 	}
 }
 
@@ -212,15 +218,18 @@ func (c *Slots) judge(keepsUp bool) {
 	if c.trial == nil {
 		return
 	}
-	step, gain := float64(c.slots)/float64(c.trial.slots), c.speed(c.slots, c.measured)/c.speed(c.trial.slots, c.trial.work)
+	step := float64(c.slots) / float64(c.trial.slots)
+	gain := c.speed(c.slots, c.measured) / c.speed(c.trial.slots, c.trial.work)
 	// Wait for nearly all requested slots. With only a few new slots, noise could look like a speedup.
 	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted)
 	switch {
 	case step <= 1: // no new slots have arrived yet, so refresh the baseline
-		c.trial.slots, c.trial.work = c.slots, c.measured
+		c.trial.slots = c.slots
+		c.trial.work = c.measured
 	case step < leastStep:
 	case gain >= (1+step)/2 && allCame, gain >= max(leastGain, step/2) && c.wellMeasured():
-		c.trial, c.pause = nil, 0
+		c.trial = nil
+		c.pause = 0
 	case keepsUp: // keep the new slots, which may be why the stream keeps up
 		c.trial = nil
 	case !c.wellMeasured():
@@ -234,7 +243,9 @@ func (c *Slots) judge(keepsUp bool) {
 // undo ends the trial, reduces the wanted slots to the given number, and pauses further growth.
 func (c *Slots) undo(slots int) {
 	c.pause = min(max(2*c.pause, firstPause), longestPause)
-	c.wanted, c.paused, c.trial = min(slots, c.wanted), c.pause, nil
+	c.wanted = min(slots, c.wanted)
+	c.paused = c.pause
+	c.trial = nil
 }
 
 // grow asks for more slots, up to twice the number that has proved useful.
@@ -261,7 +272,8 @@ func (c *Slots) leap(needed int, s Sample) {
 	}
 	forRate := math.Ceil(c.rate / utilization * min(s.Cost, t.cost))
 	if slots := min(needed, int(min(2*forRate, float64(longestLeap*t.slots)))); slots > max(c.Wanted(), 2*t.slots) {
-		c.wanted, c.trial = slots, t
+		c.wanted = slots
+		c.trial = t
 	}
 }
 
@@ -271,12 +283,16 @@ func (c *Slots) Raise(slots int) { c.wanted = max(c.wanted, min(slots, c.Most)) 
 // shrink gives up the slots that have been spare for shrinkAfter.
 func (c *Slots) shrink(needed int, s Sample) {
 	if s.Behind || needed >= c.Wanted() {
-		c.spare, c.peak = 0, 0
+		c.spare = 0
+		c.peak = 0
 		return
 	}
-	c.spare, c.peak = c.spare+s.Elapsed, max(c.peak, needed)
+	c.spare += s.Elapsed
+	c.peak = max(c.peak, needed)
 	if c.spare >= shrinkAfter {
-		c.wanted, c.trial = c.peak, nil
-		c.spare, c.peak = 0, 0
+		c.wanted = c.peak
+		c.trial = nil
+		c.spare = 0
+		c.peak = 0
 	}
 }

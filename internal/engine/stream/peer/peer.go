@@ -167,7 +167,8 @@ func read(from *bufio.Reader) (m Message, err error) {
 				return nil, err
 			}
 		}
-		m, left = append(m, part), left-size
+		m = append(m, part)
+		left -= size
 	}
 	return m, nil
 }

@@ -116,10 +116,12 @@ func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
 		// original run.
 		if len(e.runs) == 0 {
 			q.runs++
-			e.Try, e.run = try, q.runs
+			e.Try = try
+			e.run = q.runs
 		}
 		x.open = append(x.open, e)
-		due, inTurn := now, x.open
+		due := now
+		inTurn := x.open
 		if q.Lanes > 1 {
 			inTurn = []*Entry[T]{e}
 		}

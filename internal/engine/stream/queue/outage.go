@@ -109,7 +109,8 @@ func (q *Queue[T]) survey() (s survey[T]) {
 	busy := false
 	for _, e := range q.entries {
 		runs := !e.done && len(e.runs) > 0
-		busy, s.probes = busy || runs, s.probes || runs && e.Try == Probe
+		busy = busy || runs
+		s.probes = s.probes || runs && e.Try == Probe
 		switch {
 		case e.done:
 		case e.held:
@@ -121,7 +122,8 @@ func (q *Queue[T]) survey() (s survey[T]) {
 	if s.Records == 0 {
 		return survey[T]{}
 	}
-	s.Since, s.Full = q.since, q.bytes >= MaxBytes
+	s.Since = q.since
+	s.Full = q.bytes >= MaxBytes
 	s.Exhausted = !busy && s.newest == nil && (!q.More || s.Full)
 	return s
 }
@@ -175,7 +177,8 @@ func (q *Queue[T]) judge() {
 	overlapCounts := s.Exhausted && s.InARow < Several
 	for _, e := range q.entries {
 		if run := q.succeeded[e.step]; e.held && !e.done && (run > e.known || overlapCounts && run > e.first) {
-			e.held, e.due = false, true
+			e.held = false
+			e.due = true
 		}
 	}
 }
@@ -198,7 +201,8 @@ func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 	recovered := (e.held || e.due) && steps&(1<<e.step) != 0
 	e.passed = recovered || steps != 0 && !e.due
 	if e.Try == Probe {
-		q.probed, q.repeated = now, e.held
+		q.probed = now
+		q.repeated = e.held
 	}
 	if q.since.IsZero() && !e.due {
 		return
@@ -210,13 +214,18 @@ func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 		q.restartWait(now)
 		// A held record has succeeded, so there was an outage. Forget the other record's failure.
 		if recovered {
-			other.held, other.due = false, false
+			other.held = false
+			other.due = false
 		}
 	}
 }
 
 // restartWait restarts the timers for the wait for a successful call and for the pauses between probes.
-func (p *probing) restartWait(now time.Time) { p.since, p.began, p.probed = now, now, now }
+func (p *probing) restartWait(now time.Time) {
+	p.since = now
+	p.began = now
+	p.probed = now
+}
 
 // IsBad reports whether a failed run was the record's last try, which makes the record bad. If it returns false,
 // the caller must pass the record to Hold.
@@ -251,12 +260,15 @@ func (q *Queue[T]) Hold(e *Entry[T], keep bool, step int, now time.Time, record 
 	if !f.held && !f.due || f.step != step {
 		f = failure{step: step, first: f.first, began: e.run, known: q.runs, held: true}
 	}
-	f.first, f.tried = cmp.Or(f.first, e.run), e.run
-	added[0].failure, e.failure = f, failure{}
+	f.first = cmp.Or(f.first, e.run)
+	f.tried = e.run
+	added[0].failure = f
+	e.failure = failure{}
 	at := slices.Index(q.entries, e)
 	q.entries = slices.Insert(q.entries, at+1, added...)
 	if !keep {
-		q.entries, q.bytes = slices.Delete(q.entries, at, at+1), q.bytes-e.bytes
+		q.entries = slices.Delete(q.entries, at, at+1)
+		q.bytes -= e.bytes
 	}
 	if q.since.IsZero() {
 		q.restartWait(now)

@@ -127,8 +127,10 @@ func (q *Queue[T]) Close(value T, bound clock.Micros) {
 
 func (q *Queue[T]) add(e *Entry[T]) *Entry[T] {
 	q.last.Number++
-	e.Name, e.Bound = q.last, q.bound
-	q.entries, q.bytes = append(q.entries, e), q.bytes+e.bytes
+	e.Name = q.last
+	e.Bound = q.bound
+	q.entries = append(q.entries, e)
+	q.bytes += e.bytes
 	return e
 }
 
@@ -141,7 +143,9 @@ func (q *Queue[T]) Answer(from ExecutorID, name Name, bytes int64) *Entry[T] {
 		return nil
 	}
 	e := q.entries[i]
-	e.done, e.bytes, q.bytes = true, e.bytes+bytes, q.bytes+bytes
+	e.done = true
+	e.bytes += bytes
+	q.bytes += bytes
 	return e
 }
 
@@ -165,6 +169,7 @@ func (q *Queue[T]) Pop() *Entry[T] {
 	} else if e.due {
 		q.streak = min(q.streak+1, mostStreak)
 	}
-	q.entries, q.bytes = q.entries[1:], q.bytes-e.bytes
+	q.entries = q.entries[1:]
+	q.bytes -= e.bytes
 	return e
 }

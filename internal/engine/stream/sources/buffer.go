@@ -44,16 +44,23 @@ type End = reader.Message
 // Cut splits a piece after n bytes, which must be a record boundary. If n falls inside a message, the whole
 // message goes into the head, because no position can point into a message.
 func (p Piece) Cut(n int) (head, tail Piece) {
-	head, tail = p, p
+	head = p
+	tail = p
 	head.To = p.From + int64(n)
 	if p.Ends != nil {
-		count, size := 0, 0
+		count := 0
+		size := 0
 		for head.To = p.From; size < n; count++ {
-			size, head.To = size+p.Ends[count].Bytes, p.Ends[count].Position
+			size = size + p.Ends[count].Bytes
+			head.To = p.Ends[count].Position
 		}
-		head.Ends, tail.Ends, n = p.Ends[:count], p.Ends[count:], size
+		head.Ends = p.Ends[:count]
+		tail.Ends = p.Ends[count:]
+		n = size
 	}
-	head.Text, tail.Text, tail.From = p.Text[:n], p.Text[n:], head.To
+	head.Text = p.Text[:n]
+	tail.Text = p.Text[n:]
+	tail.From = head.To
 	return head, tail
 }
 
@@ -90,7 +97,8 @@ func (p Piece) until(at int64) (head, tail Piece) {
 		n += end.Bytes
 	}
 	head, tail = p.Cut(n)
-	head.To, tail.From = at, at
+	head.To = at
+	tail.From = at
 	return head, tail
 }
 
@@ -198,7 +206,8 @@ func (b *Buffer) put(p Piece) bool {
 	if p.Written.Before(b.rested[p.Fragment]) {
 		p.Written = b.rested[p.Fragment]
 	}
-	b.bytes, b.envelopes = b.bytes+p.size(), b.envelopes+p.envelopeBytes()
+	b.bytes += p.size()
+	b.envelopes += p.envelopeBytes()
 	if !b.flow.measured {
 		b.flow.arrived += float64(p.size())
 	}
@@ -316,7 +325,8 @@ func (b *Buffer) SetAside(bad *processor.BadRecord) {
 func (b *Buffer) Lost() (lost Lost) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	lost, b.lost = b.lost, Lost{}
+	lost = b.lost
+	b.lost = Lost{}
 	return lost
 }
 
@@ -324,7 +334,8 @@ func (b *Buffer) Lost() (lost Lost) {
 func (b *Buffer) End(err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.ended, b.err = true, err
+	b.ended = true
+	b.err = err
 	signal(b.news)
 }
 
@@ -374,16 +385,21 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 		}
 		if n := p.fitting(most, b.Dialect); n < len(p.Text) {
 			head, tail := p.Cut(n)
-			p, left, full = head, append(left, tail), true
+			p = head
+			left = append(left, tail)
+			full = true
 		}
-		taken, left, size = append(taken, p), append(left, tails...), size+p.size()
+		taken = append(taken, p)
+		left = append(left, tails...)
+		size += p.size()
 		b.envelopes -= p.envelopeBytes()
 	}
 	b.pieces = rest
 	if len(left) > 0 {
 		b.pieces = append(left, rest...)
 	}
-	b.bytes, b.starved = b.bytes-size, until != nil && len(taken) == 0
+	b.bytes -= size
+	b.starved = until != nil && len(taken) == 0
 	signal(b.room)
 	if len(taken) > 0 && len(b.pieces) > 0 {
 		signal(b.news)
@@ -397,7 +413,8 @@ func (b *Buffer) TakeEmpty() (taken []Piece) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	if b.bytes == 0 {
-		taken, b.pieces = b.pieces, nil
+		taken = b.pieces
+		b.pieces = nil
 	}
 	return taken
 }
@@ -411,15 +428,19 @@ func together(pieces []Piece) (joined []Piece) {
 			continue
 		}
 		// Clip the slices, so that appending to them can't overwrite another piece that shares their memory.
-		p.Text, p.Ends = slices.Clip(p.Text), slices.Clip(p.Ends)
-		last[p.Fragment], joined = len(joined), append(joined, p)
+		p.Text = slices.Clip(p.Text)
+		p.Ends = slices.Clip(p.Ends)
+		last[p.Fragment] = len(joined)
+		joined = append(joined, p)
 	}
 	return joined
 }
 
 // extend appends the records of the following piece to p.
 func (p *Piece) extend(next Piece) {
-	p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
+	p.Text = append(p.Text, next.Text...)
+	p.Ends = append(p.Ends, next.Ends...)
+	p.To = next.To
 }
 
 // Fragments returns the time at which each fragment ran out of input. The time is zero for a fragment with unread

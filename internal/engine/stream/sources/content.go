@@ -79,7 +79,8 @@ func (c *content) holeEnd() (at int64, _ error) {
 func (c *content) closeUnpacked() {
 	if c.unpacked != nil {
 		c.unpacked.Close()
-		c.unpacked, c.at = nil, 0
+		c.unpacked = nil
+		c.at = 0
 	}
 }
 

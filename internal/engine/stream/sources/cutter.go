@@ -80,7 +80,8 @@ func (c *cutter) add(more []byte) (records []byte, from int64) {
 
 // take removes the first n bytes from c.rest, and returns them with their position. The caller may keep the bytes.
 func (c *cutter) take(n int) (text []byte, from int64) {
-	text, from = c.rest[:n:n], c.at
+	text = c.rest[:n:n]
+	from = c.at
 	// Copy the remaining bytes, so that c.rest doesn't keep the returned records' memory alive.
 	c.at += int64(n)
 	if n > 0 {

@@ -7,7 +7,9 @@ import "strings"
 func (b *Buffer) list(existing map[string]bool) (forgotten []string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.listed, forgotten, b.forgotten = existing, b.forgotten, nil
+	b.listed = existing
+	forgotten = b.forgotten
+	b.forgotten = nil
 	return forgotten
 }
 

@@ -190,7 +190,8 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 				r.restMissing()
 				to.Start()
 			}
-			listed, r.started = now, true
+			listed = now
+			r.started = true
 		}
 		grown, err := r.read(ctx)
 		// A file server may hang, so the files count as idle only up to the last successful read.

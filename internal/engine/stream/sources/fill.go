@@ -16,7 +16,9 @@ func (b *Buffer) Fill(pieces []Piece, n int, before time.Time) []Piece {
 			break
 		}
 		moreRecords, moreBytes := b.measure(more)
-		pieces, records, bytes = append(pieces, more...), records+moreRecords, bytes+moreBytes
+		pieces = append(pieces, more...)
+		records += moreRecords
+		bytes += moreBytes
 	}
 	return together(pieces)
 }
@@ -27,7 +29,8 @@ func (b *Buffer) measure(pieces []Piece) (records, bytes int) {
 		if p.Ends == nil {
 			_, n = b.Dialect.Whole(p.Text, true)
 		}
-		records, bytes = records+n, bytes+len(p.Text)
+		records += n
+		bytes += len(p.Text)
 	}
 	return records, bytes
 }

@@ -39,7 +39,8 @@ func (b *Buffer) arrive(positions int64) {
 func (b *Buffer) setUnit(bytes float64) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.flow.measured, b.flow.unit = true, bytes
+	b.flow.measured = true
+	b.flow.unit = bytes
 }
 
 // measure tells the buffer how much the open files have grown.

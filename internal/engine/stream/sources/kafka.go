@@ -301,9 +301,11 @@ func (r *consumer) look(ctx context.Context) error {
 		return err
 	}
 	if r.ends == nil {
-		r.ends, r.ids = Positions{}, map[string]string{}
+		r.ends = Positions{}
+		r.ids = map[string]string{}
 		for _, p := range list {
-			r.ends[kafka.Key(p)], r.ids[p.Topic] = p.To, p.TopicId
+			r.ends[kafka.Key(p)] = p.To
+			r.ids[p.Topic] = p.TopicId
 		}
 	}
 	added := map[string]map[int32]kgo.Offset{}
@@ -376,7 +378,8 @@ func (r *consumer) key(topic string, number int32) string {
 // weigh updates the mean size of recent messages.
 func (r *consumer) weigh(p *Piece) {
 	const decay = 0.99
-	r.bytes, r.offsets = decay*r.bytes+float64(len(p.Text)), decay*r.offsets+float64(p.To-p.From)
+	r.bytes = decay*r.bytes + float64(len(p.Text))
+	r.offsets = decay*r.offsets + float64(p.To-p.From)
 	r.to.setUnit(r.bytes / max(r.offsets, 1))
 }
 
@@ -402,7 +405,8 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Record) (rest []*kgo.Record, err error) {
 	first := messages[0]
 	piece := Piece{Fragment: name, Name: kafka.Name(first.Topic, first.Partition), From: r.at[name], Came: first.Timestamp}
-	n, size := 0, 0
+	n := 0
+	size := 0
 	for ; n < len(messages) && size < pieceBytes && messages[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
 		size += len(messages[n].Value) + len("\n")
 	}
@@ -410,7 +414,8 @@ func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Rec
 	if r.decoder != nil {
 		size = min(n*int(1.1*r.bytes/max(r.offsets, 1)), pieceBytes)
 	}
-	piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)
+	piece.Text = make([]byte, 0, size)
+	piece.Ends = make([]End, 0, n)
 	added := 0
 	for ; added < n && len(piece.Text) < pieceBytes; added++ {
 		if err = r.add(ctx, &piece, messages[added]); err != nil {

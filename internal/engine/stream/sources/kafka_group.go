@@ -88,7 +88,8 @@ func (g *group) commit(ctx context.Context) {
 	}
 	answers, err := g.admin.CommitOffsets(ctx, g.name, offsets)
 	if err = cmp.Or(err, answers.Error()); err == nil {
-		g.sent, g.sentAt = positions, time.Now()
+		g.sent = positions
+		g.sentAt = time.Now()
 	} else if !g.failing {
 		g.buffer.note(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)", g.name, err))
 	}

@@ -55,7 +55,8 @@ func (r *consumer) add(ctx context.Context, p *Piece, m *kgo.Record) error {
 		r.scratch = kafka.AppendEnvelope(r.scratch[:0], m, r.text.Envelope)
 		end.Envelope = string(r.scratch)
 	}
-	p.Text, p.Ends = append(append(p.Text, value...), r.text.Newline()), append(p.Ends, end)
+	p.Text = append(append(p.Text, value...), r.text.Newline())
+	p.Ends = append(p.Ends, end)
 	return nil
 }
 

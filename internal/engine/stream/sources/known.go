@@ -81,10 +81,14 @@ func (b *Buffer) knownFile(id string) KnownFile {
 // setPaths records the files' current paths after a listing. It updates all paths atomically, so that a progress
 // mark never has two files with the same path. The optional function moved maps an old path to its current path.
 func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(string) string) {
-	paths, taken, keys := map[string]string{}, map[string]bool{}, map[string]bool{}
+	paths := map[string]string{}
+	taken := map[string]bool{}
+	keys := map[string]bool{}
 	for _, t := range tails {
 		if path := inputs.Path(t.of); !t.gone {
-			paths[t.id], taken[path], keys[t.key] = path, true, true
+			paths[t.id] = path
+			taken[path] = true
+			keys[t.key] = true
 		}
 	}
 	b.lock.Lock()
@@ -111,7 +115,8 @@ func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(strin
 			continue
 		}
 		f := b.known.Files[t.id]
-		f.Path, f.Gone = paths[t.id], false
+		f.Path = paths[t.id]
+		f.Gone = false
 		if f.key(t.id) != t.key {
 			f.Key = t.key
 		}
@@ -147,7 +152,9 @@ func (t *tail) remember(file io.ReaderAt) error {
 	t.to.lock.Lock()
 	defer t.to.lock.Unlock()
 	f := t.to.known.Files[t.id]
-	f.Bytes, f.Start, f.Ends = read.GetBytes(), read.GetStart(), read.GetEnds()
+	f.Bytes = read.GetBytes()
+	f.Start = read.GetStart()
+	f.Ends = read.GetEnds()
 	t.to.known.Files[t.id] = f
 	return nil
 }
@@ -217,7 +224,8 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 // happens when the folder is another job's output, and that job overwrites it or rewrites its running totals.
 func (r *tailer) noteReplacedParts(inputs *source.Inputs, arrivals []arrival, continued []string) {
 	// Both maps are keyed by the folder's path. The values of hasNew are the folder names to show to the user.
-	hasNew, remains := map[string]string{}, map[string]bool{}
+	hasNew := map[string]string{}
+	remains := map[string]bool{}
 	for i, a := range arrivals {
 		if path := inputs.Path(a.of); source.IsPart(path) && continued[i] == "" {
 			hasNew[location.Dir(path)] = location.Dir(a.of.GetName())
@@ -272,7 +280,8 @@ func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []
 		listed = append(listed, a.of)
 	}
 	listing := inputs.Identify(ctx, listed)
-	listing.NoRenames, listing.AcceptsInputs = r.started, r.files.AcceptsInputs
+	listing.NoRenames = r.started
+	listing.AcceptsInputs = r.files.AcceptsInputs
 	listing.Open = func(i int) (fileid.Content, error) { return r.openArrival(arrivals[i]) }
 	compared, err := fileid.Compare(known, listing)
 	if lost, is := errors.AsType[*fileid.LostInput](err); is {

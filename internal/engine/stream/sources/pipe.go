@@ -55,7 +55,8 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 	for p.ended == nil && len(p.head) < sampled {
 		select {
 		case c := <-p.chunks:
-			p.head, p.ended = append(p.head, c.text...), c.err
+			p.head = append(p.head, c.text...)
+			p.ended = c.err
 		case <-enough:
 			return whole(p.head), "", nil
 		case <-ctx.Done():
@@ -111,7 +112,8 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 			case next = <-p.chunks:
 				waits = false
 			case <-quiet:
-				next, waits = chunk{err: put(c.last())}, false
+				next = chunk{err: put(c.last())}
+				waits = false
 			case <-time.After(hearEvery):
 				// Pass the time from before the wait, not time.Now. The process may have been suspended since
 				// then, while text arrived.

@@ -72,7 +72,8 @@ func (r *tailer) look(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	seen, before := map[string]bool{}, r.paths
+	seen := map[string]bool{}
+	before := r.paths
 	r.paths = make(map[string]entry, len(list))
 	var arrivals []arrival
 	for _, fragment := range list {
@@ -82,7 +83,9 @@ func (r *tailer) look(ctx context.Context) error {
 		now := entry{fragment.GetSizeBytes(), fragment.GetModifiedUnixNanos(), ""}
 		now.key = before[fragment.GetPath()].key
 		if t := r.known[now.key]; t != nil && !t.replaced && now == before[fragment.GetPath()] && time.Since(time.Unix(0, now.modified)) > settled {
-			seen[now.key], r.paths[fragment.GetPath()], t.size = true, now, now.size
+			seen[now.key] = true
+			r.paths[fragment.GetPath()] = now
+			t.size = now.size
 			continue
 		}
 		file, key, err := r.files.open(fragment)
@@ -107,7 +110,8 @@ func (r *tailer) look(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		now.key, seen[key] = key, true
+		now.key = key
+		seen[key] = true
 		r.paths[fragment.GetPath()] = now
 	}
 	for _, t := range r.order {
@@ -126,7 +130,8 @@ func (r *tailer) look(ctx context.Context) error {
 // revisit checks an already followed file against a new listing. If the file was overwritten, it becomes a new
 // fragment.
 func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err error) {
-	size, follows := file.size(listed), true
+	size := file.size(listed)
+	follows := true
 	if size == t.read && listed.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
 		if _, follows, err = t.more(file); err != nil {
 			return err
@@ -144,7 +149,9 @@ func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err e
 
 // update takes a file's name and size from a listing.
 func (r *tailer) update(t *tail, listed *workpb.Fragment, size int64) {
-	t.of, t.size, t.modified = listed, size, time.Unix(0, listed.GetModifiedUnixNanos())
+	t.of = listed
+	t.size = size
+	t.modified = time.Unix(0, listed.GetModifiedUnixNanos())
 	// Data that exists at the first listing is a backlog, so don't count it toward the arrival rate.
 	if !r.started {
 		t.largest = listed.GetSizeBytes()
@@ -298,7 +305,8 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		t.abandon()
 		return false, err
 	}
-	t.read, t.grew = t.read+int64(len(chunk)), time.Now()
+	t.read += int64(len(chunk))
+	t.grew = time.Now()
 	t.measure(t.largest)
 	records, from := t.add(chunk)
 	if err := t.remember(t.file); err != nil {

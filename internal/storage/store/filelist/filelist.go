@@ -40,7 +40,8 @@ func Write(ctx context.Context, to store.Store, object string, fragments []*work
 	for group := range slices.Chunk(fragments, blockFiles) {
 		buffer = buffer[:0]
 		for _, f := range group {
-			list.Unit, list.Layout = fragments[0].GetUnit(), appendLayout(list.Layout, f)
+			list.Unit = fragments[0].GetUnit()
+			list.Layout = appendLayout(list.Layout, f)
 			f.Cuts = nil
 			var err error
 			if encoded, err = (proto.MarshalOptions{Deterministic: true}).MarshalAppend(encoded[:0], f); err != nil {
@@ -73,7 +74,8 @@ func appendLayout(b []byte, f *workpb.Fragment) []byte {
 	b = binary.AppendUvarint(b, flags)
 	last := int64(0)
 	for _, at := range f.GetCuts() {
-		b, last = binary.AppendUvarint(b, uint64(at-last)), at
+		b = binary.AppendUvarint(b, uint64(at-last))
+		last = at
 	}
 	return b
 }

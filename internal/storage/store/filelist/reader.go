@@ -71,8 +71,10 @@ func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) i
 // parameter ends holds the batch's first and last split, or its only split. An error ends the sequence.
 func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*workpb.Split) iter.Seq2[*workpb.Split, error] {
 	return func(yield func(*workpb.Split, error) bool) {
-		first, last := ends[0], ends[len(ends)-1]
-		i, from := first.GetFragment(), first.GetFrom()
+		first := ends[0]
+		last := ends[len(ends)-1]
+		i := first.GetFragment()
+		from := first.GetFrom()
 		for f, err := range r.From(ctx, list, int64(i)) {
 			if err != nil {
 				yield(nil, err)
@@ -88,7 +90,8 @@ func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*work
 			if !yield(split, nil) || i == last.GetFragment() {
 				return
 			}
-			i, from = i+1, 0
+			i++
+			from = 0
 		}
 		yield(nil, store.Damaged(ctx, list.GetObject(), "it doesn't match the plan's layout"))
 	}
@@ -109,8 +112,10 @@ func Verify(ctx context.Context, s store.Store, object store.Object) error {
 		}
 		return false
 	})
-	blocks, sum := int64(len(index)/entryBytes), sha256.Sum256(index)
-	r, list := NewReader(s), &workpb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
+	blocks := int64(len(index) / entryBytes)
+	sum := sha256.Sum256(index)
+	r := NewReader(s)
+	list := &workpb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
 	for n := int64(0); n < blocks && err == nil; n++ {
 		_, err = r.block(ctx, list, n)
 	}
@@ -123,7 +128,8 @@ func (r *Reader) block(ctx context.Context, list *workpb.FileList, n int64) ([]b
 	if err != nil {
 		return nil, err
 	}
-	entry, from := index[n*entryBytes:][:entryBytes], int64(len(index))
+	entry := index[n*entryBytes:][:entryBytes]
+	from := int64(len(index))
 	if n > 0 {
 		from = int64(binary.BigEndian.Uint64(index[(n-1)*entryBytes:]))
 	}

@@ -106,7 +106,8 @@ func Count(data []byte) (n int64, _ error) {
 		case h.left > 0 && !h.bodyIntact(body[:h.body]):
 			return 0, &store.Damage{Problem: store.WrongChecksum}
 		}
-		data, owed = data[HeaderBytes+h.body:], h.left-h.content()
+		data = data[HeaderBytes+h.body:]
+		owed = h.left - h.content()
 		inside = h.left > 0
 		if !inside {
 			n++

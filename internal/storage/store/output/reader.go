@@ -99,7 +99,8 @@ func (r *Reader) Frame() (int64, error) {
 	if r.err != nil {
 		return 0, r.err
 	}
-	r.left, r.inside = r.next.left, r.next.left > 0
+	r.left = r.next.left
+	r.inside = r.next.left > 0
 	return int64(r.left), nil
 }
 
@@ -130,7 +131,8 @@ func (r *Reader) Read(p []byte) (int, error) {
 // frame, it allocates memory gradually as the bytes arrive. The caller must still check the frame's length,
 // because a few compressed bytes can expand to a huge frame.
 func (r *Reader) Rest(buffer []byte) ([]byte, error) {
-	frame, size := buffer[:0], len(r.unread)+r.left
+	frame := buffer[:0]
+	size := len(r.unread) + r.left
 	for have := 0; have < size; have = len(frame) {
 		next := min(size, max(8*have, trustedBytes, cap(frame)))
 		if next > cap(frame) {
@@ -172,7 +174,8 @@ func (r *Reader) load(p []byte) error {
 			return err
 		}
 	}
-	r.headed, r.left = false, r.left-len(p)
+	r.headed = false
+	r.left -= len(p)
 	if r.next.codec == codecRaw {
 		return r.fill(p, r.next.bodyIntact)
 	}

@@ -94,10 +94,12 @@ func (w *Writer) Write(p []byte) (int, error) {
 // there is none.
 func (w *Writer) fill(p []byte) []byte {
 	if w.open == 0 {
-		w.buffer, w.open = append(w.buffer, make([]byte, HeaderBytes)...), HeaderBytes
+		w.buffer = append(w.buffer, make([]byte, HeaderBytes)...)
+		w.open = HeaderBytes
 	}
 	n := min(len(p), HeaderBytes+pieceBytes-w.open)
-	w.buffer, w.open = append(w.buffer, p[:n]...), w.open+n
+	w.buffer = append(w.buffer, p[:n]...)
+	w.open += n
 	return p[n:]
 }
 
@@ -106,23 +108,28 @@ func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
 // finishPiece finishes the open piece. The parameter left is the size of the frame from this piece to its end.
 func (w *Writer) finishPiece(left int) {
 	start := len(w.buffer) - w.open
-	h, body := header{left: left}, w.buffer[start+HeaderBytes:]
+	h := header{left: left}
+	body := w.buffer[start+HeaderBytes:]
 	if w.rawPieces > 0 {
 		w.rawPieces--
 	} else if w.Compress && len(body) >= minCompressBytes {
 		w.scratch = compress(w.scratch[:0], body)
 		if len(w.scratch) > len(body)/8*7 {
-			w.rawPieces, w.pause = w.pause, min(2*w.pause+1, maxPause)
+			w.rawPieces = w.pause
+			w.pause = min(2*w.pause+1, maxPause)
 		} else {
 			w.pause = 0
 		}
 		if len(w.scratch) < len(body) {
-			h.codec, body = codecZstd, body[:copy(body, w.scratch)]
+			h.codec = codecZstd
+			body = body[:copy(body, w.scratch)]
 		}
 	}
-	h.body, h.bodySum = len(body), checksum(body)
+	h.body = len(body)
+	h.bodySum = checksum(body)
 	h.put(w.buffer[start:])
-	w.buffer, w.open = w.buffer[:start+HeaderBytes+len(body)], 0
+	w.buffer = w.buffer[:start+HeaderBytes+len(body)]
+	w.open = 0
 }
 
 func (w *Writer) flushIfDue() error {
@@ -138,7 +145,8 @@ func (w *Writer) Flush() error {
 		return nil
 	}
 	_, err := w.To.Write(w.buffer)
-	w.flushed, w.buffer = w.Size(), w.buffer[:0]
+	w.flushed = w.Size()
+	w.buffer = w.buffer[:0]
 	return err
 }
 

@@ -19,7 +19,8 @@ var decoder = must(zstd.NewReader(nil, zstd.WithDecoderConcurrency(0), zstd.With
 
 // compress appends compressed content to b.
 func compress(b, content []byte) []byte {
-	encoder, to := encoders.Get().(*zstd.Encoder), bytes.NewBuffer(b)
+	encoder := encoders.Get().(*zstd.Encoder)
+	to := bytes.NewBuffer(b)
 	defer encoders.Put(encoder)
 	encoder.Reset(to)
 	must(encoder.Write(content))

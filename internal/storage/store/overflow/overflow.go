@@ -67,7 +67,8 @@ func (r *Reader) Context(ctx context.Context, c *workpb.JobContext) (*workpb.Job
 		}
 		spec := overlay(c.GetSpec(), stored.GetSpec())
 		c = overlay(c, stored)
-		c.Spec, c.Overflow = spec, stored.GetOverflow()
+		c.Spec = spec
+		c.Overflow = stored.GetOverflow()
 	}
 	return c, nil
 }

@@ -109,7 +109,8 @@ func send(ctx context.Context, client workpb.StoreServiceClient, name string, co
 	if err != nil {
 		return err
 	}
-	message, chunk := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}, make([]byte, chunkBytes)
+	message := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}
+	chunk := make([]byte, chunkBytes)
 	for {
 		n, err := protocol.ReadChunk(content, chunk)
 		last := err == io.EOF
@@ -122,7 +123,8 @@ func send(ctx context.Context, client workpb.StoreServiceClient, name string, co
 			_, err := stream.CloseAndRecv()
 			return err
 		}
-		message.Name, message.Lease = "", nil
+		message.Name = ""
+		message.Lease = nil
 	}
 }
 

@@ -67,7 +67,8 @@ func (b *Box) arrange() {
 	for _, program := range b.Programs {
 		for _, path := range withResolved(program) {
 			if !b.sees(path) {
-				b.data, b.seen = append(b.data, "--ro-bind-try", path, path), append(b.seen, path)
+				b.data = append(b.data, "--ro-bind-try", path, path)
+				b.seen = append(b.seen, path)
 			}
 		}
 	}

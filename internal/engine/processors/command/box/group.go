@@ -69,7 +69,8 @@ func divide(path string, worker int) (groups, error) {
 			return "", fmt.Errorf("the control group %s has no controller %q", path, wanted)
 		}
 	}
-	below, pid := filepath.Join(path, "worker"), strconv.Itoa(worker)
+	below := filepath.Join(path, "worker")
+	pid := strconv.Itoa(worker)
 	if err := os.Mkdir(below, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
 		return "", err
 	}

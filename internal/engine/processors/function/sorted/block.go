@@ -54,7 +54,8 @@ type place[V any] struct {
 }
 
 func (p place[V]) less(q place[V]) bool {
-	a, b := p.block.prefixes[p.row], q.block.prefixes[q.row]
+	a := p.block.prefixes[p.row]
+	b := q.block.prefixes[q.row]
 	if a != b {
 		return a < b
 	}

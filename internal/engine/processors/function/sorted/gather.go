@@ -31,7 +31,9 @@ func NewGather[V any](o Options[V]) *Gather[V] {
 // Begin prepares a closed Gather for reuse. It keeps the table's memory if that fits the limit.
 func (g *Gather[V]) Begin(o Options[V]) {
 	// The table gets half of the memory. The other half is for copies while the table grows, and for garbage.
-	g.options, g.limit, g.err = o, max(int(o.MemoryBytes/2), minLimit), nil
+	g.options = o
+	g.limit = max(int(o.MemoryBytes/2), minLimit)
+	g.err = nil
 	if g.table == nil || g.table.bytes() > g.limit {
 		g.table = newTable(o)
 	}

@@ -19,13 +19,15 @@ const prefixBytes = 8
 
 // prefixOf returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros.
 func prefixOf(key string) uint64 {
-	n, p := len(key), unsafe.StringData(key)
+	n := len(key)
+	p := unsafe.StringData(key)
 	switch {
 	case n >= 8:
 		return binary.BigEndian.Uint64(unsafe.Slice(p, 8))
 	case n >= 4:
 		b := unsafe.Slice(p, n)
-		high, low := binary.BigEndian.Uint32(b), binary.BigEndian.Uint32(b[n-4:])
+		high := binary.BigEndian.Uint32(b)
+		low := binary.BigEndian.Uint32(b[n-4:])
 		return uint64(high)<<32 | uint64(low<<(64-8*uint(n)))
 	case n == 0:
 		return 0

@@ -151,7 +151,8 @@ func (m *merger[V]) take() []segment[V] {
 // share splits segments into key ranges, so that threads can merge them in parallel. The boundary keys are taken
 // from the longest segment.
 func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
-	total, longest := 0, segments[0]
+	total := 0
+	longest := segments[0]
 	for _, s := range segments {
 		total += s.to - s.from
 		if s.to-s.from > longest.to-longest.from {

@@ -107,7 +107,9 @@ func entryBytes[V any]() int { return int(unsafe.Sizeof(entry[V]{})) }
 
 // grow makes room for one more key of the given length. It returns false if the table would then exceed limit.
 func (t *table[V]) grow(key, limit int) bool {
-	entries, arena, slots := cap(t.entries), cap(t.arena), len(t.slots)
+	entries := cap(t.entries)
+	arena := cap(t.arena)
+	slots := len(t.slots)
 	if len(t.entries) == entries {
 		entries = larger(entries)
 	}
@@ -147,7 +149,8 @@ func (t *table[V]) resize(entries, arena, slots int) {
 
 func (t *table[V]) rehash(slots int) {
 	old := t.slots
-	t.slots, t.mask = make([]uint64, slots), uint32(slots-1)
+	t.slots = make([]uint64, slots)
+	t.mask = uint32(slots - 1)
 	for _, slot := range old {
 		if slot == 0 {
 			continue
@@ -164,7 +167,9 @@ func (t *table[V]) rehash(slots int) {
 func (t *table[V]) reset() {
 	clear(t.slots)
 	clear(t.entries)
-	t.entries, t.arena, t.weight = t.entries[:0], t.arena[:0], 0
+	t.entries = t.entries[:0]
+	t.arena = t.arena[:0]
+	t.weight = 0
 }
 
 // appendKey appends an entry's full key to a buffer.

@@ -21,11 +21,13 @@ func newTree[V any](segments []segment[V]) *tree[V] {
 		winners[k+i] = int32(i)
 	}
 	for n := k - 1; n > 0; n-- {
-		a, b := winners[2*n], winners[2*n+1]
+		a := winners[2*n]
+		b := winners[2*n+1]
 		if t.less(b, a) {
 			a, b = b, a
 		}
-		winners[n], t.losers[n] = a, b
+		winners[n] = a
+		t.losers[n] = b
 	}
 	if k > 1 {
 		t.losers[0] = winners[1]
@@ -80,7 +82,8 @@ func (t *tree[V]) advance() {
 
 // fresh allocates a batch for the remaining rows.
 func (t *tree[V]) fresh(o Options[V]) *rows[V] {
-	count, keyBytes := 0, 0
+	count := 0
+	keyBytes := 0
 	for _, s := range t.segments {
 		count += s.to - s.from
 		keyBytes += int(s.block.offsets[s.to] - s.block.offsets[s.from])
@@ -101,7 +104,9 @@ func (t *tree[V]) merge(o Options[V]) []*rows[V] {
 			r = t.fresh(o)
 			out = append(out, r)
 		}
-		prefix, key, value := s.block.prefixes[s.from], s.block.key(s.from), s.block.values[s.from]
+		prefix := s.block.prefixes[s.from]
+		key := s.block.key(s.from)
+		value := s.block.values[s.from]
 		t.advance()
 		for t.same(prefix, key) {
 			w := t.segments[t.losers[0]]
